@@ -13,6 +13,8 @@ SLACK = 1.25  # of the largest group's load: streams go on while it is counted
 EACH = 64  # replays that wait for their first token, by group: enough to keep it busy
 LONG = 1024  # tokens: a shorter prefill says nothing of a worker's speed
 DOUBT = 2.0  # a worker may be this much faster than it was ever seen
+WAVE = 0.5  # seconds for which replays that had to wait follow each other without a break
+EBB = 2.0  # seconds at most for which the next wave waits for the end of that one
 
 
 def budget(largest_load: int, of_pool: int) -> int:
@@ -33,6 +35,35 @@ def at_once(groups: int) -> int:
 def begins(cost: int, in_flight: int, replays: int, most: int) -> bool:
     """Whether the groups can begin with one more soon: short ones are over in no time, however many they are."""
     return replays < most or in_flight + cost <= FLOOR
+
+
+class Wave:
+    """Replays of one model that follow each other without a break. After `WAVE` they run out before more are sent.
+
+    An engine prefills before it decodes: while there is always one more replay, its other streams stand still. One
+    that is stuck in a queue holds the rest up once, for `EBB`. Times are monotonic seconds.
+    """
+
+    def __init__(self) -> None:
+        self._since: float | None = None  # somebody had to wait
+        self._aboard: set[str] = set()
+
+    def sent(self, stream: str) -> None:
+        self._aboard.add(stream)
+
+    def landed(self, stream: str) -> None:
+        self._aboard.discard(stream)
+        if not self._aboard:
+            self._since = None
+
+    def admits(self, now: float, *, room: bool) -> bool:
+        """`room`: the budgets have it for one more."""
+        if self._since is not None and now >= self._since + WAVE + EBB:
+            self._since = None
+            self._aboard.clear()
+        if self._since is None and not room and self._aboard:
+            self._since = now
+        return room and (self._since is None or now < self._since + WAVE)
 
 
 def urgency(priority: Priority, left: int) -> tuple[int, int]:

@@ -13,7 +13,7 @@ from infctl.domain import request_events as ev
 from infctl.domain.admission import Priority
 from infctl.domain.company import Company
 from infctl.domain.ids import Epoch
-from infctl.domain.recovery import EACH, FLOOR
+from infctl.domain.recovery import EACH, EBB, FLOOR, WAVE
 from infctl.domain.request_events import Break
 from infctl.store.records import FaultNotice
 from infctl_daemon.gateway import recovery as module
@@ -269,3 +269,27 @@ async def test_suspicion_goes_with_a_stream_to_its_next_gateway() -> None:
     old.ends("a-1", stream)
     new.recovery.take_over(new.stream("s"), *old.recovery.held_against(stream))
     assert new.recovery.marks == {"s": 1} and new.recovery.held_against(stream) == (1, 40)
+
+
+@pytest.mark.parametrize("stuck", [False, True])
+async def test_a_wave_of_replays_runs_out_so_that_engines_decode_in_between(stuck: bool) -> None:
+    gateway = Gateway(tokens=100)
+    recovery, now = gateway.recovery, [0.0]
+    recovery._core.now = lambda: now[0]
+    first, second, third = (gateway.stream(name) for name in ("first", "second", "third"))
+    for stream in (first, second):
+        recovery.sent(stream, "b-1", 50, recovering=True)
+    assert recovery.hindrance(third, E2, 50, recovering=True) is not None
+    now[0] = WAVE
+    recovery.spoke(first)
+    assert recovery.hindrance(third, E2, 50, recovering=True) is not None, "it fits, and the engine would never decode"
+    if stuck:
+        now[0] += EBB
+    else:
+        recovery.spoke(second)
+    assert recovery.hindrance(third, E2, 50, recovering=True) is None
+    recovery.sent(third, "b-1", 50, recovering=True)
+    assert recovery.hindrance(first, E2, 60, recovering=True) is not None
+    now[0] += WAVE
+    recovery.spoke(third)
+    assert recovery.hindrance(first, E2, 50, recovering=True) is None, "nobody is waited for twice"

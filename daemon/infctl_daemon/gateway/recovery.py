@@ -22,7 +22,8 @@ from infctl.domain.causes import traits
 from infctl.domain.company import ALONE, Company
 from infctl.domain.ids import Epoch
 from infctl.domain.poison import TRIED, Blame, blame, may_board, proven, turn
-from infctl.domain.recovery import at_once, begins, budget, faster, fits, in_time, urgency
+from infctl.domain.recovery import Wave, at_once, begins, budget, faster, fits, in_time, urgency
+from infctl.domain.request import RETRY_MOST
 from infctl.domain.request_events import Break, ErrorType
 from infctl.store.records import FaultNotice
 
@@ -55,6 +56,8 @@ class Recovery:
         self._in_flight: dict[str, int] = defaultdict(int)
         self._replays: dict[str, int] = defaultdict(int)
         self._budgets: dict[str, tuple[float, int, int]] = {}
+        self._waves: dict[str, Wave] = defaultdict(Wave)
+        self._held_at: dict[str, float] = {}  # by model: when a replay last had to wait for others
         self._speeds: dict[str, float] = {}
         self._waiting: dict[str, tuple[Stream, Epoch, int]] = {}  # with its cost where it was held for the budget
         self._looks = False
@@ -191,6 +194,7 @@ class Recovery:
         if recovering:
             self._in_flight[model] += cost
             self._replays[model] += 1
+            self._waves[model].sent(stream.id)
         if self.marks.get(stream.id, 0) >= TRIED:
             for one in filter(None, (launch, prefill)):
                 self._trials.setdefault(one, set()).add(stream.id)
@@ -210,6 +214,7 @@ class Recovery:
         if (flight := self._flights.pop(stream.id, None)) is not None and flight[3]:
             self._in_flight[flight[0]] -= flight[1]
             self._replays[flight[0]] -= 1
+            self._waves[flight[0]].landed(stream.id)
             if self._waiting:
                 self.look()
 
@@ -246,11 +251,16 @@ class Recovery:
             of_pool = self._core.fleet.recovery_tokens(model)
             fresh = budget(self._core.largest_load(model), of_pool)
             # what a lost group held counts until the last of its streams is back: it shrinks while they leave
-            allowed = max(allowed, fresh) if self._in_flight[model] and not of_pool else fresh
+            goes_on = self._in_flight[model] or now - self._held_at.get(model, -math.inf) <= RETRY_MOST
+            allowed = max(allowed, fresh) if goes_on and not of_pool else fresh
             most = at_once(sum(endpoint.model == model for endpoint in self._core.fleet.endpoints()))
             self._budgets[model] = (now, allowed, most)
         in_flight = self._in_flight[model]
-        return fits(cost, in_flight, allowed) and begins(cost, in_flight, self._replays[model], most)
+        room = fits(cost, in_flight, allowed) and begins(cost, in_flight, self._replays[model], most)
+        if self._waves[model].admits(now, room=room):
+            return True
+        self._held_at[model] = now
+        return False
 
     # trials
     def _judge_soon(self) -> None:
