@@ -7,8 +7,8 @@ machine can only add to it.
 
 from __future__ import annotations
 
+import os
 import time
-from collections.abc import Sequence
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, cast
@@ -24,11 +24,12 @@ from infctl_daemon.engine.sim.frames import Answer as Said
 from infctl_daemon.engine.sim.model import write_model
 from infctl_daemon.gateway.answer import Answer
 from infctl_daemon.gateway.asked import Asked, Bundle, Job
+from infctl_daemon.gateway.attempt import Attempt
 from infctl_daemon.gateway.caller import Caller
 from infctl_daemon.gateway.core import Core
 from infctl_daemon.gateway.detok import Detokenizer
 from infctl_daemon.gateway.heard import Heard
-from infctl_daemon.gateway.stream import Attempt, Stream
+from infctl_daemon.gateway.stream import Stream
 from infctl_daemon.gateway.surface_chat import ChatForm
 from infctl_daemon.gateway.surface_completion import CompletionForm
 from infctl_daemon.gateway.surface_generate import GenerateForm
@@ -40,9 +41,10 @@ EPOCH, LAUNCH = Epoch(1, 1), "a-22222222"
 
 
 class _Socket:
-    """Takes what a client is sent."""
+    """Takes what a client is sent; a lane writes to the file `number` itself."""
 
-    frames = size = 0
+    def __init__(self, number: int) -> None:
+        self.get_extra_info = {"socket": SimpleNamespace(fileno=lambda: number)}.get
 
     def get_write_buffer_size(self) -> int:
         return 0
@@ -50,13 +52,7 @@ class _Socket:
     def is_closing(self) -> bool:
         return False
 
-    def write(self, data: bytes) -> None:
-        self.frames += 1
-        self.size += len(data)
-
-    def writelines(self, pieces: Sequence[bytes | memoryview]) -> None:
-        self.frames += 1
-        self.size += sum(map(len, pieces))
+    def write(self, data: bytes) -> None: ...
 
 
 def _core() -> Core:
@@ -90,7 +86,7 @@ def _chunks(rid: str, tokenizer: Tokenizer, count: int) -> tuple[list[int], list
     return ids, chunks
 
 
-def _one(tokenizer: Tokenizer, surface: str, chunks: list[bytes]) -> list[float]:
+def _one(tokenizer: Tokenizer, surface: str, chunks: list[bytes], nowhere: int) -> list[float]:
     """Seconds that each frame took, the mean of `AT_ONCE` around each of LENGTHS."""
     sid = stream_id(1, bytes(11))
     prompt = list(range(300, 332))
@@ -106,13 +102,19 @@ def _one(tokenizer: Tokenizer, surface: str, chunks: list[bytes]) -> list[float]
     core = _core()
     stream = Stream(core, state, job, Detokenizer(tokenizer, prompt), (Contract.EXACT, ""), Caller())
     answer = Answer(forms[surface](), bundle)
-    answer._transport, answer.direct = cast("Any", _Socket()), True
+    answer.expect(cast("Any", SimpleNamespace(transport=_Socket(nowhere), begin=bytes)))
     stream.show(answer.join(sid, job))
     attempt = Attempt(core, stream, EPOCH, LAUNCH, 0, b"", b"", 32000)
-    hear = attempt.upstream.data_received
-    hear(HEAD)
+    done = 2
+    for chunk in (HEAD, *chunks[:done]):
+        attempt.upstream.data_received(chunk)
+    attempt.on_calm({}, 0)
+    lane: Any = stream.lane
+
+    def hear(chunk: bytes) -> None:
+        lane.send(lane.take(chunk, 0.0))
+
     took: list[float] = []
-    done = 0
     for length in LENGTHS:
         for chunk in chunks[done : length - AT_ONCE // 2]:
             hear(chunk)
@@ -123,7 +125,7 @@ def _one(tokenizer: Tokenizer, surface: str, chunks: list[bytes]) -> list[float]
             hear(chunk)
         took.append((time.process_time() - began) / AT_ONCE)
         done += AT_ONCE
-    assert len(stream.tokens) == done == cast("Any", answer._transport).frames
+    assert len(stream.tokens) == done and stream.lane is lane
     return took
 
 
@@ -138,7 +140,8 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
     results: dict[str, Any] = {}
     ratios: dict[str, float] = {}
     for surface in ("completion", "chat", "generate"):
-        rounds = [_one(tokenizer, surface, chunks) for _ in range(1 if quick else 25)]
+        with open(os.devnull, "wb") as nowhere:
+            rounds = [_one(tokenizer, surface, chunks, nowhere.fileno()) for _ in range(1 if quick else 25)]
         least = [min(took) * 1e6 for took in zip(*rounds, strict=True)]
         results[surface] = {f"us_at_{length}": round(us, 1) for length, us in zip(LENGTHS, least, strict=True)}
         ratios[f"{surface}.at_4000_by_at_100"] = round(least[-1] / least[0], 2)

@@ -18,9 +18,11 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 WANTED = "INFCTL_COMPILED"
 HOT = (
     "answer",
+    "attempt",
     "detok",
     "frames",
     "heard",
+    "lane",
     "rounds",
     "sse",
     "stream",

@@ -16,6 +16,7 @@ from infctl.store.stream_records import PromptRecord, SegmentRecord
 from infctl_daemon.gateway import ledger as module
 from infctl_daemon.gateway.fence import Fence
 from infctl_daemon.gateway.ledger import SEGMENT, JournalSettings, Ledger
+from infctl_daemon.gateway.lull import Lull
 from tests.support.witness import until
 from tests.unit.test_gateway_journal import running
 
@@ -117,7 +118,7 @@ async def test_many_streams_share_the_writes_that_a_gateway_has(monkeypatch: pyt
     monkeypatch.setattr(module, "WRITES", 100)
     monkeypatch.setattr(module, "TOGETHER", 10)
     written: Counter[str] = Counter()
-    journal = SimpleNamespace(put=lambda key, *_, **__: written.update([key.split("/")[-3]]))
+    journal = SimpleNamespace(put=lambda key, *_, **__: written.update([key.split("/")[-3]]), lull=Lull())
     streams = [stream_of([]) for _ in range(50)]
     ledger = Ledger(MemoryStore(), journal, KEYS, lambda: 1, JournalSettings(interval=0.01))
     for number, stream in enumerate(streams):
@@ -138,9 +139,10 @@ async def test_a_stream_that_begins_while_the_clock_sleeps_is_written_when_it_wa
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     written: list[str] = []
-    journal = SimpleNamespace(put=lambda key, *_, **__: written.append(key))
+    journal = SimpleNamespace(put=lambda key, *_, **__: written.append(key), lull=Lull())
     stream = stream_of([])
     ledger = Ledger(MemoryStore(), journal, KEYS, lambda: 1, JournalSettings())
+    ledger._now = lambda: 0.0
     slept: list[float] = []
 
     async def sleep(seconds: float) -> None:

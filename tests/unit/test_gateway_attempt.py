@@ -9,8 +9,8 @@ from infctl.domain import request_events as ev
 from infctl.domain.ids import Epoch
 from infctl.domain.model import Contract
 from infctl.domain.request_events import Break
+from infctl_daemon.gateway.attempt import Attempt
 from infctl_daemon.gateway.core import Core
-from infctl_daemon.gateway.stream import Attempt
 from infctl_daemon.gateway.upstream import End
 from infctl_daemon.runtime.metrics import Book
 
@@ -43,6 +43,7 @@ def attempt(told):
         shows_meta=False,
         feed=told.append,
         grow=lambda *_: False,
+        close_lane=lambda: None,
         _frame_ids=[],
         _matched=None,
     )

@@ -25,7 +25,7 @@ def test_a_token_that_we_cannot_take_in_ends_its_stream_and_leaves_the_worker_al
     aborted: list[str] = []
     stream.core.engines.abort = lambda launch, rid, settled: aborted.append(launch)
     say(stream, [65])
-    monkeypatch.setattr(type(stream._detok), "feed", lambda *_: 1 // 0)
+    monkeypatch.setattr(type(stream.detok), "feed", lambda *_: 1 // 0)
     say(stream, [66])
     assert stream.state.phase is Phase.FAILED and stream.ended.is_set()
     assert reader.answer.error is not None and reader.answer.error[0] is ErrorType.INTERNAL
@@ -38,7 +38,7 @@ def test_an_end_that_we_cannot_make_is_an_end_all_the_same(monkeypatch: pytest.M
     recorded: list[str] = []
     stream.core.tell.record = lambda one: recorded.append(one.why_failed)
     say(stream, [65])
-    monkeypatch.setattr(type(stream._detok), "finish", lambda *_: 1 // 0)
+    monkeypatch.setattr(type(stream.detok), "finish", lambda *_: 1 // 0)
     stream.feed(ev.AttemptFinished(Epoch(1, 1), "a-1", "stop", 1))
     assert stream.ended.is_set() and stream.core.ended == ["r1"]
     assert reader.answer.error is not None and reader.answer.error[0] is ErrorType.INTERNAL

@@ -23,6 +23,7 @@ from infctl_daemon.gateway.asked import Bundle, Job
 from infctl_daemon.gateway.errors import A_BUG, error_body
 from infctl_daemon.gateway.event_stream import EventStream
 from infctl_daemon.gateway.frames import Frame
+from infctl_daemon.gateway.lane import Lane
 from infctl_daemon.gateway.rounds import Pieces, Rounds
 from infctl_daemon.gateway.sse import (
     MARK,
@@ -45,7 +46,8 @@ class Part:
     """One stream's place in the answer: what the stream tells, in the words of its surface."""
 
     __slots__ = (
-        "_answer", "_ids", "_lag", "_repeated", "_text", "count", "crc", "finished", "job", "position", "surface",
+        "_answer", "_ids", "_lag", "_repeated", "_text", "count", "crc", "finished", "job", "lane", "position",
+        "surface",
     )  # fmt: skip
 
     def __init__(self, answer: Answer, surface: Surface, job: Job) -> None:
@@ -55,6 +57,7 @@ class Part:
         self.position = 0  # of the last frame that was built for the client
         self.crc = 0
         self.count = 0
+        self.lane: Lane | None = None
         self.finished: tuple[str, str | int | None] | None = None
         self._lag: tuple[list[int], str, int, int, str] | None = None
         self._repeated: tuple[Frame, int, int, str] | None = None
@@ -120,6 +123,23 @@ class Part:
             self.surface.tokens(ids, text, b"", "")
         except Exception as error:
             self._answer.broke(error)
+
+    def clear_socket(self) -> asyncio.Transport | None:
+        return self._answer.clear_socket()
+
+    def frame(self, ids: Sequence[int], text: str, mark: bytes) -> bytes:
+        """For its lane, which sends it itself; empty where it could not be made."""
+        try:
+            return self.surface.tokens(ids, text, mark, "")
+        except Exception as error:
+            self._answer.broke(error)
+            return b""
+
+    def passed(self, position: int, crc: int) -> None:
+        """Its lane has sent the client everything through this token."""
+        self.position = self.count = position
+        self.crc = crc
+        self._answer.written += 1
 
     def finish(self, reason: str, matched: str | int | None, text: str) -> None:
         self.finished = (reason, matched)
@@ -210,7 +230,7 @@ class Answer:
         self._lagging = False
         self._wake = asyncio.Event()
         self._keep_alive = keep_alive
-        self._written = 0
+        self.written = 0
         self._rounds = rounds or Rounds()
         self._readings: set[asyncio.Future[None]] = set()
 
@@ -234,12 +254,26 @@ class Answer:
         size = 0
         for piece in pieces:
             size += len(piece)
-        self._written += 1
+        self.written += 1
         if self._response is None and self._coming is not None:
             self._response, self.began_ms = self._coming, time.time() * 1000.0
             self._rounds.write(transport, (self._coming.begin(), b"%x\r\n" % size, *pieces, b"\r\n"), size)
             return
         self._rounds.write(transport, (b"%x\r\n" % size, *pieces, b"\r\n"), size)
+
+    def clear_socket(self) -> asyncio.Transport | None:
+        """The client's connection, where one answer goes there unencrypted and nothing waits to be sent."""
+        transport = self._transport
+        if not self.direct or self._lagging or self._response is None or transport is None or len(self.parts) != 1:
+            return None
+        if transport.is_closing() or transport.get_write_buffer_size() or transport.get_extra_info("ssl_object"):
+            return None
+        return transport
+
+    def close_lane(self) -> None:
+        """Before anything else is written to the client."""
+        if self.parts and (lane := self.parts[0].lane) is not None:
+            lane.close()
 
     def mark(self, part: Part) -> bytes:
         parts = self.parts
@@ -266,6 +300,7 @@ class Answer:
         """Send `frame` after everything that waits; nothing follows an end."""
         if self.done.is_set():
             return
+        self.close_lane()
         self.direct = False
         self.catch_up()
         if self.done.is_set():
@@ -319,6 +354,7 @@ class Answer:
         if self.done.is_set():
             return
         self.error = (ErrorType.UNAVAILABLE, "another gateway goes on with this request")
+        self.close_lane()
         self.direct = self._lagging = False
         self._last.clear()
         if self._response is not None and self._transport is not None:
@@ -332,6 +368,11 @@ class Answer:
         self._coming = response
         self._transport = response.transport
         self.direct = not self._lagging and not self._last
+
+    def release(self) -> None:
+        """The response is over: its connection may carry another one."""
+        self.close_lane()
+        self.direct = False
 
     async def first_word(self, seconds: float) -> None:
         """Until there is something to do for the handler, or the time is over."""
@@ -371,12 +412,13 @@ class Answer:
         """Wait for something to do here; a client that hears nothing for long is told that we live."""
         response = self._response
         while not self._wake.is_set():
-            before = self._written
+            before = self.written
             try:
                 async with asyncio.timeout(self._keep_alive):
                     await self._wake.wait()
             except TimeoutError:
-                if self._written == before and response is not None:
+                self.close_lane()
+                if self.written == before and response is not None:
                     await response.write(PING)
 
     def _collect(self) -> None:

@@ -28,6 +28,8 @@ class Breakers:
 
     def resting(self) -> Set[str]:
         """Launches that are asked only where no other one is ready."""
+        if not self._known:
+            return frozenset()
         now = self._now()
         return {launch for launch, known in self._known.items() if not known.allows(now)}
 

@@ -28,8 +28,9 @@ from infctl_daemon.runtime.log import about, writes
 from infctl_daemon.runtime.metrics import Book
 
 if TYPE_CHECKING:
+    from infctl_daemon.gateway.attempt import Attempt
     from infctl_daemon.gateway.core import Core
-    from infctl_daemon.gateway.stream import Attempt, Stream
+    from infctl_daemon.gateway.stream import Stream
 
 log = structlog.get_logger()
 AT_ONCE = 32  # lines in a turn of the loop

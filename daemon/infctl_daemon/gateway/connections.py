@@ -10,7 +10,7 @@ import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 import structlog
@@ -77,12 +77,17 @@ class _Ways:
 class _Server(web.Server):
     hurry: Callable[[], None]
 
+    _next: _Connection | None = None
+
     def __call__(self) -> web.RequestHandler:
         self.hurry()
-        return _Connection(self, loop=asyncio.get_running_loop(), **self._kwargs)
+        made, self._next = self._next, None
+        return made or _Connection(self, loop=self._loop, **self._kwargs)
 
-
-async def _nothing() -> None: ...
+    def connection_lost(self, handler: web.RequestHandler, exc: BaseException | None = None) -> None:
+        """The next one is made now, when nobody waits for it."""
+        super().connection_lost(handler, exc)
+        self._next = self._next or _Connection(self, loop=self._loop, **self._kwargs)
 
 
 async def _result(of: asyncio.Task[Any]) -> Any:
@@ -97,19 +102,20 @@ class _Connection(web.RequestHandler):
         self._hurry = manager.hurry
         self._asked = False
 
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Without aiohttp's task and timer, which wait for a first request; the loop has set TCP_NODELAY."""
+        assert self._manager is not None
+        self.transport = cast("asyncio.Transport", transport)
+        self._manager.connection_made(self, self.transport)
+
     def data_received(self, data: bytes) -> None:
         self._hurry()
         super().data_received(data)
         if self._messages and not self._asked:
             self._asked = True
-            self._task_handler = None  # the one that stood for it: a request knows its task from here
             task = begin(self.start())
             if not task.done() and self.transport is not None:
                 self._task_handler = task
-
-    def start(self) -> Coroutine[Any, Any, None]:
-        """Called when the connection is made, too: nothing has to run before the first request."""
-        return super().start() if self._asked else _nothing()
 
     if sys.version_info < (3, 12):  # from there on aiohttp does so itself
 

@@ -36,6 +36,7 @@ from infctl.store.keys import Keys
 from infctl.store.records import EndpointRecord, FaultNotice, LaunchLoad
 from infctl_daemon.gateway.admission import Admission
 from infctl_daemon.gateway.asked import MAX_STREAMS, Job
+from infctl_daemon.gateway.attempt import Attempt
 from infctl_daemon.gateway.breakers import Breakers
 from infctl_daemon.gateway.caller import Caller
 from infctl_daemon.gateway.calls import Calls
@@ -57,7 +58,7 @@ from infctl_daemon.gateway.pulse import PulseWatch
 from infctl_daemon.gateway.recovery import Recovery
 from infctl_daemon.gateway.rounds import Rounds
 from infctl_daemon.gateway.spares import Spares
-from infctl_daemon.gateway.stream import Attempt, Stream
+from infctl_daemon.gateway.stream import Stream
 from infctl_daemon.gateway.suspects import Suspects
 from infctl_daemon.gateway.tell import Tell
 from infctl_daemon.gateway.tempo import Pace, Tempo
@@ -89,7 +90,7 @@ def _held(attempts: Iterable[Attempt], model: str = "") -> int:
     for attempt in attempts:
         stream = attempt.stream
         if not model or stream.job.asked.model == model:
-            tokens += len(stream.job.prompt_ids) + stream.state.committed
+            tokens += len(stream.job.prompt_ids) + len(stream.tokens)
     return tokens
 
 
@@ -141,7 +142,7 @@ class Core:
         self.heard = Heard(self.now)
         self.pulse = PulseWatch(limits, self.heartbeat, self._frozen, self.prefills.step, self.heard.last)
         self.http = http
-        self.rounds = Rounds()
+        self.rounds = Rounds(self.heard, journal.lull)
         self.spares = Spares()
         self.engines = Engines(fleet, http)
         self.tell = Tell(self, journal, live_lease, fading_lease, own_lease)
@@ -405,10 +406,7 @@ class Core:
 
     def received(self) -> dict[str, int]:
         """Tokens that the running attempts had of each launch. Of a pair, the half that decodes has them."""
-        return {
-            launch: sum(a.upstream.frames.count for a in on if a.launch == launch)
-            for launch, on in self._by_launch.items()
-        }
+        return {launch: sum(a.received for a in on if a.launch == launch) for launch, on in self._by_launch.items()}
 
     def loads(self) -> dict[str, LaunchLoad]:
         """What each launch has of ours: streams, their tokens, the oldest's beginning, how fast it answers."""
@@ -421,7 +419,7 @@ class Core:
             rate, cache = self.prefills.told(launch)
             found[launch] = LaunchLoad(
                 streams=len(streams),
-                tokens=sum(s.state.committed for s in streams),
+                tokens=sum(len(s.tokens) for s in streams),
                 oldest_at_ms=min((s.started_ms for s in streams), default=0.0),
                 tokens_per_s=pace.tokens_per_s,
                 ttft_ms=pace.ttft_ms,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Sequence
 from functools import lru_cache
-from typing import Final
+from typing import Final, cast
 
 from tokenizers import Tokenizer
 from tokenizers.decoders import ByteLevel, DecodeStream
@@ -61,10 +61,12 @@ class Detokenizer:
         self._tokenizer = tokenizer
         self._context = list(prompt_ids[-CONTEXT:])
         self._skip = skip_special_tokens
-        self._stream: DecodeStream | None = DecodeStream(ids=self._context, skip_special_tokens=skip_special_tokens)
+        self._stream: DecodeStream | None = None
         self._pieces = None if ends else _pieces(tokenizer, skip_special_tokens)
         self._ready: Pieces | None = None  # the last id ended a character: the text of the next one is its own
-        self._behind = False  # the stream has not seen the last ids
+        if self._pieces is not None and prompt_ids and self._pieces[prompt_ids[-1]]:
+            self._ready = self._pieces
+        self._behind = True  # the stream has not seen the last ids
         self._stops = tuple(s for s in stops if s)
         self._trim = not no_stop_trim
         self._ends = ends
@@ -102,8 +104,10 @@ class Detokenizer:
             self._raw += len(piece)
             self._behind = True
             return self._show(self._pending + piece) if piece else ""
-        if pieces is not None and len(ids) > 1:
-            return "".join([self.feed((token,)) for token in ids])
+        if len(ids) > MANY and not self._ids:
+            self._ready = None  # one decoding for all of them is cheaper still
+        elif pieces is not None and len(ids) > 1:
+            return self._feed_runs(ids, pieces)
         if self._ends:
             ids = self._but_the_end(ids)
         self._ids.extend(ids)
@@ -112,6 +116,25 @@ class Detokenizer:
             return ""
         self._raw += len(fresh)
         return self._show(self._pending + fresh)
+
+    def _feed_runs(self, ids: Sequence[int], pieces: Pieces) -> str:
+        """Ids that are whole characters are joined, as many as follow each other; the others go one by one."""
+        texts = [*map(pieces.__getitem__, ids), None]
+        shown: list[str] = []
+        at = 0
+        while at < len(ids):
+            if self._ready is None or texts[at] is None:
+                shown.append(self.feed((ids[at],)))
+                at += 1
+                continue
+            end = texts.index(None, at)
+            text = "".join(cast("list[str]", texts[at:end]))
+            self._ids += ids[at:end]
+            self._raw += len(text)
+            self._behind = True
+            shown.append(self._show(self._pending + text))
+            at = end
+        return "".join(shown)
 
     def _but_the_end(self, ids: Sequence[int]) -> Sequence[int]:
         """Keep an id back that may be the last."""

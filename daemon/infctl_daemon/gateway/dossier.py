@@ -51,7 +51,7 @@ def dossier(stream: Stream) -> dict[str, Any]:
         "attempt": state.epoch.attempt,
         "priority": stream.caller.wishes.priority.value,
         "most_tokens": job.sampling.max_new,
-        "received": attempt.base + attempt.upstream.frames.count if attempt else state.committed,
+        "received": attempt.base + attempt.received if attempt else state.committed,
         "committed": state.committed,
         "shown": stream.shown,
         "written": [part.position for part in stream.parts],

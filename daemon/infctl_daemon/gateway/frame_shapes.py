@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import lru_cache
 from typing import Annotated, Any
 
@@ -27,7 +28,7 @@ read_object = msgspec.json.Decoder(dict[str, Any]).decode
 
 
 @lru_cache(maxsize=64)
-def ids_reader(vocab_size: int) -> msgspec.json.Decoder[list[int]]:
+def ids_reader(vocab_size: int) -> Callable[[bytes], list[int]]:
     """Checks each id while it reads it, which costs nothing more."""
     token = Annotated[int, msgspec.Meta(ge=0, lt=vocab_size)]
-    return msgspec.json.Decoder(list[token])
+    return msgspec.json.Decoder(list[token]).decode

@@ -16,8 +16,8 @@ import msgspec
 
 from infctl_daemon.gateway.frame_shapes import Meta, ids_reader, read_full, read_meta, read_object
 
-_BEGIN: Final = b'data: {"text":'
-_IDS: Final = b'"output_ids":['
+BEGIN: Final = b'data: {"text":'
+IDS: Final = b'"output_ids":['
 _COMMA: Final = ord(",")
 _ZERO: Final = ord("0")
 _META: Final = b'],"meta_info":'
@@ -58,27 +58,37 @@ class Frame:
 class FrameReader:
     """Turns the data lines of one attempt into frames. `count` ids were taken so far."""
 
-    __slots__ = ("_before", "_goes_on", "_id", "_ids", "_length", "_recent", "_vocab_size", "count", "keep_meta",
+    __slots__ = ("_before", "_id", "_length", "_recent", "_vocab_size", "count", "decode_ids", "goes_on", "keep_meta",
                  "last_meta")  # fmt: skip
 
     def __init__(self, vocab_size: int, *, keep_meta: bool = False) -> None:
         self.count = 0
         self._vocab_size = vocab_size
-        self._ids = ids_reader(vocab_size)
+        self.decode_ids = ids_reader(vocab_size)
         self._length = 0  # bytes of the ids that were taken, as they stood in the last frame
         self._recent = b""  # and their end
         self._id = ""  # the request's own, as its first frame says it
         self._before = 0  # the text, which grows, is not looked through again
-        self._goes_on = b""  # how the `meta_info` of this attempt begins while it has not ended
+        self.goes_on = b""  # how the `meta_info` of this attempt begins while it has not ended
         self.keep_meta = keep_meta
         self.last_meta: dict[str, Any] = {}
+
+    @property
+    def place(self) -> tuple[int, int, bytes]:
+        """For a lane: the offset from which the ids are looked for, how many bytes the known ones take, their end."""
+        return self._before, self._length, self._recent
+
+    def passed(self, count: int, before: int, length: int, recent: bytes) -> None:
+        """A lane has read `count` more ids, and stands at this `place`."""
+        self.count += count
+        self._before, self._length, self._recent = before, length, recent
 
     def next(self, data: bytes, begin: int, until: int) -> Frame | None:
         """Read a whole event (`data: {…}`) as most of them look; None: it is to be taken apart.
 
         It begins at `begin`; `until`, counted from the end, is where its `meta_info` ends.
         """
-        if self.keep_meta or data[begin : begin + len(_BEGIN)] != _BEGIN:
+        if self.keep_meta or data[begin : begin + len(BEGIN)] != BEGIN:
             return None
         if data.find(b"\n", begin) != len(data) + until + 1:
             return None  # it has more lines than its own
@@ -104,12 +114,12 @@ class FrameReader:
     def _fast(self, data: bytes, until: int) -> Frame | None:
         """`until`: where `meta_info` ends. What is behind it and no part of it makes its decoding fail."""
         # inside a JSON string every quote is escaped, so neither mark can be part of the text
-        at = data.find(_IDS, self._before)
+        at = data.find(IDS, self._before)
         recent = self._recent
-        cut = at + len(_IDS) + self._length
+        cut = at + len(IDS) + self._length
         if at < 0 or data[cut - len(recent) : cut] != recent:
             return None
-        goes_on, meta = self._goes_on, UNENDED
+        goes_on, meta = self.goes_on, UNENDED
         end = data.find(goes_on, cut) if goes_on else -1
         if end < 0:
             end = data.find(_META, cut)
@@ -118,7 +128,7 @@ class FrameReader:
             meta = read_meta(data[end + len(_META) : until])
             if not self._is_ours(meta):
                 return None
-            self._goes_on = _beginning(data, end) if meta.finish_reason is None else b""
+            self.goes_on = _beginning(data, end) if meta.finish_reason is None else b""
         start = self.count
         ids: list[int] = []
         if end > cut:
@@ -130,9 +140,9 @@ class FrameReader:
                 if said.isdigit() and said[0] != _ZERO and (token := int(said)) < self._vocab_size:
                     ids = [token]  # as nearly always
                 else:
-                    ids = self._ids.decode(b"[" + said + b"]")
+                    ids = self.decode_ids(b"[" + said + b"]")
             else:
-                ids = self._ids.decode(b"[" + fresh + b"]")
+                ids = self.decode_ids(b"[" + fresh + b"]")
             recent += fresh
             self._recent = recent if len(recent) <= 2 * RECENT else recent[-RECENT:]
             self._length += end - cut

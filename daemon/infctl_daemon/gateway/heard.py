@@ -15,10 +15,14 @@ class Heard:
         self.on_wake: Callable[[], None] = lambda: None
         self._now = now
 
-    def frame(self, launch: str) -> float:
-        """One came; returns the moment."""
+    def awake(self) -> float:
+        """Frames came; returns the moment."""
         now = self._now()
         if now > self.awake_until:
             self.on_wake()
-        self.last[launch] = now
+        return now
+
+    def frame(self, launch: str) -> float:
+        """One came; returns the moment."""
+        self.last[launch] = now = self.awake()
         return now

@@ -20,6 +20,7 @@ import structlog
 from infctl.domain.errors import LeaseLost, StoreError
 from infctl.ports.store import Get, Put, Store
 from infctl_daemon.gateway.fence import Fence
+from infctl_daemon.gateway.lull import Lull
 
 BATCH = 100
 AT_ONCE = 8  # transactions: a call costs more than its values do, and several share most of that
@@ -61,6 +62,7 @@ class Journal:
         self._turn = asyncio.Lock()  # who drains comes beside the writer: an old value must not overtake a newer one
         self._retry = 0.05
         self._room = 0  # more than the bound where only ends are left
+        self.lull = Lull()
         self.dropped = 0
         self.written = 0
         self.available = True
@@ -121,7 +123,11 @@ class Journal:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(LONGER):
                     await self._hurry.wait()
-            await asyncio.sleep(GATHER)
+            if self._hurry.is_set() or len(self._pending) >= BATCH * AT_ONCE:
+                await asyncio.sleep(GATHER)
+            else:
+                self.lull.then(self._hurry.set)
+                await self._hurry.wait()
             async with self._turn:
                 await self._flush()
 

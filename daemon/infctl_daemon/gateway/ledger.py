@@ -144,13 +144,17 @@ class Ledger:
 
     async def run(self) -> None:
         looked, pause = 0.0, self.settings.interval
+        due = self._now() + pause
         waiting: list[_Book] = []  # for their turn in this round
         while True:
-            await asyncio.sleep(pause)
+            await asyncio.sleep(due - self._now())
+            began = self._now()
+            await self._journal.lull.wait()
             if not waiting:
                 waiting = list(self._books.values())
                 turns = max(1, -(-len(waiting) // TOGETHER))
                 pause = max(self.settings.interval, len(waiting) / WRITES) / turns
+            due = began + pause
             self.flush(waiting[:TOGETHER])
             del waiting[:TOGETHER]
             if (now := self._now()) >= looked + LOOK_EVERY:

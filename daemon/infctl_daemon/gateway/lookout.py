@@ -22,6 +22,7 @@ class Lookout:
         self.reached = asyncio.Event()
         self._stream = stream
         self.position = position
+        stream.close_lane()
         stream.parts.append(self)
 
     def tokens(self, ids: Sequence[int], text: str, position: int, crc: int, note: str) -> None:

@@ -18,9 +18,9 @@ from infctl.domain.request_events import Break
 from infctl.domain.stall import Output, Still
 
 if TYPE_CHECKING:
+    from infctl_daemon.gateway.attempt import Attempt
     from infctl_daemon.gateway.core import Core
     from infctl_daemon.gateway.engines import EngineLoad
-    from infctl_daemon.gateway.stream import Attempt
 
 REST = 40.0  # seconds: daemons ask for an answer more often than that
 

@@ -21,7 +21,7 @@ from infctl_daemon.gateway.frames import Frame
 from infctl_daemon.gateway.upstream import End, Upstream, request_head
 
 if TYPE_CHECKING:
-    from infctl_daemon.gateway.stream import Attempt
+    from infctl_daemon.gateway.attempt import Attempt
 
 NOT_BY_PAIRS = "log probabilities of the prompt are not given by prefill/decode pairs"
 
@@ -66,6 +66,9 @@ class PrefillHalf:
         elif self._ends():
             attempt.core.breakers.worked(self.launch)
             attempt.stream.feed(ev.TransferDone(attempt.epoch, attempt.launch))
+
+    def on_calm(self, lanes: object, number: int) -> None:
+        """It has no tokens for anybody."""
 
     def on_end(self, end: End) -> None:
         if end.bug:

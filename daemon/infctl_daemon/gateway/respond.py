@@ -62,6 +62,7 @@ async def respond(
         raise
     finally:
         # a client that is gone ends up here by cancellation
+        answer.release()
         call.streams[0].core.partings.take(partial(_leave, call.streams, answer))
 
 

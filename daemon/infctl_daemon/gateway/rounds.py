@@ -18,17 +18,19 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from infctl_daemon.gateway.frames import Frame
+from infctl_daemon.gateway.heard import Heard
+from infctl_daemon.gateway.lane import LONG, Chunk, Lane
+from infctl_daemon.gateway.lull import Lull
 
 if TYPE_CHECKING:  # by name, and not by what they can do: compiled, that saves each call a search
     from infctl_daemon.gateway.answer import Answer
     from infctl_daemon.gateway.upstream import Upstream
 
-MOST: Final = 8  # sockets in a round: others get their turn in between
-FEW: Final = 2
+MOST: Final = 32  # sockets in a round: others get their turn in between
+FEW: Final = 3
 HURRY: Final = 0.02  # so many seconds after somebody new came, or was answered: tokens cost a third more then,
 SPARE: Final = 0.02  # so only who had nothing left to read within so many seconds can afford it
 PIECE: Final = 64 * 1024
-LONG: Final = 8 * 1024
 READABLE: Final[int] = select.EPOLLIN
 read: Final = os.read
 log = structlog.get_logger()
@@ -47,7 +49,10 @@ def _write(transport: asyncio.Transport, pieces: Pieces, size: int) -> None:
 class Rounds:
     """Of one event loop."""
 
-    def __init__(self) -> None:
+    def __init__(self, heard: Heard | None = None, lull: Lull | None = None) -> None:
+        self._lull = lull or Lull()
+        self._heard = heard or Heard(time.monotonic)
+        self._lanes: dict[int, Lane] = {}
         self._epoll: select.epoll | None = None
         self._taken: dict[int, tuple[Upstream, asyncio.Transport]] = {}
         self._mouths: list[Answer] = []
@@ -59,7 +64,8 @@ class Rounds:
         """From now on a plain socket is read here. The number is for `leave`, which comes before the socket closes."""
         if self._epoll is None:
             self._epoll = select.epoll()
-            asyncio.get_running_loop().add_reader(self._epoll.fileno(), self._round)
+            loop = asyncio.get_running_loop()
+            loop.add_reader(self._epoll.fileno(), loop.call_soon, self._round)  # after what else is there: it is newer
         transport.pause_reading()
         sock = transport.get_extra_info("socket")
         if sock.family != socket.AF_UNIX:
@@ -75,6 +81,8 @@ class Rounds:
 
     def leave(self, number: int) -> None:
         """Also where it was left before."""
+        if (lane := self._lanes.get(number)) is not None:
+            lane.close()
         if self._taken.pop(number, None) is not None:
             assert self._epoll is not None
             self._epoll.unregister(number)
@@ -95,29 +103,54 @@ class Rounds:
 
     def _round(self) -> None:
         assert self._epoll is not None
-        ears: list[Upstream] = []
-        pieces: list[bytes] = []
         now = time.monotonic()
         most = FEW if now < self._hurry_until and now < self._all_read + SPARE else MOST
         ready = self._epoll.poll(0, most)
+        self._lull.frames(now)
         if len(ready) < most:
             self._all_read = now
+        pieces: list[tuple[int, bytes]] = []
         for number, events in ready:
-            ear, transport = self._taken[number]
             if events == READABLE:
                 try:
-                    data = read(number, PIECE)
+                    if data := read(number, PIECE):
+                        pieces.append((number, data))
+                        continue
                 except (BlockingIOError, InterruptedError):
                     continue
-                if data:
-                    ears.append(ear)
-                    pieces.append(data)
-                    continue
+            _, transport = self._taken[number]
             self.leave(number)  # it ended or broke: its transport reads what is left, and tells how
             transport.resume_reading()
+        if others := self._by_lanes(pieces):
+            self._the_long_way([self._taken[number][0] for number, _ in others], [data for _, data in others])
+
+    def _by_lanes(self, pieces: list[tuple[int, bytes]]) -> list[tuple[int, bytes]]:
+        """Returns those that no lane took."""
+        now = self._heard.awake()  # first: after a long sleep no lane stays open
+        lanes, last = self._lanes, self._heard.last
+        chunks: list[tuple[Lane, Chunk]] = []
+        others: list[tuple[int, bytes]] = []
+        for number, data in pieces:
+            if (lane := lanes.get(number)) is not None:
+                try:
+                    chunk = lane.take(data, now)
+                except Exception as error:
+                    lane.broke(error)
+                    continue
+                if chunk is not None:
+                    last[lane.launch] = now
+                    chunks.append((lane, chunk))
+                    continue
+                lane.close()
+            others.append((number, data))
+        for lane, chunk in chunks:
+            lane.send(chunk)
+        return others
+
+    def _the_long_way(self, ears: list[Upstream], pieces: list[bytes]) -> None:
         late = self._late = []
         try:
-            self._hear(ears, pieces)
+            frames = self._hear(ears, pieces)
             for mouth in self._mouths:
                 try:
                     mouth.say()
@@ -129,8 +162,11 @@ class Rounds:
         for transport, answer, size in late:
             if not transport.is_closing():
                 _write(transport, answer, size)
+        for ear, frame in zip(ears, frames, strict=True):
+            if frame is not None:
+                ear.calm(self._lanes)
 
-    def _hear(self, ears: list[Upstream], pieces: list[bytes]) -> None:
+    def _hear(self, ears: list[Upstream], pieces: list[bytes]) -> list[Frame | None]:
         frames: list[Frame | None] = []
         for number in range(len(ears)):
             try:
@@ -147,3 +183,4 @@ class Rounds:
             except Exception as error:  # one connection's trouble, and not the others'
                 log.error("attempt.failed", exc_info=error)
                 ear.give_up()
+        return frames

@@ -1,9 +1,9 @@
 """Connections to engines that were opened in advance, so that a request does not wait for one.
 
 Kept true: each is used once, and never an old one: SGLang closes what has been idle for 5 s. There is one at most for
-an address, opened when the last one was taken, and none where nobody asks. What becomes of it before it is taken means
-nothing: whoever finds none connects, and is told what that says of the engine. One that ends after it was taken is as
-any other that ends without an answer.
+an address, opened when the engine begins an answer, and none where nobody asks. What becomes of it before it is taken
+means nothing: whoever finds none connects, and is told what that says of the engine. One that ends after it was taken
+is as any other that ends without an answer.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Spares:
     def renew(self, host: str, port: int) -> None:
         """One was taken, or none was there."""
         at = host, port
-        if at not in self._opening:
+        if at not in self._opening and at not in self._ready:
             self._opening[at] = asyncio.get_running_loop().create_task(self._open(at))
 
     def close(self) -> None:

@@ -12,7 +12,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import structlog
 
@@ -20,25 +20,24 @@ from infctl.domain import request as machine
 from infctl.domain import request_events as ev
 from infctl.domain.ids import Epoch, engine_rid
 from infctl.domain.model import Contract
-from infctl.domain.request_events import Break, ErrorType
+from infctl.domain.request_events import ErrorType
 from infctl_daemon.gateway.answer import Part
 from infctl_daemon.gateway.asked import Job
-from infctl_daemon.gateway.breaks import of_abort, of_end, report
+from infctl_daemon.gateway.attempt import Attempt
 from infctl_daemon.gateway.caller import Caller
 from infctl_daemon.gateway.detok import Detokenizer
-from infctl_daemon.gateway.errors import A_BUG, first_line
-from infctl_daemon.gateway.frames import UNENDED, Frame
+from infctl_daemon.gateway.errors import A_BUG
+from infctl_daemon.gateway.frames import Frame
 from infctl_daemon.gateway.history import History, Tried
 from infctl_daemon.gateway.hold import Hold
-from infctl_daemon.gateway.prefill_half import PrefillHalf
+from infctl_daemon.gateway.lane import UNREAD, Lane
 from infctl_daemon.gateway.sse import Reader, crc_of
-from infctl_daemon.gateway.upstream import End, Upstream
+from infctl_daemon.gateway.surface_generate import GenerateSurface
 from infctl_daemon.gateway.wishes import JournalMode
 
 if TYPE_CHECKING:
     from infctl_daemon.gateway.core import Core
 
-UNREAD: Final = 256  # tokens whose text is made together: no more, as frames wait meanwhile
 log = structlog.get_logger()
 _step: Final = machine.step
 _straight: Final = machine.straight
@@ -50,7 +49,10 @@ def _nobody(term: int) -> None:
 
 
 class Stream:
-    """`tokens` are the committed ids; `positions` of readers point into them."""
+    """`tokens` are the committed ids; `positions` of readers point into them.
+
+    While it has a `lane`, only `tokens` keeps up by itself; `state` and `read` bring the rest up to date.
+    """
 
     def __init__(
         self,
@@ -69,6 +71,7 @@ class Stream:
         self.job = job
         self.parts: list[Reader] = []
         self.shows_meta = False  # what the engine says beside the tokens has a place in what clients get
+        self.lane: Lane | None = None
         self.hold: Hold | None = None
         self.journal = JournalMode.OFF
         self.fence = core.fence(state, lambda term: self.feed(ev.TermSeen(term)))
@@ -96,7 +99,7 @@ class Stream:
         self.started_ms = time.time() * 1000.0
         self.note = ""
         self.ended = asyncio.Event()
-        self._detok = detokenizer
+        self.detok = detokenizer
         self._repeats: Part | None = None  # the only reader, where it gets what the engine says as it is
         self._unread = 0  # tokens that were only repeated: nobody has made their text
         self._told: dict[str, Any] = {}
@@ -112,6 +115,8 @@ class Stream:
     @property
     def state(self) -> machine.Request:
         """What the machine knows of the request."""
+        if self.lane is not None:
+            self.lane.book()
         if self._ahead:
             self._state, self._ahead = machine.grown(self._state, self._state.committed + self._ahead), 0
         return self._state
@@ -122,6 +127,7 @@ class Stream:
 
     def feed(self, event: ev.RequestEvent) -> None:
         """Let the machine decide on `event` and carry out what it says."""
+        self.close_lane()
         if self._busy:
             self._queue.append(event)
             return
@@ -131,7 +137,7 @@ class Stream:
             while self._queue:
                 self._one(self._queue.popleft())
         except Exception as error:
-            self._failed(error)
+            self.failed(error)
         finally:
             self._busy = False
 
@@ -158,15 +164,15 @@ class Stream:
                 self._unread += len(ids)
                 reader.repeat(frame, len(self.tokens), self.crc)
                 if self._unread >= UNREAD:
-                    self._read()
+                    self.read()
             else:
-                self._read()
+                self.read()
                 self._take(ids)
-                self._tell(ids, self._detok.feed(ids))
+                self._tell(ids, self.detok.feed(ids))
             while self._queue:
                 self._one(self._queue.popleft())
         except Exception as error:
-            self._failed(error)
+            self.failed(error)
         finally:
             self._busy = False
         return True
@@ -174,21 +180,47 @@ class Stream:
     def _choose(self, *, whole: bool) -> None:
         """Whether the text of the next tokens is needed. `whole`: the engine's frames have all of the answer."""
         only = self.parts[0] if len(self.parts) == 1 else None
-        plain = whole and self._detok.plain and not self.note
+        plain = whole and self.detok.plain and not self.note
         chosen = only if plain and isinstance(only, Part) and only.repeats else None
         if chosen is not self._repeats:
-            self._read()
+            self.read()
             self._repeats = chosen
 
-    def _read(self) -> None:
+    def open_lane(self, attempt: Attempt, lanes: dict[int, Lane], number: int) -> None:
+        """Where `grow` would take the attempt's next frames, for one client who has all so far."""
+        known, parts, frames = self._goes_on, self.parts, attempt.upstream.frames
+        if known is None or known[0] is not self._state or known[1] is not attempt.epoch:
+            return
+        if len(parts) != 1 or self.hold is not None or self.note or attempt.base + frames.count != len(self.tokens):
+            return
+        part = parts[0]
+        if isinstance(part, Part) and (transport := part.clear_socket()) is not None:
+            self._choose(whole=not attempt.base)
+            ending = cast("GenerateSurface", part.surface).ending if self._repeats is not None else b""
+            Lane(lanes, number, frames, self, part, transport, ending)
+
+    def close_lane(self) -> None:
+        if self.lane is not None:
+            self.lane.close()
+
+    def passed(self, count: int, crc: int, heard_at: float) -> None:
+        """Its lane has added so many to `tokens`."""
+        self._ahead += count
+        self.crc, self.heard_at = crc, heard_at
+        if self._repeats is not None:
+            self._unread += count
+
+    def read(self) -> None:
         """Make the text that was not needed before."""
+        if self.lane is not None:
+            self.lane.book()
         if self._unread:
             ids, self._unread = self.tokens[-self._unread :], 0
-            text = self._detok.feed(ids)
+            text = self.detok.feed(ids)
             if self._repeats in self.parts:
                 self._repeats.read(ids, text)
 
-    def _failed(self, error: Exception) -> None:
+    def failed(self, error: Exception) -> None:
         """A bug of ours ends this stream, which may be in any state, and nothing else."""
         log.error("stream.failed", stream=self.id, exc_info=error)
         self._queue.clear()
@@ -251,15 +283,15 @@ class Stream:
 
     def _deliver(self, effect: ev.Deliver) -> None:
         ids = self._frame_ids
-        self._read()
+        self.read()
         if effect.skip or effect.count != len(ids):
             ids = ids[effect.skip : effect.skip + effect.count]
         self._take(ids)
         if (known := self.job.logprobs) is None:
-            text = self._detok.feed(ids)
+            text = self.detok.feed(ids)
         else:
             known.commit(effect.skip, effect.count)
-            text, offsets = self._detok.feed_each(ids)
+            text, offsets = self.detok.feed_each(ids)
             known.offsets += offsets
         self._tell(ids, text)
 
@@ -292,14 +324,14 @@ class Stream:
         self.tokens, self.crc = tokens, crc_of(tokens)
         known = self.job.logprobs
         if known is None or len(known.offsets) == len(tokens):
-            self._detok.feed(tokens)
+            self.detok.feed(tokens)
         else:
-            known.offsets = self._detok.feed_each(tokens)[1]
+            known.offsets = self.detok.feed_each(tokens)[1]
 
     def finished(self, reason: str, matched: str | int | None) -> None:
-        self._read()
+        self.read()
         self.finish_reason, self._matched = reason, matched
-        self._rest = self._detok.finish(matched)
+        self._rest = self.detok.finish(matched)
 
     def pause(self) -> None:
         """No more tokens come; nothing is decided yet."""
@@ -324,12 +356,13 @@ class Stream:
     @property
     def text(self) -> str:
         """What may be shown of the committed tokens; without what came with the end."""
-        self._read()
-        text = self._detok.text
+        self.read()
+        text = self.detok.text
         return text[: len(text) - len(self._rest)] if self._rest else text
 
     def show(self, part: Part, position: int = 0) -> None:
         """Let `part` follow from `position` on: it gets at once what is committed, and the end if that was reached."""
+        self.close_lane()
         tokens, text, crc, hold = self.tokens, self.text, self.crc, self.hold
         if hold is not None:
             tokens, text, crc = tokens[: hold.count], text[: hold.length], hold.crc
@@ -337,7 +370,7 @@ class Stream:
             part.hear(self._told)
         if position:
             known = tokens[:position]
-            before = text if position == len(tokens) else self._detok.again(known)
+            before = text if position == len(tokens) else self.detok.again(known)
             part.knows(known, before)
             text = text[len(before) :]
         if position < len(tokens):
@@ -360,8 +393,8 @@ class Stream:
     @property
     def whole_text(self) -> str:
         """With what came with the end."""
-        self._read()
-        return self._detok.text
+        self.read()
+        return self.detok.text
 
     @property
     def shown(self) -> int:
@@ -370,6 +403,7 @@ class Stream:
 
     def held(self, more: Callable[[], None]) -> Hold:
         """From now on readers are told only what the hold releases."""
+        self.close_lane()
         self.hold = Hold(self.parts, len(self.tokens), self.crc, len(self.text), more)
         return self.hold
 
@@ -391,7 +425,7 @@ class Stream:
             self.attempt.close()
             self.attempt = None
         self.history.left(self.state.lost, self.core.now(), self.heard_at)
-        if self.tokens and (stop := self._detok.stopped(self.tokens)):
+        if self.tokens and (stop := self.detok.stopped(self.tokens)):
             # its last gateway had the token, and was gone before it heard or wrote that this was the end
             self._matched = stop
             self.feed(ev.NothingLeft(epoch, "stop"))
@@ -476,113 +510,3 @@ class Stream:
             fields["frozen_ms"] = round(time.time() * 1000.0 - self._frozen_at_ms, 3)
         self.core.tell.announce(kind, f"stream/{self.id}", said.launch, said.message, fields)
         self.core.chronicle.told(self, said)
-
-
-class Attempt:
-    """One try on one launch: feeds the stream with what the engine says, stamped with its epoch and launch.
-
-    On a pair that is the decode half; `prefill` is the other one.
-    """
-
-    __slots__ = ("_closed", "_finish", "_heard", "_hears", "base", "core", "epoch", "launch", "prefill", "silent",
-                 "stream", "upstream")  # fmt: skip
-
-    def __init__(
-        self,
-        core: Core,
-        stream: Stream,
-        epoch: Epoch,
-        launch: str,
-        base: int,
-        head: bytes,
-        body: bytes,
-        vocab_size: int,
-    ) -> None:
-        self.core = core
-        self._heard = core.heard
-        self.stream = stream
-        self.epoch = epoch
-        self.launch = launch
-        self.base = base
-        self.prefill: PrefillHalf | None = None
-        self.silent = True  # no token came yet
-        self._closed = False
-        self._finish: dict[str, Any] | None = None
-        self._hears = (stream.shows_meta and stream.contract is Contract.NONE) or stream.job.logprobs is not None
-        self.upstream = Upstream(self, head, body, vocab_size, keep_meta=self._hears)
-
-    def on_frame(self, frame: Frame) -> None:
-        now = self._heard.frame(self.launch)
-        stream = self.stream
-        meta = frame.meta
-        if (meta is UNENDED or (meta is not None and meta.finish_reason is None)) and not self._hears:
-            if ids := frame.ids:
-                start = self.base + frame.start
-                if not stream.grow(self.epoch, self.launch, start, frame):
-                    stream._frame_ids = ids
-                    stream.feed(ev.TokensArrived(self.epoch, self.launch, start, len(ids)))
-                stream.heard_at = now
-            return
-        if meta is not None and meta.finish_reason is not None and meta.finish_reason.get("type") == "abort":
-            # its ids are not to be trusted: SGLang fills in a 0 where a prompt was refused
-            self._finished(meta.finish_reason)
-            return
-        ids = frame.ids
-        if self._hears:
-            told = self.upstream.frames.last_meta
-            stream.hear(told)
-            if (known := stream.job.logprobs) is not None:
-                known.hear(told, frame.start, ids)
-        if ids:
-            stream._frame_ids = ids
-            stream.feed(ev.TokensArrived(self.epoch, self.launch, self.base + frame.start, len(ids)))
-            stream.heard_at = now
-        if frame.error is not None:
-            self._broken(Break.ERROR_FRAME, first_line(str(frame.error.get("message", frame.error))))
-            return
-        if meta is not None and meta.finish_reason is not None and not self._closed:
-            self._finished(meta.finish_reason)
-
-    def _finished(self, reason: dict[str, Any]) -> None:
-        kind = reason.get("type")
-        if kind == "abort":
-            self._broken(*of_abort(reason))
-            return
-        total = self.base + self.upstream.frames.count
-        matched = reason.get("matched")
-        self.stream._matched = matched if isinstance(matched, str | int) else None
-        self._release()
-        self.core.breakers.worked(self.launch)
-        self.stream.feed(ev.AttemptFinished(self.epoch, self.launch, str(kind), total))
-
-    def on_end(self, end: End) -> None:
-        if end.bug:
-            self.stream.feed(ev.GatewayFailed(end.why))
-        else:
-            self._broken(*of_end(end))
-
-    def _broken(self, kind: Break, why: str) -> None:
-        if self._closed:
-            return
-        self._release()
-        report(self.core, self.stream, self.epoch, self.launch, kind, why)
-
-    def _release(self) -> None:
-        if not self._closed:
-            self._closed = True
-            self.core.attempt_ended(self)
-
-    def close(self) -> None:
-        """End the connection; nothing of this attempt reaches the stream any more."""
-        finished = self._closed
-        self._release()
-        self.upstream.close(gently=finished)
-        if self.prefill is not None:
-            self.prefill.close()
-            self.prefill = None  # it knows us, too: both would stay until garbage is looked for
-
-    @property
-    def launches(self) -> tuple[str, ...]:
-        """Those that it needs now."""
-        first = self.prefill
-        return (self.launch,) if first is None or not first.open else (self.launch, first.launch)

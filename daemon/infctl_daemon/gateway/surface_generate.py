@@ -9,7 +9,7 @@ import msgspec
 
 from infctl_daemon.gateway.asked import Bundle, Job
 from infctl_daemon.gateway.frames import Frame
-from infctl_daemon.gateway.rounds import LONG
+from infctl_daemon.gateway.lane import LONG
 from infctl_daemon.gateway.sse import DONE, MARK, data, encode, tail
 from infctl_daemon.gateway.usage import Usage
 
@@ -74,6 +74,11 @@ class GenerateSurface:
     @property
     def repeats(self) -> bool:
         return bool(self._head) and not self._engine_meta
+
+    @property
+    def ending(self) -> bytes:
+        """What `repeat` says behind the ids, as a format for their count (twice) and their digest."""
+        return self._head.replace(b"%", b"%%") + b"%d" + self._end + MARK
 
     def repeat(self, frame: Frame, count: int, crc: int, comment: str) -> Sequence[bytes | memoryview]:
         """As `tokens`, in pieces: a frame with all `count` ids, whose text nobody has looked at. It is told to `tokens`

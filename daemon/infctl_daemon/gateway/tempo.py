@@ -69,7 +69,7 @@ class Tempo:
         return quantile([seconds for _, seconds in known.between], 0.5) if known else None
 
     def _of(self, launch: str) -> _Launch:
-        return self._launches.setdefault(launch, _Launch())
+        return self._launches.get(launch) or self._launches.setdefault(launch, _Launch())
 
     def paces(self, running: Mapping[str, int], now: float) -> dict[str, Pace]:
         """Of every launch that was heard within the window; `running`: tokens of the attempts that go on, by launch."""

@@ -9,6 +9,8 @@ from __future__ import annotations
 import asyncio
 import ssl
 import time
+from collections.abc import Callable
+from functools import partial
 from typing import Final, Protocol, cast
 
 import httptools
@@ -18,6 +20,7 @@ from infctl.domain.tls_failure import explain
 from infctl.domain.trace_context import TraceParent
 from infctl_daemon.gateway.errors import A_BUG
 from infctl_daemon.gateway.frames import BadFrame, Frame, FrameReader
+from infctl_daemon.gateway.lane import Lane
 from infctl_daemon.gateway.rounds import Rounds
 from infctl_daemon.gateway.spares import Spares
 
@@ -35,6 +38,9 @@ class AttemptListener(Protocol):
     """Who is told. `on_end` comes exactly once, last; never after `Upstream.close`."""
 
     def on_frame(self, frame: Frame) -> None: ...
+
+    def on_calm(self, lanes: dict[int, Lane], number: int) -> None:
+        """Frames come one by one, and the last one is dealt with: a lane may take the next. Only in rounds."""
 
     def on_end(self, end: End) -> None: ...
 
@@ -69,6 +75,7 @@ class Upstream:
         "_listener",
         "_parser",
         "_payload",
+        "_renew",
         "_rests_until",
         "_rounds",
         "_scanned",
@@ -95,6 +102,7 @@ class Upstream:
         self._done = False
         self._chunk_over = self._between = False  # the parser stands between two chunks
         self._rounds: Rounds | None = None
+        self._renew: Callable[[], None] | None = None
         self._taken: int | None = None
         self._rests_until = 0.0
         self.frames = FrameReader(vocab_size, keep_meta=keep_meta)
@@ -112,11 +120,10 @@ class Upstream:
         """
         self._rounds = None if tls else rounds
         if not tls and spares is not None:
+            self._renew = partial(spares.renew, host, port)
             if (ready := spares.take(host, port)) is not None:
                 ready.set_protocol(cast("asyncio.Protocol", self))
                 self.connection_made(ready)
-            spares.renew(host, port)
-            if ready is not None:
                 return
         self._task = asyncio.get_running_loop().create_task(self._connect(host, port, tls))
         self._await_connection(TLS_TIMEOUT if tls else CONNECT_TIMEOUT)
@@ -220,6 +227,11 @@ class Upstream:
         except Exception as error:
             self._failed(error)
 
+    def calm(self, lanes: dict[int, Lane]) -> None:
+        """After the round of a frame that `one_frame` could read."""
+        if self._listener is not None and self._taken is not None:
+            self._listener.on_calm(lanes, self._taken)
+
     def give_up(self) -> None:
         if self._transport is not None:
             self._transport.abort()
@@ -247,6 +259,8 @@ class Upstream:
     def on_headers_complete(self) -> None:
         assert self._parser is not None
         self._status = self._parser.get_status_code()
+        if self._renew is not None:
+            self._renew()  # not before: the engine would take that connection in first, and then this request
 
     def on_chunk_header(self) -> None:
         self._chunk_over = False

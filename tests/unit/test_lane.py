@@ -1,0 +1,253 @@
+"""A client cannot tell whether its frames took a lane, whatever the engine sends and whatever happens meanwhile."""
+
+import asyncio
+import fcntl
+import json
+import socket
+import time
+from contextlib import asynccontextmanager, suppress
+from types import SimpleNamespace
+
+import pytest
+import uvloop
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from infctl.domain import request_events as ev
+from infctl.domain.ids import Epoch
+from infctl_daemon.gateway.answer import Answer
+from infctl_daemon.gateway.attempt import Attempt
+from infctl_daemon.gateway.heard import Heard
+from infctl_daemon.gateway.lane import LONG, UNREAD
+from infctl_daemon.gateway.lookout import Lookout
+from infctl_daemon.gateway.rounds import Rounds
+from infctl_daemon.gateway.sse import crc_of
+from tests.unit.test_detok import TOKENIZER, ids_of
+from tests.unit.test_readers import BUNDLE, FORMS, Reader, stream_of
+from tests.unit.test_upstream import HEAD
+
+
+def chunk(body: bytes) -> bytes:
+    return b"%x\r\n%b\r\n" % (len(body), body)
+
+
+def event(ids: list[int]) -> bytes:
+    text = TOKENIZER.decode(ids).rstrip("\ufffd")
+    said = {"text": text, "output_ids": ids, "meta_info": {"id": "r1", "finish_reason": None, "n": len(ids)}}
+    return b"data: %b\n\n" % json.dumps(said, separators=(",", ":"), ensure_ascii=False).encode()
+
+
+class Watched(Attempt):
+    """Notes how its connection ended, instead of looking for another worker."""
+
+    lanes, why = True, ""
+
+    def on_calm(self, lanes, number):
+        if self.lanes:
+            super().on_calm(lanes, number)
+
+    def on_end(self, end):
+        self.why = end.why
+
+
+class Road:
+    """One stream between two real sockets. `ids` is what the engine has said, `got` what the client has read."""
+
+    async def open(self, kind, lanes, stops):
+        loop = asyncio.get_running_loop()
+        self.ids, self.got = [], b""
+        stream = self.stream = stream_of(stops)
+        stream.launch, stream.core.attempt_ended = "a-1", lambda attempt: None
+        self.heard = stream.core.heard = Heard(time.monotonic)
+        self.rounds = Rounds(self.heard)
+        self.engine, inward = socket.socketpair()
+        self.client, outward = socket.socketpair()
+        self.client.setblocking(False)
+        outward.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
+        self.transport, _ = await loop.create_connection(asyncio.Protocol, sock=outward)
+        self.answer = Answer(FORMS[kind](), BUNDLE, rounds=self.rounds)
+        stream.show(self.answer.join("r1", stream.job))
+        self.answer.expect(SimpleNamespace(transport=self.transport, begin=bytes))
+        attempt = self.attempt = stream.attempt = Watched(stream.core, stream, Epoch(1, 1), "a-1", 0, b"", b"", 256)
+        attempt.lanes, attempt.upstream._rounds = lanes, self.rounds
+        await loop.create_connection(lambda: attempt.upstream, sock=inward)
+        await self.send(HEAD)
+        for token in ids_of("one"):
+            await self.say([token])
+        assert (stream.lane is not None) == lanes
+
+    async def send(self, data, *, read=True):
+        with suppress(ConnectionError):
+            self.engine.sendall(data)
+        while True:
+            for _ in range(6):
+                await asyncio.sleep(0)
+            try:
+                if not read or not (more := self.client.recv(1 << 20)):
+                    return
+            except BlockingIOError:
+                return
+            self.got += more
+
+    def next(self, ids):
+        self.ids += ids
+        return chunk(event(self.ids))
+
+    async def say(self, ids, **how):
+        await self.send(self.next(ids), **how)
+
+    def outcome(self):
+        stream = self.stream
+        counts = self.attempt.received, stream.state.committed, self.answer.usage()
+        return self.got, self.answer._last, stream.tokens, counts, stream.crc, stream.text, self.attempt.why
+
+
+@asynccontextmanager
+async def road_of(kind="generate", *, lanes=True, stops=()):
+    road = Road()
+    await road.open(kind, lanes, stops)
+    try:
+        yield road
+    finally:
+        road.stream._close()
+        road.transport.abort()
+        await road.send(b"", read=False)
+        road.engine.close()
+        road.client.close()
+    assert road.stream.lane is None and not road.rounds._lanes
+
+
+async def alike(kind, play, stops=()):
+    outcomes = []
+    for lanes in (True, False):
+        async with road_of(kind, lanes=lanes, stops=stops) as road:
+            outcomes.append((await play(road), *road.outcome()))
+    assert outcomes[0] == outcomes[1]
+
+
+WAYS = ["each", "each", "together", "two", "split", "again", "look", "join", "lookout", "hold", "cancel", "fail"]
+
+
+@settings(max_examples=150, deadline=None)
+@given(
+    kind=st.sampled_from(sorted(FORMS)),
+    stops=st.sampled_from([[], ["STOP"]]),
+    steps=st.lists(st.tuples(st.sampled_from(WAYS), st.text('a %"\n😀ST', min_size=2, max_size=4)), max_size=8),
+)
+def test_the_same_bytes_arrive_with_a_lane_and_without(kind, stops, steps):
+    async def play(road):
+        stream, seen = road.stream, []
+        for way, text in steps:
+            ids = ids_of(text)
+            match way:
+                case "together":
+                    await road.say(ids)
+                case "two":
+                    await road.send(road.next(ids[:1]) + road.next(ids[1:]))
+                case "split":
+                    data = road.next(ids)
+                    await road.send(data[:30])
+                    await road.send(data[30:])
+                case "again":
+                    await road.say([])
+                case "look":
+                    seen.append((stream.state.committed, stream.text))
+                case "join":
+                    other = Reader("completion")
+                    stream.show(other.part)
+                    await road.say(ids)
+                    other.read()
+                    seen.append((other.ids, other.text, other.marks))
+                    del stream.parts[1:]
+                case "lookout":
+                    lookout = Lookout(stream, len(stream.tokens) + 1)
+                    await road.say(ids)
+                    seen.append(lookout.reached.is_set())
+                    stream.parts.remove(lookout)
+                case "hold":
+                    hold = stream.held(lambda: None)
+                    await road.say(ids)
+                    seen.append((road.got, hold.crc))
+                    hold.release(len(stream.tokens))
+                    stream.hold = None
+                case "cancel":
+                    stream.feed(ev.CancelRequested("client"))
+                case "fail":
+                    road.answer.fail(ev.ErrorType.UNAVAILABLE, "this gateway stops")
+            for token in ids:
+                await road.say([token])
+        return seen
+
+    uvloop.run(alike(kind, play, stops))
+
+
+@pytest.mark.parametrize("kind", ["generate", "chat"])
+@pytest.mark.parametrize(
+    ("good", "bad"),
+    [
+        *(
+            (b",77]", ids)
+            for ids in (b",256]", b",-1]", b",077]", b",7.5]", b",]", b"77]", b',"7"]', b",\xff]", b",\n7]")
+        ),
+        (b'"id":"r1"', b'"id":"r2"'),
+        (b'"text":"', b'"text":"\n\nid: 9'),
+        (b'"text":"', b'"text":"\rid: 9'),
+        (b"data: ", b"event:"),
+        (b'ids":[', b'ids":[1,'),
+        (b'ids":[%d' % ids_of("o")[0], b'ids":[%d' % ids_of("p")[0]),
+        (b"}\n\n", b"}\n"),
+    ],
+)
+async def test_a_lane_lets_nothing_pass_that_the_long_way_would_not(kind, good, bad):
+    async def play(road):
+        said = event([*road.ids, 77])
+        assert good in said
+        await road.send(chunk(said.replace(good, bad)))
+
+    await alike(kind, play)
+
+
+@pytest.mark.parametrize("length", [UNREAD, LONG])
+async def test_what_a_full_socket_does_not_take_follows_in_order_and_the_lane_opens_again(length):
+    async def play(road):
+        await road.say(ids_of("a") * length)
+        while not road.transport.get_write_buffer_size():
+            await road.say([70], read=False)
+        assert road.stream.lane is None
+        await road.say([71], read=False)
+        await road.send(b"")
+        await road.say([72])
+        assert road.got.endswith(b"id: %d-%08x\n\n\r\n" % (len(road.ids), crc_of(road.ids)))
+        assert length == LONG or (road.stream.lane is not None) == road.attempt.lanes
+
+    await alike("generate", play)
+
+
+async def test_nothing_is_written_to_who_has_the_socket_number_of_a_client_that_is_gone():
+    async with road_of() as road:
+        number = road.transport.get_extra_info("socket").fileno()
+        ours, stranger = socket.socketpair()
+        road.transport.abort()
+        await road.send(b"")
+        with ours, stranger, socket.socket(fileno=fcntl.fcntl(ours, fcntl.F_DUPFD, number)) as same:
+            assert same.fileno() == number
+            await road.say([70])
+            with pytest.raises(BlockingIOError):
+                stranger.recv(1, socket.MSG_DONTWAIT)
+
+
+async def test_a_gateway_that_stood_still_says_nothing_before_it_knows_whose_the_stream_is():
+    async with road_of() as road:
+        before = road.got
+        road.heard.awake_until, road.heard.on_wake = 0.0, lambda: road.stream.held(lambda: None)
+        await road.say([70])
+        assert road.got == before and road.stream.tokens == road.ids
+
+
+async def test_frames_in_a_lane_are_signs_of_life_and_their_text_is_not_left_to_pile_up():
+    async with road_of() as road:
+        lane, began = road.stream.lane, time.monotonic()
+        for _ in range(10):
+            await road.say([70] * (UNREAD // 4))
+        assert road.stream.lane is lane and road.heard.last["a-1"] > began
+        assert len(road.stream.detok.text) >= len(road.ids) - UNREAD
