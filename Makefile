@@ -108,8 +108,8 @@ completions: $(STAMP) ## Write completion scripts, help pages, docs/cli.md, docs
 	INFCTL_UPDATE_GOLDEN=1 $(BIN)/pytest -q tests/cli/test_help.py tests/cli/test_completion.py tests/hygiene/test_metrics_page.py -k 'page or words or manual or shipped'
 
 .PHONY: bench
-bench: $(STAMP) ## Measurements (ARGS='NAME --quick --json'; without ARGS: the list)
-	@$(BIN)/python -m bench.run $(ARGS)
+bench: $(STAMP) ## The gateway beside other routers, with verdicts (ARGS='NAME --quick --json': one measurement; ARGS=--help: the list)
+	@$(BIN)/python -m bench.run $(if $(filter-out --quick --json,$(firstword $(ARGS))),,targets) $(ARGS)
 
 .PHONY: peers
 peers: ## Install the routers that `make bench ARGS=gateway` measures beside ours (about 600 MB, cached)

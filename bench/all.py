@@ -25,8 +25,8 @@ SECONDS = 90.0
 AT_ONCE = 3
 TAIL = 2000  # characters of what a bench said last
 # the shortest first, so that most of them have their turn on a slow machine, too
-EACH = ("frames", "sim_frames", "start", "bursts", "cli", "journal", "metrics", "scale", "gateway", "gpu",
-        "takeover", "streams", "recovery --only ranks", "recovery --only crowd", "recovery --only beside",
+EACH = ("frames", "gateway", "sim_frames", "start", "bursts", "cli", "journal", "metrics", "scale", "gpu",
+        "takeover", "streams", "recovery --only ranks", "recovery --only crowd", "targets",
         "overload", "noded", "tui", "store")  # fmt: skip
 SAID = re.compile(r"^[\w.]*(Error|Exception|Interrupt)\b")  # the last line of a traceback
 # what is wrong with a program; but something that is missing (None) may just not have come in time

@@ -1,27 +1,25 @@
 """Clients of one router, for as little CPU as asyncio can do it with: N streams at once, and what their frames tell.
 
 A process for one measurement. All streams open together; once each has its first frame the window begins, at whose
-ends the CPU time of the processes in question is read here, so that frames and time belong together. Behind it come
-requests for one token, one after the other beside the streams: how long a new client waits under this load.
+ends the CPU time of the processes in question is read here, so that frames and time belong together. The streams go on
+until standard input ends: `measure` asks for first tokens beside them.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
-import random
 import sys
 import time
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
+
+import uvloop
 
 from bench.envelope import quantile
+from bench.first_token import FRAME, probe
 
-PROBES = 150  # at most, and no longer than PROBING times as many seconds as were counted
-PROBING = 1.5
-PROBE_EVERY = 0.01, 0.02  # seconds, drawn: one that kept step with the engine would always or never just miss it
-FRAME = b"data: {"
 TAIL = 500  # bytes that are kept of what came last
 
 
@@ -40,6 +38,8 @@ class Load:
     streams: int
     seconds: float
     counted: dict[str, list[int]] = field(default_factory=dict)
+    step: float = 0.01  # seconds from one of the engine's steps to the next
+    probing: float = 3.0  # seconds of requests for one token
     timeout: float = 60.0
 
 
@@ -49,11 +49,10 @@ _read = bytearray(256 * 1024)  # by all of them: asyncio's other protocols get n
 class Reader(asyncio.BufferedProtocol):
     """Counts frames; keeps the time between two that arrived."""
 
-    __slots__ = ("closed", "first", "frames", "gaps", "last", "request", "sent", "tail", "transport")
+    __slots__ = ("first", "frames", "gaps", "last", "request", "sent", "tail", "transport")
 
-    def __init__(self, request: bytes, closed: asyncio.Event | None = None) -> None:
+    def __init__(self, request: bytes) -> None:
         self.request = request
-        self.closed = closed
         self.frames = 0
         self.sent = self.first = self.last = 0.0
         self.gaps: list[float] = []
@@ -61,8 +60,7 @@ class Reader(asyncio.BufferedProtocol):
         self.transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        assert isinstance(transport, asyncio.Transport)
-        self.transport = transport
+        self.transport = transport = cast("asyncio.Transport", transport)  # uvloop's are none by name
         self.sent = time.monotonic()
         transport.write(self.request)
 
@@ -80,10 +78,6 @@ class Reader(asyncio.BufferedProtocol):
         else:
             self.first = now
         self.last = now
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        if self.closed is not None:
-            self.closed.set()
 
 
 def request(load: Load, number: int, **more: Any) -> bytes:
@@ -120,10 +114,8 @@ async def run(load: Load) -> dict[str, Any]:
     after, seconds = _cpu(load.counted), time.monotonic() - began
     frames = sum(r.frames for r in readers) - frames
     gaps = [gap for r in readers for gap in r.gaps]
-    waits: list[float] = []
-    until = time.monotonic() + PROBING * load.seconds
-    while len(waits) < PROBES and (time.monotonic() < until or not waits):
-        waits.append(await _probe(load, len(waits)))
+    print("counted", flush=True)
+    await asyncio.to_thread(sys.stdin.read)
     cut = sum(r.transport is None or (r.transport.is_closing() and b"[DONE]" not in r.tail) for r in readers)
     for reader in readers:
         if reader.transport is not None:
@@ -134,33 +126,37 @@ async def run(load: Load) -> dict[str, Any]:
         "cut": cut,
         "cpu_us": {part: (after[part] - before[part]) * 1e6 / frames for part in after},
         "cpu_share": {part: (after[part] - before[part]) / seconds for part in after},
-        "ttft_p50_ms": quantile(waits, 0.5) * 1000.0,
+        "opening_ttft_p50_ms": quantile([r.first - r.sent for r in readers], 0.5) * 1000.0,
         "itl_p50_ms": quantile(gaps, 0.5) * 1000.0,
         "itl_p99_ms": quantile(gaps, 0.99) * 1000.0,
     }
 
 
-async def _probe(load: Load, number: int) -> float:
-    """Seconds from a new request to its first frame."""
-    await asyncio.sleep(random.Random(number).uniform(*PROBE_EVERY))
-    closed = asyncio.Event()
-    probe = Reader(request(load, 1000 + number, **load.short), closed)
-    await asyncio.get_running_loop().create_connection(lambda: probe, "127.0.0.1", load.port)
-    await closed.wait()
-    assert probe.first, probe.tail
-    return probe.first - probe.sent
-
-
 async def measure(load: Load) -> dict[str, Any]:
-    """`run` in a process of its own."""
+    """`run` in a process of its own, and first tokens beside its streams."""
     command = (sys.executable, "-m", "bench.frame_load", json.dumps(asdict(load)))
-    process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
-    async with asyncio.timeout(load.timeout + 10):
-        out, _ = await process.communicate()
+    pipe = asyncio.subprocess.PIPE
+    process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe)
+    assert process.stdin is not None and process.stdout is not None
+    try:
+        async with asyncio.timeout(load.timeout + 10):
+            if await process.stdout.readline():
+                waits = await asyncio.to_thread(
+                    probe, load.port, lambda number: request(load, 1000 + number, **load.short), load.step, load.probing
+                )
+            process.stdin.close()
+            out, _ = await process.communicate()
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.wait()
     if process.returncode:
         raise RuntimeError(f"the clients of port {load.port} came to no end: see above")
-    found: dict[str, Any] = json.loads(out)
-    return found
+    return {
+        **json.loads(out),
+        "ttft_p50_ms": quantile([one.arrived for one in waits], 0.5) * 1000.0,
+        "ttft_read_p50_ms": quantile([one.read for one in waits], 0.5) * 1000.0,
+    }
 
 
 async def main() -> None:
@@ -170,4 +166,4 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(main())
+    uvloop.run(main())

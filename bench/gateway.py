@@ -1,26 +1,28 @@
 """What a frame costs on its way through the gateway, side by side with other routers (`make peers`).
 
-`python -m bench.run gateway [--quick] [--json] [--streams N] [--only NAME,NAME] [--against CHECKOUT,CHECKOUT]`
+`python -m bench.run gateway [--quick] [--json] [--streams N] [--turns N] [--seconds S] [--probing S]
+                             [--only NAME,NAME] [--against CHECKOUT,CHECKOUT]`
 
 One simulated engine stands behind all of them; `direct` is a client that asks it without a router. The contestants
 take turns, A B C B C A, in one run: on a machine that others use, too, only what ran side by side can be compared,
-and from one turn to the next it may be a third slower. So CPU time is compared by what the clients took in the same
-seconds, who do the same with all of them. Added times are those of a router less those of `direct` in the same turn.
+and from one turn to the next it may be a third slower. So ours is held against theirs turn by turn, and the median of
+that counts. Added times are those of a router less those of `direct` in the same turn.
 `--against` adds the gateways of other checkouts of this repository, by the names of their folders.
 """
 
 from __future__ import annotations
 
+import statistics
 import sys
 import tempfile
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from bench import peers
-from bench.envelope import envelope, quantile
+from bench import peers, verdict
+from bench.envelope import envelope
 from bench.frame_load import Load, measure
 from bench.patient import patient, patient_gateway
 from infctl.store.codec import decode
@@ -41,6 +43,11 @@ spec:
     --max-total-tokens=1000000000, --chunked-prefill-size=1000000]}}
 """
 JOURNAL = {"x-infctl-journal": "interval"}
+APART = 5  # turns of completions and of Dynamo, between which there is no close race
+RUST = ("sglang_router", "smg")
+ADDED = ("ttft_p50_ms", "ttft_read_p50_ms", "opening_ttft_p50_ms", "itl_p99_ms")
+
+Turns = dict[str, list[dict[str, Any]]]  # by contestant
 
 
 @dataclass
@@ -54,7 +61,8 @@ class Contestant:
 
 async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
     streams = int(_given(args, "--streams", "20" if quick else "100"))
-    seconds, turns = (0.5, 1) if quick else (float(_given(args, "--seconds", "2.0")), int(_given(args, "--turns", "3")))
+    seconds, probing = (float(_given(args, name, "0.5" if quick else "2")) for name in ("--seconds", "--probing"))
+    turns = int(_given(args, "--turns", "1" if quick else "15"))
     running: list[peers.Peer] = []
     missing: dict[str, str] = {}
     with tempfile.TemporaryDirectory(prefix="infctl-bench-") as folder:
@@ -74,15 +82,16 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
                     except TimeoutError as error:
                         missing[name.replace("-", "_")] = f"absent: {error}"
                         continue
-                    contestants.append(_peer(running[-1], place))
+                    contestants.append(_peer(running[-1], place, contestants[0].pids))
                 if wanted:
                     contestants = [one for one in contestants if one.name in wanted | {"direct"}]
-                turned = await _turns(contestants, streams, seconds, turns)
+                turned = await _turns(contestants, streams, seconds, probing, turns)
             finally:
                 for peer in running:
                     peer.stop()
     results = {name: _summary(of, turned["direct"]) for name, of in turned.items()}
-    report = envelope(results, [one.name for one in contestants], ratios(results))
+    report = envelope(results, [one.name for one in contestants], ratios(turned, results))
+    report["verdicts"] = verdicts(turned, streams)
     report["versions"] |= {peer.name: peer.version for peer in running} | missing
     return report
 
@@ -121,9 +130,10 @@ async def _ours(cluster: Cluster, place: peers.Place, against: str) -> list[Cont
     return found
 
 
-def _peer(peer: peers.Peer, place: peers.Place) -> Contestant:
-    ask = partial(_completion, peer.port) if peer.name == "dynamo" else partial(_generate, peer.port, key=place.key)
-    return Contestant(peer.name, ask, peer.pids)
+def _peer(peer: peers.Peer, place: peers.Place, engine: dict[str, list[int]]) -> Contestant:
+    if peer.name == "dynamo":
+        return Contestant(peer.name, partial(_completion, peer.port), peer.pids)
+    return Contestant(peer.name, partial(_generate, peer.port, key=place.key), peer.pids | engine)
 
 
 def _generate(port: int, streams: int, seconds: float, counted: Any, key: str = "", headers: Any = None) -> Load:
@@ -138,18 +148,20 @@ def _completion(port: int, streams: int, seconds: float, counted: Any, headers: 
     return Load(port, "/v1/completions", body, {"max_tokens": 1}, "prompt", headers or {}, streams, seconds, counted)
 
 
-async def _turns(
-    contestants: list[Contestant], streams: int, seconds: float, turns: int
-) -> dict[str, list[dict[str, Any]]]:
+async def _turns(contestants: list[Contestant], streams: int, seconds: float, probing: float, turns: int) -> Turns:
     """The first turn warms up, and is not counted. Each begins with another one: later ones find a slower machine."""
-    found: dict[str, list[dict[str, Any]]] = {one.name: [] for one in contestants}
+    found: Turns = {one.name: [] for one in contestants}
+    step = _step(streams)
     for turn in range(turns + 1):
+        if turn > APART:
+            contestants = [one for one in contestants if not one.name.endswith(("completions", "dynamo"))]
         first = turn % len(contestants)
         for one in contestants[first:] + contestants[:first]:
-            measured = await measure(one.load(streams, max(seconds if turn else 0.5, 3 * _step(streams)), one.pids))
+            load = one.load(streams, max(seconds if turn else 0.5, 3 * step), one.pids)
+            measured = await measure(replace(load, step=step, probing=probing if turn else 0.5))
             if turn:
                 found[one.name].append(measured)
-                sys.stderr.write(f"{one.name}: {_brief(measured)}\n")
+                sys.stderr.write(f"{turn}/{turns} {one.name}: {_brief(measured)}\n")
     return found
 
 
@@ -158,61 +170,85 @@ def _brief(measured: dict[str, Any]) -> str:
     return f"{measured['frames']} frames, us each: {cpu}; ttft {measured['ttft_p50_ms']:.1f} ms"
 
 
+def _cpu(turn: dict[str, Any]) -> float:
+    """Microseconds a frame, of all that belongs to the router."""
+    return turn["cpu_us"].get("proxy", 0.0) + turn["cpu_us"].get("worker", 0.0)
+
+
+def _less(ours: list[dict[str, Any]], theirs: list[dict[str, Any]], key: str) -> list[float]:
+    return [a[key] - b[key] for a, b in zip(ours, theirs, strict=False)]
+
+
+def _cpu_by(ours: list[dict[str, Any]], theirs: list[dict[str, Any]]) -> list[float]:
+    return [_cpu(a) / _cpu(b) for a, b in zip(ours, theirs, strict=False)]
+
+
 def _summary(turns: list[dict[str, Any]], direct: list[dict[str, Any]]) -> dict[str, Any]:
     """Medians over the turns; of the CPU time of the router the least and the most, too."""
-    proxy = [turn["cpu_us"].get("proxy", 0.0) + turn["cpu_us"].get("worker", 0.0) for turn in turns]
+    proxy = [_cpu(turn) for turn in turns]
     parts = {part: _median([turn["cpu_us"][part] for turn in turns]) for part in turns[0]["cpu_us"]}
-    added = {
-        name: _median([a[key] - b[key] for a, b in zip(turns, direct, strict=True)])
-        for name, key in (("added_ttft_p50_ms", "ttft_p50_ms"), ("added_itl_p99_ms", "itl_p99_ms"))
-    }
-    clients = [turn["cpu_us"]["client"] for turn in turns]
+    added = {f"added_{key}": _median(_less(turns, direct, key), 2) for key in ADDED}
     return {
         "cpu_per_frame_us": _median(proxy),
-        "cpu_by_client": _median([ours / theirs for ours, theirs in zip(proxy, clients, strict=True)], 3),
         "least_us": round(min(proxy), 1),
         "most_us": round(max(proxy), 1),
         **added,
         "frames_per_s": round(_median([turn["frames_per_s"] for turn in turns])),
         "cut": sum(turn["cut"] for turn in turns),
         "cpu_us_by_part": parts,
-        "client_share_of_a_core": _median([turn["cpu_share"]["client"] for turn in turns], 2),
+        "share_of_a_core": {part: _median([turn["cpu_share"][part] for turn in turns], 2) for part in parts},
     }
 
 
 def _median(values: list[float], digits: int = 1) -> float:
-    return round(quantile(values, 0.5), digits)
+    return round(statistics.median(values), digits)
 
 
-def ratios(results: dict[str, dict[str, Any]]) -> dict[str, float]:
-    """Ours by theirs, so that less than one is good; like is compared with like: Dynamo has completions only."""
+def _like(name: str) -> str:
+    """Which of ours a contestant is compared with: Dynamo has completions only."""
+    return "infctl_completions" if name.endswith(("dynamo", "completions")) else "infctl"
+
+
+def ratios(turned: Turns, results: dict[str, dict[str, Any]]) -> dict[str, float]:
+    """Ours by theirs, so that less than one is good."""
     found: dict[str, float] = {}
     for name, theirs in results.items():
-        ours = results.get("infctl_completions" if name in ("dynamo", "other_completions") else "infctl")
-        if ours is None or name in ("direct", "infctl", "infctl_completions"):
+        ours = _like(name)
+        if ours not in results or name in ("direct", ours):
             continue
-        for key, figure in (
-            ("cpu_per_frame", "cpu_by_client"),
-            ("added_ttft_p50", "added_ttft_p50_ms"),
-            ("added_itl_p99", "added_itl_p99_ms"),
-        ):
-            if theirs[figure] > 0:
-                found[f"{name}.{key}"] = round(max(0.0, ours[figure]) / theirs[figure], 2)
+        found[f"{name}.cpu_per_frame"] = _median(_cpu_by(turned[ours], turned[name]), 2)
+        for key in ("added_ttft_p50", "added_itl_p99"):
+            if theirs[f"{key}_ms"] > 0:
+                found[f"{name}.{key}"] = round(max(0.0, results[ours][f"{key}_ms"]) / theirs[f"{key}_ms"], 2)
+    return found
+
+
+def verdicts(turned: Turns, streams: int) -> list[dict[str, Any]]:
+    """Against each peer that ran."""
+    found = []
+    for name in (*RUST, "dynamo"):
+        ours, theirs = turned.get(_like(name)), turned.get(name)
+        if not ours or not theirs:
+            continue
+        bounds = (1.0, 1.3) if name in RUST else (0.6,)
+        found.append(verdict.judge(f"CPU a frame by {name}'s, {streams:,} streams", _cpu_by(ours, theirs), *bounds))
+        if name in RUST:
+            for what, key in (("TTFT p50", "ttft_p50_ms"), ("ITL p99", "itl_p99_ms")):
+                found.append(verdict.judge(f"{what} less {name}'s, ms", _less(ours, theirs, key), 0))
     return found
 
 
 def table(report: dict[str, Any]) -> str:
-    """What people read: a line for each contestant, and who is ahead."""
-    columns = "{:20} {:>8} {:>16} {:>8} {:>11} {:>11}  {}"
-    lines = [columns.format("", "version", "CPU us a frame", "ours by", "first token", "p99 between", "")]
+    """A line for each contestant, then the verdicts. The last columns show that clients and engine kept up."""
+    columns = "{:22} {:>7} {:>16} {:>10} {:>10} {:>9} {:>8} {:>7}"
+    lines = [columns.format("", "version", "CPU us a frame", "TTFT p50", "ITL p99", "frames/s", "clients", "engine")]
     for name, found in report["results"].items():
-        ratio = report["ratios"].get(f"{name}.cpu_per_frame")
         cpu = f"{found['cpu_per_frame_us']} ({found['least_us']:.0f}-{found['most_us']:.0f})"
-        added = [f"{found[key]:+.1f} ms" for key in ("added_ttft_p50_ms", "added_itl_p99_ms")]
-        verdict = "" if ratio is None else "ahead of us" if ratio > 1 else "behind us"
-        lines.append(columns.format(name, report["versions"].get(name, ""), cpu, ratio or "", *added, verdict))
-    lines += [f"{name:20} {why}" for name, why in report["versions"].items() if why.startswith("absent")]
-    return "\n".join(lines)
+        added = [f"{found[key]:+.2f} ms" for key in ("added_ttft_p50_ms", "added_itl_p99_ms")]
+        shares = found["share_of_a_core"]
+        busy = [f"{shares[part]:.0%}" if part in shares else "" for part in ("client", "engine")]
+        lines.append(columns.format(name, report["versions"].get(name, ""), cpu, *added, found["frames_per_s"], *busy))
+    return "\n".join([*lines, "", *verdict.lines(report)])
 
 
 def _given(args: list[str], name: str, otherwise: str) -> str:

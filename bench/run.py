@@ -1,6 +1,6 @@
 """`python -m bench.run NAME [--quick] [--json]`: runs one measurement and prints it.
 
-Figures, never a verdict; only `all` fails, where one does not fit the code any more.
+No figure makes it fail; only `all` does, where one does not fit the code any more.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ NAMES = (
     "store",
     "streams",
     "takeover",
+    "targets",
     "tui",
 )
 
@@ -39,7 +40,7 @@ def main(argv: list[str]) -> int:
     names = [a for a in argv if not a.startswith("-")]
     if not names or names[0] not in NAMES:
         print(f"usage: python -m bench.run NAME [--quick] [--json] [...]\nnames: {', '.join(NAMES)}", file=sys.stderr)
-        return 0 if not argv else 2
+        return 0 if argv in ([], ["--help"], ["-h"]) else 2
     module = importlib.import_module(f"bench.{names[0]}")
     if "--help" in argv or "-h" in argv:
         print(module.__doc__)

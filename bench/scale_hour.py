@@ -123,7 +123,8 @@ async def write(store: EtcdStore, records: Iterable[tuple[str, Record]], lease: 
 
 async def _compact(store: EtcdStore, revision: int) -> None:
     with contextlib.suppress(Compacted):  # by etcd's own clock
-        await store.compact(revision, timeout=60.0)
+        # to its end, for which a real minute has time: else compactions fall behind these short ones
+        await store.compact(revision, timeout=120.0, physical=True)
 
 
 async def _timed(work: Any) -> float:

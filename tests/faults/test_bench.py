@@ -18,7 +18,7 @@ async def measured(*words, **env):
     async with asyncio.timeout(150):
         out, _ = await process.communicate()
     report = json.loads(out)
-    assert set(report) == {"machine", "versions", "contestants", "results", "ratios"}
+    assert set(report) - {"verdicts"} == {"machine", "versions", "contestants", "results", "ratios"}
     return report
 
 
