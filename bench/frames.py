@@ -29,13 +29,14 @@ from infctl_daemon.gateway.caller import Caller
 from infctl_daemon.gateway.core import Core
 from infctl_daemon.gateway.detok import Detokenizer
 from infctl_daemon.gateway.heard import Heard
+from infctl_daemon.gateway.rounds import CACHED
 from infctl_daemon.gateway.stream import Stream
 from infctl_daemon.gateway.surface_chat import ChatForm
 from infctl_daemon.gateway.surface_completion import CompletionForm
 from infctl_daemon.gateway.surface_generate import GenerateForm
 
 LENGTHS = (100, 1000, 4000)
-AT_ONCE = 20  # frames of one measurement: so many long ones stay in a cache, as what a socket has just given does
+AT_ONCE = 20  # frames of one measurement
 HEAD = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n"
 EPOCH, LAUNCH = Epoch(1, 1), "a-22222222"
 
@@ -119,11 +120,15 @@ def _one(tokenizer: Tokenizer, surface: str, chunks: list[bytes], nowhere: int) 
         for chunk in chunks[done : length - AT_ONCE // 2]:
             hear(chunk)
         done = length - AT_ONCE // 2
-        near = [bytes(bytearray(chunk)) for chunk in chunks[done : done + AT_ONCE]]
-        began = time.process_time()
-        for chunk in near:
-            hear(chunk)
-        took.append((time.process_time() - began) / AT_ONCE)
+        near, spent = chunks[done : done + AT_ONCE], 0.0
+        together = CACHED // len(near[0]) + 1  # fresh copies, as many as a round reads from its sockets
+        for first in range(0, AT_ONCE, together):
+            fresh = [bytes(memoryview(chunk)) for chunk in near[first : first + together]]
+            began = time.perf_counter()
+            for chunk in fresh:
+                hear(chunk)
+            spent += time.perf_counter() - began
+        took.append(spent / AT_ONCE)
         done += AT_ONCE
     assert len(stream.tokens) == done and stream.lane is lane
     return took

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from infctl_daemon.gateway.rounds import FEW, MOST, Rounds
+from infctl_daemon.gateway.rounds import CACHED, FEW, MOST, Rounds
 from tests.support.witness import until
 
 
@@ -160,3 +160,20 @@ async def test_rounds_are_small_for_who_waits_unless_there_is_more_to_read_than_
         assert await largest(theirs) == FEW
         rounds._all_read = -float("inf")
         assert await largest(theirs) == MOST
+
+
+async def test_long_frames_are_handled_a_few_at_a_time_and_each_once():
+    happened = []
+    rounds = Rounds()
+
+    def told(ear, data):
+        if data != b"first":
+            happened.append(len(data))
+            rounds.write(Client(lambda data: happened.append("told")), [b"x"], 1)
+
+    size = CACHED // 4 + 1
+    async with connections(6, told, rounds) as (_, theirs):
+        for one in theirs:
+            one.sendall(bytes(size))
+        await until(lambda: len(happened) >= 12, 20, "all were heard and told")
+    assert happened == [size] * 4 + ["told"] * 4 + [size] * 2 + ["told"] * 2

@@ -31,6 +31,7 @@ FEW: Final = 3
 HURRY: Final = 0.02  # so many seconds after somebody new came, or was answered: tokens cost a third more then,
 SPARE: Final = 0.02  # so only who had nothing left to read within so many seconds can afford it
 PIECE: Final = 64 * 1024
+CACHED: Final = 128 * 1024  # bytes: so many are handled before more are read, while the processor still has them
 READABLE: Final[int] = select.EPOLLIN
 read: Final = os.read
 log = structlog.get_logger()
@@ -110,17 +111,25 @@ class Rounds:
         if len(ready) < most:
             self._all_read = now
         pieces: list[tuple[int, bytes]] = []
+        size = 0
         for number, events in ready:
+            if size > CACHED:
+                self._handle(pieces)
+                pieces, size = [], 0
             if events == READABLE:
                 try:
                     if data := read(number, PIECE):
                         pieces.append((number, data))
+                        size += len(data)
                         continue
                 except (BlockingIOError, InterruptedError):
                     continue
             _, transport = self._taken[number]
             self.leave(number)  # it ended or broke: its transport reads what is left, and tells how
             transport.resume_reading()
+        self._handle(pieces)
+
+    def _handle(self, pieces: list[tuple[int, bytes]]) -> None:
         if others := self._by_lanes(pieces):
             self._the_long_way([self._taken[number][0] for number, _ in others], [data for _, data in others])
 
