@@ -151,6 +151,9 @@ def command(
     argv += ["--quota-backend-bytes", str(QUOTA_BYTES), "--snapshot-count", "10000"]
     progress = "--watch-progress-notify-interval"
     argv += [progress if binary.version >= (3, 6, 0) else f"--experimental{progress[1:]}", "5s"]
+    if binary.version >= (3, 5, 0):
+        # as 3.4 has it; with `map` the file grows on while what is in use does not (docs/scale.md)
+        argv += ["--backend-bbolt-freelist-type", "array"]
     argv += ["--log-level", "warn"]
     if binary.version < (3, 5, 0):
         argv += ["--logger", "zap"]
