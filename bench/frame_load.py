@@ -40,6 +40,7 @@ class Load:
     counted: dict[str, list[int]] = field(default_factory=dict)
     step: float = 0.01  # seconds from one of the engine's steps to the next
     probing: float = 3.0  # seconds of requests for one token
+    alike: bool = True  # False: each request has a header of its own
     timeout: float = 60.0
 
 
@@ -85,6 +86,7 @@ def request(load: Load, number: int, **more: Any) -> bytes:
     body = {**load.body, **more, load.prompt: [300 + (number + n * 7) % 200 for n in range(32)]}
     raw = json.dumps(body).encode()
     head = "".join(f"{name}: {value}\r\n" for name, value in load.headers.items())
+    head += "" if load.alike else f"x-sent-at: {time.monotonic_ns()}\r\n"
     return (
         f"POST {load.path} HTTP/1.1\r\nhost: 127.0.0.1\r\ncontent-type: application/json\r\n{head}"
         f"content-length: {len(raw)}\r\nconnection: close\r\n\r\n"

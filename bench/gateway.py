@@ -7,6 +7,7 @@ One simulated engine stands behind all of them; `direct` is a client that asks i
 take turns, A B C B C A, in one run: on a machine that others use, too, only what ran side by side can be compared,
 and from one turn to the next it may be a third slower. So ours is held against theirs turn by turn, and the median of
 that counts. Added times are those of a router less those of `direct` in the same turn.
+`infctl_unlike` is ours with requests of which no two are alike, so that none gets a head start (ADR 11).
 `--against` adds the gateways of other checkouts of this repository, by the names of their folders.
 """
 
@@ -127,7 +128,12 @@ async def _ours(cluster: Cluster, place: peers.Place, against: str) -> list[Cont
         port, pids = urlsplit(url).port or 0, {"proxy": [pid], **engine}
         found.append(Contestant(name, partial(_generate, port, headers=JOURNAL), pids))
         found.append(Contestant(f"{name}_completions", partial(_completion, port, headers=JOURNAL), pids))
+    found.insert(1, Contestant("infctl_unlike", partial(_unlike, found[1].load), found[1].pids))
     return found
+
+
+def _unlike(load: partial[Load], *args: Any) -> Load:
+    return replace(load(*args), alike=False)
 
 
 def _peer(peer: peers.Peer, place: peers.Place, engine: dict[str, list[int]]) -> Contestant:

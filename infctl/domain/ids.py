@@ -6,7 +6,6 @@ Random bytes and the time of day are arguments: this module reads no clock and n
 from __future__ import annotations
 
 import re
-from base64 import b32encode
 from dataclasses import dataclass
 from hashlib import blake2b
 
@@ -17,7 +16,6 @@ _STREAM = re.compile(r"r[a-z2-7]{26}([0-9a-f]{2})?")
 _ADDRESSED = re.compile(r"[a-z0-9]([-a-z0-9.]*[a-z0-9])?")
 # digits first, as in ASCII: the text then sorts like the number it stands for
 _BASE32 = "234567abcdefghijklmnopqrstuvwxyz"
-_OURS = bytes.maketrans(b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567", _BASE32.encode())
 
 
 def check_name(text: str, what: str = "name") -> str:
@@ -32,12 +30,18 @@ def check_name(text: str, what: str = "name") -> str:
 
 def base32(raw: bytes, length: int) -> str:
     """The first `length` characters (5 bits each, big endian) of `raw` in lower-case base32."""
-    return b32encode(raw)[:length].translate(_OURS).decode()
+    number = int.from_bytes(raw) << 5 * length >> 8 * len(raw)  # `b32encode` takes a tenth of a head start (ADR 11)
+    return "".join([_BASE32[number >> shift & 31] for shift in range(5 * length - 5, -1, -5)])
 
 
 def stream_id(now_ms: int, entropy: bytes) -> str:
     """A stream id: `r` and 26 base32 characters; ids made later sort later. Needs 11 bytes of entropy."""
     return "r" + base32(now_ms.to_bytes(6, "big") + entropy[:11], 26)
+
+
+def made_at(stream: str) -> int:
+    """The `now_ms` of a stream id."""
+    return sum(_BASE32.index(digit) << 5 * place for place, digit in enumerate(stream[10:0:-1])) >> 2
 
 
 def is_stream_id(text: str) -> bool:

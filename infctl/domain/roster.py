@@ -22,11 +22,11 @@ Value = TypeVar("Value")
 
 
 class Roster:
-    """`endpoints` never change."""
+    """`endpoints` never change. `whole`: none of them is half of a pair."""
 
     def __init__(self, endpoints: Sequence[Endpoint]) -> None:
         self.endpoints = endpoints
-        self._whole = all(e.role is Role.UNIFIED for e in endpoints)
+        self.whole = all(e.role is Role.UNIFIED for e in endpoints)
         self._serving: dict[tuple[str, str, str], Able] = {}
         self._able: dict[tuple[object, ...], Able] = {}
         self._exact: dict[str, bool] = {}
@@ -40,7 +40,7 @@ class Roster:
 
     def undivided(self, model: str) -> Roster:
         """As `pairs.undivided`."""
-        return self if self._whole else Roster(undivided(self.endpoints, model))
+        return self if self.whole else Roster(undivided(self.endpoints, model))
 
     def serving(self, model: str, adapter: str = "", pin: str = "") -> Able:
         """Who can take a new request, full or not; of pairs both halves."""
@@ -61,7 +61,7 @@ class Roster:
         soon: Mapping[str, int] | None = None,
     ) -> Route | NoRoute:
         """As `pairs.route`."""
-        if self._whole:
+        if self.whole:
             found = self._fit(wanted, pin, last_resort=last_resort)
             if not isinstance(found, NoRoute):
                 chosen = choose(

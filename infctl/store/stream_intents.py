@@ -17,6 +17,7 @@ from infctl.store.intent_records import Intent
 from infctl.store.keys import Keys
 from infctl.store.records import StreamRecord
 from infctl.store.stamp import intent_id, now_ms, now_text
+from infctl.store.young import read_patiently
 
 NOT_AFTER = 600.0
 KEPT = 6 * 3600.0
@@ -26,6 +27,10 @@ async def read_streams(store: Store, keys: Keys, request: str) -> list[StreamRec
     """The records of one stream, or of every answer of one request. Raises StoreError."""
     if not is_stream_id(request):
         return []
+    return await read_patiently(request, lambda: _read_streams(store, keys, request))
+
+
+async def _read_streams(store: Store, keys: Keys, request: str) -> list[StreamRecord]:
     found = []
     for kv in (await store.range(keys.stream(request))).kvs:
         try:

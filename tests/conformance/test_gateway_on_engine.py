@@ -13,6 +13,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+import aiohttp
 import httpx
 import openai
 import pytest
@@ -219,3 +220,20 @@ async def test_a_chat_that_the_template_refuses_is_the_clients_error(engine: Eng
     else:
         error = answer.json()["error"]
         assert (answer.status_code, error["type"], error["code"]) == (400, "invalid_request", "template_refused")
+
+
+async def test_answers_with_a_head_start_on_used_connections_are_the_engines_own(engine: Engine, tmp_path: Path):
+    prompts = [list(range(300, 305 + number)) for number in range(6)]
+    expected = [(await native(engine, ids, len(ids)))["output_ids"] for ids in prompts]
+    async with gateway(engine, tmp_path) as url, aiohttp.ClientSession() as http:
+        for ids, answer in zip(prompts, expected, strict=True):
+            await fresh(engine)
+            sampling = {"temperature": 0, "max_new_tokens": len(ids), "ignore_eos": True}
+            async with http.post(f"{url}/generate", json={"input_ids": ids, "sampling_params": sampling}) as got:
+                assert (await got.json())["output_ids"] == answer
+            await asyncio.sleep(0.4)  # two seconds after an answer the engine aborts its id: others run by then
+        log = (tmp_path / "gateway.log").read_text()
+        async with http.get(re.findall(r'"admin": "([^"]+)"', log)[0] + "/v1/status") as got:
+            counters = (await got.json())["counters"]
+    assert counters["head_starts_taken"] and "head_starts_recalled" not in counters
+    assert "worker.suspected" not in log

@@ -446,3 +446,28 @@ async def test_a_taken_port_is_told_at_once(cluster: Cluster) -> None:
         _, err = await process.communicate()
     assert process.returncode == 6, "a conflict: under systemd it is tried again"
     assert b"in use" in err and b"hint:" in err
+
+
+async def test_a_stream_that_had_a_head_start_outlives_its_worker_too(cluster: Cluster, expected: Seen) -> None:
+    async def taken() -> int:
+        counters = (await cluster.get(f"{cluster.admin}/v1/status"))["counters"]
+        assert isinstance(counters, dict)
+        return int(counters.get("head_starts_taken", 0))
+
+    for _ in range(5):  # a machine that stands still in between lets the idle connection grow old
+        await watch(cluster.url, body(tokens=1))
+        before = await taken()
+        seen, task = await start(cluster, TOKENS, at=20, group="")
+        if await taken() > before:
+            break
+        await task
+    else:
+        pytest.fail("no request had a head start")
+    record = await until(lambda: cluster.stream(seen.stream), 20, "its record")
+    endpoint = await cluster.endpoint(record.group)
+    assert endpoint
+    (await cluster.rank(record.group, 1)).kill()
+    await task
+    assert seen.recomputed
+    assert_whole(seen, expected)
+    await cluster.ready(record.group, above=endpoint.generation)

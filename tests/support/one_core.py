@@ -25,10 +25,10 @@ from infctl_daemon.runtime.recorder import Recorder
 
 
 @asynccontextmanager
-async def one_core(engine: web.Application, record: EndpointRecord) -> AsyncIterator[Core]:
+async def one_core(engine: web.Application, record: EndpointRecord, tokenizer: Any = "known") -> AsyncIterator[Core]:
     """`record` is how the engine is registered; its address is filled in."""
     store, keys = MemoryStore(), Keys()
-    vocabularies: Any = SimpleNamespace(get=lambda digest: "known", count=1)
+    vocabularies: Any = SimpleNamespace(get=lambda digest: tokenizer, count=1)
     fleet, journal = Fleet(store, keys, vocabularies), Journal(store)
     async with TestServer(engine) as server, aiohttp.ClientSession() as http:
         leases = dict.fromkeys(("live_lease", "fading_lease", "own_lease"), lambda: 0)
@@ -36,4 +36,7 @@ async def one_core(engine: web.Application, record: EndpointRecord) -> AsyncIter
         core = Core("gw1", keys, Limits(), fleet, journal, ledger, Recorder("gw", ""), http, bounds=Bounds(), **leases)
         fleet.put_secret(record.group, Secret(launch=record.launch, api_key="k"))
         fleet.put_endpoint(replace(record, url=str(server.make_url(""))))
-        yield core
+        try:
+            yield core
+        finally:
+            core.spares.close()

@@ -28,6 +28,7 @@ from infctl_daemon.gateway.body_completion import read_completion
 from infctl_daemon.gateway.calls import Call
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.forms import SurfaceName
+from infctl_daemon.gateway.head_start import HeadStarts
 from infctl_daemon.gateway.kept import KeptAnswer
 from infctl_daemon.gateway.logprobs import PER_ENTRY, Logprobs
 from infctl_daemon.gateway.lookout import caught_up
@@ -213,6 +214,7 @@ async def test_a_request_that_waited_for_room_does_not_begin_at_a_gateway_that_s
         leaving=False, joining=None, now=lambda: 0.0, promise=lambda job: (Contract.EXACT, ""),
         allowed=lambda caller: 600.0, new_stream_id=lambda: "r1", admission=SimpleNamespace(enter=enter),
     )  # fmt: skip
+    core.head_starts = HeadStarts(core)
     bundle = read_completion(b'{"model":"m","prompt":[1,2,3]}')
     request = make_mocked_request("POST", "/v1/completions")
     with pytest.raises(ClientError, match="stops"):

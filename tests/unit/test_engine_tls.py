@@ -21,8 +21,9 @@ from infctl_daemon.engine import tls as module
 from infctl_daemon.engine.kept import KeptGets
 from infctl_daemon.engine.probe import Engine
 from infctl_daemon.engine.tls import EngineTls
+from infctl_daemon.gateway.engine_request import request_head
 from infctl_daemon.gateway.table import Table
-from infctl_daemon.gateway.upstream import End, Upstream, request_head
+from infctl_daemon.gateway.upstream import End, Upstream
 from infctl_daemon.gateway.vocabulary import Vocabularies
 from infctl_daemon.runtime import log
 from tests.support.certs import HAVE_OPENSSL, Authority

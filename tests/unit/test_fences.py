@@ -67,7 +67,9 @@ async def test_a_write_that_was_applied_without_a_word_fences_nobody() -> None:
 def stream_of(lost: list[int]) -> SimpleNamespace:
     state = SimpleNamespace(epoch=SimpleNamespace(term=1), owned=True)
     job = SimpleNamespace(logprobs=None)
-    return SimpleNamespace(id="r1", tokens=[], hold=None, fence=fence_of(lost), state=state, job=job)
+    return SimpleNamespace(
+        id="r1", tokens=[], hold=None, fence=fence_of(lost), state=state, job=job, wanted_elsewhere=True
+    )
 
 
 async def test_tokens_go_to_the_store_as_they_grow_and_all_of_it_goes_in_the_end() -> None:

@@ -217,3 +217,20 @@ async def test_many_values_fly_at_once_but_never_two_of_one_stream():
         await until(lambda: journal.lag == 0, 20, "everything written")
     assert store.most > 2 and not store.shared
     assert journal.written == 1200 and max(store.sizes) <= module.BATCH
+
+
+async def test_what_has_time_goes_with_the_next_that_has_none_or_else_by_itself(monkeypatch):
+    store = Counting()
+    lease = await store.grant(60)
+    async with running(store) as journal:
+        with monkeypatch.context() as patch:
+            patch.setattr(module, "LEISURE", 600.0)
+            for key in "abc":
+                journal.put(key, b"v", lambda: lease.id, soon=key == "c")
+                await asyncio.sleep(0.1)
+            await until(lambda: journal.lag == 0, 20, "everything written")
+            journal.put("asked", b"v", lambda: lease.id, soon=False)
+            await journal.settled("asked", 20)
+            assert store.sizes == [3, 1]
+        journal.put("alone", b"v", lambda: lease.id, soon=False)
+        await until(lambda: journal.lag == 0, 20, "that one, too")

@@ -17,8 +17,9 @@ from infctl.domain import request_events as ev
 from infctl.domain.ids import Epoch
 from infctl_daemon.gateway.answer import Answer
 from infctl_daemon.gateway.attempt import Attempt
+from infctl_daemon.gateway.frames import LONG
 from infctl_daemon.gateway.heard import Heard
-from infctl_daemon.gateway.lane import LONG, UNREAD
+from infctl_daemon.gateway.lane import UNREAD
 from infctl_daemon.gateway.lookout import Lookout
 from infctl_daemon.gateway.rounds import Rounds
 from infctl_daemon.gateway.sse import crc_of
@@ -203,6 +204,30 @@ async def test_a_lane_lets_nothing_pass_that_the_long_way_would_not(kind, good, 
         said = event([*road.ids, 77])
         assert good in said
         await road.send(chunk(said.replace(good, bad)))
+
+    await alike(kind, play)
+
+
+@pytest.mark.parametrize("before", [b'data: {"error":{"message":"no"}}\n\n', b"data: {}\n\n", b""])
+async def test_of_frames_that_come_together_none_is_skipped_that_says_more_than_the_last(before):
+    async def play(road):
+        road.attempt._broken = lambda kind, why: setattr(road.attempt, "why", why)
+        lane = road.stream.lane
+        await road.send((chunk(before) if before else road.next([70])) + road.next([71]))
+        assert before or road.stream.lane is lane
+
+    await alike("generate", play)
+
+
+@pytest.mark.parametrize("kind", ["generate", "chat"])
+async def test_the_long_way_goes_on_wherever_a_lane_has_come_to_in_a_run_of_one_token(kind):
+    async def play(road):
+        for count in range(1, 200):
+            await road.say([7] * (1 if count % 5 else 3))
+            assert (road.stream.lane is not None) == road.attempt.lanes
+            if not count % 37:
+                road.stream.close_lane()
+        assert road.stream.tokens == road.ids
 
     await alike(kind, play)
 

@@ -11,8 +11,9 @@ from infctl.domain import request_events as ev
 from infctl.domain.ids import Epoch
 from infctl_daemon.gateway import upstream
 from infctl_daemon.gateway.attempt import Attempt
+from infctl_daemon.gateway.engine_request import request_head
 from infctl_daemon.gateway.prefill_half import PrefillHalf
-from infctl_daemon.gateway.upstream import Upstream, request_head
+from infctl_daemon.gateway.upstream import Upstream
 from tests.unit.test_readers import say, stream_of
 from tests.unit.test_upstream import HEAD, Listener
 

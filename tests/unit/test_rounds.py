@@ -162,6 +162,17 @@ async def test_rounds_are_small_for_who_waits_unless_there_is_more_to_read_than_
         assert await largest(theirs) == MOST
 
 
+async def test_newcomers_without_end_do_not_keep_frames_waiting():
+    said = []
+    rounds = Rounds()
+    async with connections(1, lambda ear, data: said.append(data), rounds) as (_, theirs):
+        theirs[0].sendall(b"more")
+        for heard in ([], [b"more"]):
+            rounds.give_way()
+            rounds._round()
+            assert said[1:] == heard
+
+
 async def test_long_frames_are_handled_a_few_at_a_time_and_each_once():
     happened = []
     rounds = Rounds()

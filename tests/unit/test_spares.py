@@ -1,13 +1,17 @@
-"""A connection that was opened in advance saves a request the wait, and says nothing of the engine."""
+"""An idle connection saves a request the wait, has nothing of another answer, and says nothing of the engine."""
 
 import asyncio
+import time
 
 import pytest
 
 from infctl_daemon.gateway import spares as module
+from infctl_daemon.gateway.engine_request import request_head
+from infctl_daemon.gateway.rounds import Rounds
 from infctl_daemon.gateway.spares import Spares
-from infctl_daemon.gateway.upstream import Upstream, request_head
+from infctl_daemon.gateway.upstream import Upstream
 from tests.support.witness import until
+from tests.unit.test_lane import chunk
 from tests.unit.test_upstream import HEAD, Listener, frame
 
 
@@ -35,7 +39,9 @@ class Engine:
             if self.closes:
                 self.closes -= 1
             else:
-                writer.write(HEAD + b"%x\r\n%s\r\n0\r\n\r\n" % (len(said), said))
+                writer.write(
+                    HEAD.replace(b"OK", b"OK\r\nconnection: close") + b"%x\r\n%s\r\n0\r\n\r\n" % (len(said), said)
+                )
         writer.close()
         self.open -= 1
 
@@ -78,6 +84,83 @@ async def test_none_is_kept_for_long(monkeypatch: pytest.MonkeyPatch):
         await ask(engine.port, spares)
         await until(lambda: engine.made == 2, 20, "the next one is open")
         await until(lambda: not spares._ready and not spares._opening, 20, "and closed")
-        assert spares.take("127.0.0.1", engine.port) is None
+        assert spares.take(("127.0.0.1", engine.port)) is None
         await until(lambda: not spares._opening, 20, "it is there")
         spares.close()
+
+
+ANSWER, END = HEAD + chunk(frame(1)), chunk(b"data: [DONE]\n\n") + b"0\r\n\r\n"
+
+
+class Keeper(Engine):
+    """Closes nothing; `asked_on` are the connections of its requests, for a test to answer on."""
+
+    def __init__(self):
+        super().__init__()
+        self.spares, self.rounds, self.asked_on = Spares(), Rounds(), asyncio.Queue()
+        self.spares.renew = lambda at: None
+
+    async def _serve(self, reader, writer):
+        self.open += 1
+        try:
+            while await reader.read(1 << 16):
+                self.asked_on.put_nowait(writer)
+        finally:
+            writer.close()
+            self.open -= 1
+
+    async def ask(self, answer):
+        listener = Listener()
+        one = Upstream(listener, b"POST", b"", 1000)
+        one.start("127.0.0.1", self.port, None, self.rounds, self.spares)
+        writer = await asyncio.wait_for(self.asked_on.get(), 20)
+        writer.write(answer)
+        await until(lambda: listener.ids == [1] or listener.ended.done(), 20, "it is answered")
+        return one, writer
+
+
+async def test_one_answer_follows_the_other_on_a_connection_whenever_their_last_bytes_come():
+    async with Keeper() as engine:
+        used = set()
+        for late in (False, True, True, False):
+            one, writer = await engine.ask(ANSWER if late else ANSWER + END)
+            used.add(writer)
+            one.close(gently=True)
+            writer.write(END if late else b"")
+            await until(lambda: engine.spares.has(("127.0.0.1", engine.port)), 20, "it is kept")
+            one.close()  # not its own any more
+        assert len(used) == 1 and engine.open == 1
+        engine.spares.close()
+
+
+@pytest.mark.parametrize(
+    ("answer", "later"),
+    [
+        (ANSWER, b""),
+        (ANSWER + END + b"junk", b""),
+        (ANSWER + END + HEAD, b""),
+        (ANSWER + END, HEAD),
+        (ANSWER.replace(b"OK", b"OK\r\nconnection: close") + END, b""),
+        (ANSWER.replace(b"200", b"500") + END, b""),
+    ],
+    ids=["no end", "junk", "a second answer", "words unasked", "to be closed", "an error"],
+)
+async def test_a_connection_is_closed_unless_its_answer_ended_well_and_nothing_followed(monkeypatch, answer, later):
+    monkeypatch.setattr(module, "KEPT", 600.0)
+    async with Keeper() as engine:
+        one, writer = await engine.ask(answer)
+        one.close(gently=True)
+        writer.write(later)
+        await until(lambda: not engine.open, 10, "it is closed")
+        assert engine.spares.take(("127.0.0.1", engine.port)) is None
+        engine.spares.close()
+
+
+async def test_a_gateway_that_stood_still_keeps_none_that_the_engine_may_be_closing(monkeypatch):
+    monkeypatch.setattr(module, "KEPT", 600.0)
+    monkeypatch.setattr(module, "PATIENCE", 0.05)
+    async with Keeper() as engine:
+        _, writer = await engine.ask(ANSWER)
+        writer.write(END)
+        time.sleep(0.2)  # noqa: ASYNC251
+        await until(lambda: not engine.open, 10, "it is closed")

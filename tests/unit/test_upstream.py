@@ -8,8 +8,9 @@ import time
 import pytest
 
 from infctl_daemon.gateway import upstream as module
+from infctl_daemon.gateway.engine_request import request_head
 from infctl_daemon.gateway.rounds import Rounds
-from infctl_daemon.gateway.upstream import Upstream, request_head
+from infctl_daemon.gateway.upstream import Upstream
 
 HEAD = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n"
 

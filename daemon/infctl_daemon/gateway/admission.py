@@ -62,7 +62,7 @@ class Admission:
         found, line = self._able(place), self._lines.get(place)
         if isinstance(found, NoRoute):
             raise ClientError(*why_not(found, place.model, known=self._fleet.serves(place.model)))
-        if (line is None or not line.ahead(priority)) and self._room(place.model, found, priority, count) >= count:
+        if self.at_once(place, found, priority, count):
             self._let_in(count)
             return
         waiter = Waiter(priority, count, tokens)
@@ -75,6 +75,13 @@ class Admission:
             raise self._refuse(refused)
         await self._wait(place, waiter, min(patience, self.bounds.wait))
         self._let_in(count)
+
+    def at_once(self, place: Place, able: list[Endpoint], priority: Priority, count: int) -> bool:
+        """Whether `enter` would let them in without a wait; `able` are those that serve the place."""
+        line = self._lines.get(place)
+        if self._streams() + count > self.bounds.streams or (line is not None and line.ahead(priority)):
+            return False
+        return self._room(place.model, able, priority, count) >= count
 
     def look(self) -> None:
         """There may be room: whose turn it is is called."""

@@ -6,8 +6,11 @@ an engine that is asked for n answers under one id can neither be aborted nor be
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass
 from typing import Any
+
+from msgspec import Struct, field
+from msgspec.structs import replace
 
 from infctl.domain.answer_text import Parsing
 from infctl.domain.replay import Sampling
@@ -19,8 +22,7 @@ MAX_STREAMS = 256  # two hex digits tell the streams of one request apart
 DEFAULT_SEED = 42  # SGLang's own, in deterministic mode
 
 
-@dataclass(slots=True)
-class Asked:
+class Asked(Struct):
     """One answer to be generated. `prompt` is text or ids; `may_be_empty`: no new token is a legal wish, too."""
 
     model: str
@@ -51,8 +53,7 @@ class Job:
         return name if isinstance(name, str) else ""
 
 
-@dataclass(slots=True)
-class Bundle:
+class Bundle(Struct):
     """One client's request: `answers` = prompts x `per_prompt`, of which the best `keep` for each prompt are given."""
 
     answers: list[Asked]

@@ -26,7 +26,7 @@ class Attempt:
     On a pair that is the decode half; `prefill` is the other one.
     """
 
-    __slots__ = ("_closed", "_finish", "_heard", "_hears", "base", "core", "epoch", "launch", "prefill", "silent",
+    __slots__ = ("_closed", "_ended_well", "_heard", "_hears", "base", "core", "epoch", "launch", "prefill", "silent",
                  "stream", "upstream")  # fmt: skip
 
     def __init__(
@@ -49,7 +49,7 @@ class Attempt:
         self.prefill: PrefillHalf | None = None
         self.silent = True  # no token came yet
         self._closed = False
-        self._finish: dict[str, Any] | None = None
+        self._ended_well = False
         self._hears = (stream.shows_meta and stream.contract is Contract.NONE) or stream.job.logprobs is not None
         self.upstream = Upstream(self, head, body, vocab_size, keep_meta=self._hears)
 
@@ -106,6 +106,7 @@ class Attempt:
         total = self.base + self.upstream.frames.count
         matched = reason.get("matched")
         self.stream._matched = matched if isinstance(matched, str | int) else None
+        self._ended_well = True
         self._release()
         self.core.breakers.worked(self.launch)
         self.stream.feed(ev.AttemptFinished(self.epoch, self.launch, str(kind), total))
@@ -130,9 +131,8 @@ class Attempt:
 
     def close(self) -> None:
         """End the connection; nothing of this attempt reaches the stream any more."""
-        finished = self._closed
         self._release()
-        self.upstream.close(gently=finished)
+        self.upstream.close(gently=self._ended_well)
         if self.prefill is not None:
             self.prefill.close()
             self.prefill = None  # it knows us, too: both would stay until garbage is looked for

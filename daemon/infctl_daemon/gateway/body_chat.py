@@ -7,10 +7,11 @@ is a grammar: the engine can say nothing else.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 from tokenizers import Tokenizer
 
 from infctl.domain.answer_text import Parsing

@@ -33,6 +33,11 @@ CALLERS_REFUSED = _counter(
 QUEUED = _gauge("queued_requests", "Requests that wait to be let in.")
 QUEUE_LIMIT = _gauge("queued_requests_limit", "As many may wait; more are refused.")
 ATTEMPTS = _counter("attempts", "Requests sent to engines. By admitted requests: how much retries and replays amplify.")
+HEAD_STARTS = _counter(
+    "head_starts",
+    "Requests that a worker had before they were admitted, as they were like one before; recalled: in vain.",
+    outcome=("taken", "recalled"),
+)
 RETRIES = _counter(
     "retries",
     "Times that a request refused by a living worker asked to be tried again.",

@@ -22,17 +22,21 @@ from infctl_daemon.runtime.at_once import Begun, begin
 
 log = structlog.get_logger()
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+Ahead = Callable[[object, bytes], Callable[[], None] | None]  # as `HeadStarts.give`
 
 
 class ClientRunner(web.AppRunner):
     """An application whose connections are `_Connection`s. `hurry` is called when one is made, or says something.
 
-    Who never asks anything is let go by the `Door` alone.
+    `ahead` sees first what comes on an idle one. Who never asks anything is let go by the `Door` alone.
     """
 
-    def __init__(self, app: web.Application, *, hurry: Callable[[], None] = lambda: None, **more: Any) -> None:
+    def __init__(
+        self, app: web.Application, *, hurry: Callable[[], None] = lambda: None, ahead: Ahead | None = None, **more: Any
+    ) -> None:
         super().__init__(app, tcp_keepalive=False, **more)  # the listener has it: see `Door.prepare`
         self._hurry = hurry
+        self._ahead = ahead
 
     async def _make_server(self) -> web.Server:
         made = await super()._make_server()
@@ -42,7 +46,7 @@ class ClientRunner(web.AppRunner):
             handler_cancellation=made.handler_cancellation,
             **made._kwargs,
         )
-        server.hurry = self._hurry
+        server.hurry, server.ahead = self._hurry, self._ahead
         return server
 
 
@@ -76,6 +80,7 @@ class _Ways:
 
 class _Server(web.Server):
     hurry: Callable[[], None]
+    ahead: Ahead | None
 
     _next: _Connection | None = None
 
@@ -95,11 +100,12 @@ async def _result(of: asyncio.Task[Any]) -> Any:
 
 
 class _Connection(web.RequestHandler):
-    __slots__ = ("_asked", "_hurry")
+    __slots__ = ("_ahead", "_asked", "_hurry")
 
     def __init__(self, manager: _Server, **more: Any) -> None:
         super().__init__(manager, **more)
         self._hurry = manager.hurry
+        self._ahead = manager.ahead
         self._asked = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -107,8 +113,19 @@ class _Connection(web.RequestHandler):
         assert self._manager is not None
         self.transport = cast("asyncio.Transport", transport)
         self._manager.connection_made(self, self.transport)
+        if transport.get_extra_info("peercert"):
+            self._ahead = None  # who asks is not in what is sent
 
     def data_received(self, data: bytes) -> None:
+        idle = not self._asked or (self._waiter is not None and not self._messages)
+        settle = self._ahead(self, data) if idle and self._ahead is not None else None
+        try:
+            self._received(data)
+        finally:
+            if settle is not None:
+                self._loop.call_soon(settle)  # behind the task that waited for this request
+
+    def _received(self, data: bytes) -> None:
         self._hurry()
         super().data_received(data)
         if self._messages and not self._asked:

@@ -13,12 +13,9 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from dataclasses import replace
-from functools import lru_cache
 from typing import TYPE_CHECKING, Any
-from urllib.parse import urlsplit
 
 import aiohttp
-import msgspec
 import structlog
 
 from infctl.domain import request as machine
@@ -28,6 +25,7 @@ from infctl.domain.errors import ConfigError
 from infctl.domain.headroom import Carrier
 from infctl.domain.ids import Epoch, engine_rid, is_stream_id, request_of, stream_id
 from infctl.domain.model import Contract, EndpointState, Limits, Role
+from infctl.domain.pairs import Route
 from infctl.domain.replay import FinishHere, plan_replay, replayability
 from infctl.domain.request_events import Break, ErrorType
 from infctl.domain.routing import NoRoute, Wanted, pick, why_not
@@ -43,9 +41,11 @@ from infctl_daemon.gateway.calls import Calls
 from infctl_daemon.gateway.chronicle import Chronicle
 from infctl_daemon.gateway.detok import Detokenizer
 from infctl_daemon.gateway.dossier import Dossiers
+from infctl_daemon.gateway.engine_request import address, request_body, request_head
 from infctl_daemon.gateway.engines import Engines
 from infctl_daemon.gateway.fence import Fence
 from infctl_daemon.gateway.fleet import Fleet
+from infctl_daemon.gateway.head_start import HeadStarts
 from infctl_daemon.gateway.heard import Heard
 from infctl_daemon.gateway.journal import Journal
 from infctl_daemon.gateway.ledger import Ledger
@@ -62,7 +62,6 @@ from infctl_daemon.gateway.stream import Stream
 from infctl_daemon.gateway.suspects import Suspects
 from infctl_daemon.gateway.tell import Tell
 from infctl_daemon.gateway.tempo import Pace, Tempo
-from infctl_daemon.gateway.upstream import request_head
 from infctl_daemon.proc.procfs import loopback_id
 from infctl_daemon.runtime.log import about
 from infctl_daemon.runtime.recorder import Recorder
@@ -74,14 +73,7 @@ if TYPE_CHECKING:
     from infctl_daemon.gateway.traces import Traces
 
 log = structlog.get_logger()
-_encode = msgspec.json.Encoder().encode
 Promise = tuple[Contract, str]  # with the reason where it is less than `exact`
-
-
-@lru_cache(1024)
-def _address(url: str) -> tuple[str, int]:
-    at = urlsplit(url)
-    return at.hostname or "127.0.0.1", at.port or 80
 
 
 def _held(attempts: Iterable[Attempt], model: str = "") -> int:
@@ -144,6 +136,7 @@ class Core:
         self.http = http
         self.rounds = Rounds(self.heard, journal.lull)
         self.spares = Spares()
+        self.head_starts = HeadStarts(self)
         self.engines = Engines(fleet, http)
         self.tell = Tell(self, journal, live_lease, fading_lease, own_lease)
         self._engine_tls = engine_tls
@@ -237,37 +230,24 @@ class Core:
     ) -> Attempt | ev.NoWorker | ev.NothingLeft:
         """Find a worker and send it what is left of the request."""
         job, recovery = stream.job, self.recovery
+        sent, stream.head_start = stream.head_start, None
         cost = len(job.prompt_ids) + len(stream.tokens)
         if retry and not self.admission.may_retry():
             return ev.NoWorker(epoch, ErrorType.OVERLOADED, "too many requests are tried again already")
         if (hindered := recovery.hindrance(stream, epoch, cost, recovering=recovering)) is not None:
             return hindered
-        wanted = self.like(stream)
-        if epoch.attempt > 1 or epoch.term > 1:
-            wanted = replace(
-                wanted,
-                context_length=len(job.prompt_ids) + job.sampling.max_new if recovering else 0,
-                exclude_launches=frozenset((*exclude, *recovery.barred(stream))),
-                avoid_node=stream.node if recovering and not retry else "",
-            )
         extra = job.asked.extra
         if stream.tokens and ABOUT_THE_PROMPT in extra:
             extra = {**extra, ABOUT_THE_PROMPT: -1}  # known already; and the input holds answer tokens now
         about_prompt = bool(extra.get("return_logprob")) and extra.get(ABOUT_THE_PROMPT, -1) >= 0
-        pin = stream.bound_for if recovering else stream.caller.pin
-        workers = self.fleet.roster()
-        way = (workers.undivided(wanted.model) if about_prompt and not pin else workers).route(
-            wanted,
-            self.fleet.crowd.load,
-            pin=pin,
-            ignore_caps=recovering and not retry,
-            last_resort=not recovering,
-            silent=self.fleet.silent,
-            soon=self.fleet.crowd.soon,
+        way = (
+            self._route(stream, epoch, exclude, recovering=recovering, retry=retry, about_prompt=about_prompt)
+            if sent is None
+            else Route(sent.worker)
         )
         if isinstance(way, NoRoute):
             recovery.waits(stream, epoch)
-            return self._no_worker(epoch, wanted.model, way)
+            return self._no_worker(epoch, job.asked.model, way)
         found = way.speaker
         record = self.fleet.record(found.launch)
         partner = self.fleet.record(way.prefill.launch) if way.prefill is not None else None
@@ -282,31 +262,23 @@ class Core:
         if isinstance(plan, FinishHere):
             stream._matched = plan.matched
             return ev.NothingLeft(epoch, plan.reason)
-        sampling = {**job.asked.sampling, "max_new_tokens": plan.max_new, "min_new_tokens": plan.min_new}
-        if plan.logit_bias:
-            sampling["logit_bias"] = {str(t): b for t, b in plan.logit_bias}
         stream.rid = engine_rid(stream.id, epoch, self.incarnation)
         if partner is not None:
             if about_prompt:
                 return ev.NoWorker(epoch, ErrorType.INVALID_REQUEST, NOT_BY_PAIRS)
             extra = {**extra, **meeting(partner, stream.rid)}
-        body = _encode(
-            {
-                **extra,
-                "rid": stream.rid,
-                "input_ids": job.prompt_ids + stream.tokens,
-                "sampling_params": sampling,
-                "stream": True,
-            }
-        )
         stream.group, stream.launch, stream.node = found.group, found.launch, found.node
         stream.revision, stream.tokenizer_digest = found.revision, found.tokenizer_digest
         stream.engine_version = found.engine_version
-        host, port = _address(found.url)
+        host, port = address(found.url)
         trace = self.traces.asks(stream, epoch) if self.traces is not None else stream.caller.trace
-        head = request_head(f"{host}:{port}", "/generate", self.fleet.api_key(found.launch), len(body), trace)
+        head = body = b""
+        if sent is None:
+            body = request_body(stream.rid, job.prompt_ids + stream.tokens, job.asked.sampling, plan, extra)
+            head = request_head(f"{host}:{port}", "/generate", self.fleet.api_key(found.launch), len(body), trace)
         attempt = Attempt(self, stream, epoch, found.launch, len(stream.tokens), head, body, record.vocab_size)
-        attempt.upstream.start(host, port, self.tls_for(found.url), self.rounds, self.spares)
+        asked = None if sent is None else sent.take()
+        attempt.upstream.start(host, port, self.tls_for(found.url), self.rounds, self.spares, asked)
         # it has left: what is written down of it can wait
         prefill = partner.launch if partner is not None else ""
         recovery.sent(stream, found.launch, cost, recovering=recovering, prefill=prefill)
@@ -318,6 +290,36 @@ class Core:
         if partner is not None:
             attempt.prefill = PrefillHalf(attempt, partner, body, trace)
         return attempt
+
+    def _route(
+        self,
+        stream: Stream,
+        epoch: Epoch,
+        exclude: tuple[str, ...],
+        *,
+        recovering: bool,
+        retry: bool,
+        about_prompt: bool,
+    ) -> Route | NoRoute:
+        job, wanted = stream.job, self.like(stream)
+        if epoch.attempt > 1 or epoch.term > 1:
+            wanted = replace(
+                wanted,
+                context_length=len(job.prompt_ids) + job.sampling.max_new if recovering else 0,
+                exclude_launches=frozenset((*exclude, *self.recovery.barred(stream))),
+                avoid_node=stream.node if recovering and not retry else "",
+            )
+        pin = stream.bound_for if recovering else stream.caller.pin
+        workers = self.fleet.roster()
+        return (workers.undivided(wanted.model) if about_prompt and not pin else workers).route(
+            wanted,
+            self.fleet.crowd.load,
+            pin=pin,
+            ignore_caps=recovering and not retry,
+            last_resort=not recovering,
+            silent=self.fleet.silent,
+            soon=self.fleet.crowd.soon,
+        )
 
     def tls_for(self, url: str) -> ssl.SSLContext | None:
         """What a connection to an engine at `url` is made with."""

@@ -204,7 +204,8 @@ class Detokenizer:
         """The rest of the text at the end of the stream. `matched` is the stop string or token that ended it."""
         if self._end and self._end != [matched]:
             self._ids.extend(self._end)
-        rest = self._pending + self._tail()
+        whole = self._ready is not None and not self._end  # the last id ended a character
+        rest = self._pending + ("" if whole else self._tail())
         self._pending = ""
         if self._trim and isinstance(matched, str) and matched in rest:
             rest = rest[: rest.index(matched)]

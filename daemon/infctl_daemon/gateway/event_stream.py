@@ -6,10 +6,17 @@ HTTP/1.1 only, as what follows comes in chunks.
 
 from __future__ import annotations
 
+import time
 from email.utils import formatdate
+from functools import lru_cache
 
 from aiohttp import web
 from aiohttp.abc import AbstractStreamWriter
+
+
+@lru_cache(1)
+def _date(second: int) -> str:
+    return formatdate(second, usegmt=True)
 
 
 class EventStream(web.StreamResponse):
@@ -27,7 +34,7 @@ class EventStream(web.StreamResponse):
         if not self._stays:
             lines.append("connection: close\r\n")
         self._head = (
-            f"HTTP/1.1 200 OK\r\n{''.join(lines)}date: {formatdate(usegmt=True)}\r\ntransfer-encoding: chunked\r\n\r\n"
+            f"HTTP/1.1 200 OK\r\n{''.join(lines)}date: {_date(int(time.time()))}\r\ntransfer-encoding: chunked\r\n\r\n"
         ).encode()
 
     @property

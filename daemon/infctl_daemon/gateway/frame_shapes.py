@@ -28,7 +28,7 @@ read_object = msgspec.json.Decoder(dict[str, Any]).decode
 
 
 @lru_cache(maxsize=64)
-def ids_reader(vocab_size: int) -> Callable[[bytes], list[int]]:
-    """Checks each id while it reads it, which costs nothing more."""
+def id_readers(vocab_size: int) -> tuple[Callable[[bytes], int], Callable[[bytes], list[int]]]:
+    """Of one id and of a list. They check each id while they read it, which costs nothing more."""
     token = Annotated[int, msgspec.Meta(ge=0, lt=vocab_size)]
-    return msgspec.json.Decoder(list[token]).decode
+    return msgspec.json.Decoder(token).decode, msgspec.json.Decoder(list[token]).decode

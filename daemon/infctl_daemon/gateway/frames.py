@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
-from infctl_daemon.gateway.frame_shapes import Meta, ids_reader, read_full, read_meta, read_object
+from infctl_daemon.gateway.frame_shapes import Meta, id_readers, read_full, read_meta, read_object
 
 BEGIN: Final = b'data: {"text":'
 IDS: Final = b'"output_ids":['
@@ -24,6 +24,7 @@ _META: Final = b'],"meta_info":'
 _GOES_ON: Final = b'"finish_reason":null,'
 UNENDED: Final = Meta()  # of a frame that is not the last one
 RECENT: Final = 128  # bytes of ids that are compared at least, where there are so many; at most twice as many
+LONG: Final = 8 * 1024  # bytes: a copy of fewer costs less than the bookkeeping for several pieces
 SHORTER: Final = 64  # bytes that a text may lose from one frame to the next without being looked through anew
 
 
@@ -58,13 +59,13 @@ class Frame:
 class FrameReader:
     """Turns the data lines of one attempt into frames. `count` ids were taken so far."""
 
-    __slots__ = ("_before", "_id", "_length", "_recent", "_vocab_size", "count", "decode_ids", "goes_on", "keep_meta",
-                 "last_meta")  # fmt: skip
+    __slots__ = ("_before", "_id", "_length", "_recent", "_vocab_size", "count", "decode_id", "decode_ids", "goes_on",
+                 "keep_meta", "last_meta")  # fmt: skip
 
     def __init__(self, vocab_size: int, *, keep_meta: bool = False) -> None:
         self.count = 0
         self._vocab_size = vocab_size
-        self.decode_ids = ids_reader(vocab_size)
+        self.decode_id, self.decode_ids = id_readers(vocab_size)
         self._length = 0  # bytes of the ids that were taken, as they stood in the last frame
         self._recent = b""  # and their end
         self._id = ""  # the request's own, as its first frame says it

@@ -1,6 +1,7 @@
 """Who is let in: by an API key, by a client certificate, or as nobody in particular where that is allowed.
 
-Kept true: a request is let in before anything of its body is read; why somebody is not says nothing about others.
+Kept true: a request is let in before anything of its body is read (a head start is for a head that was let in before,
+ADR 11); why somebody is not says nothing about others.
 """
 
 from __future__ import annotations

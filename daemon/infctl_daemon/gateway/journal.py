@@ -19,6 +19,7 @@ import structlog
 
 from infctl.domain.errors import LeaseLost, StoreError
 from infctl.ports.store import Get, Put, Store
+from infctl.store.young import LEISURE
 from infctl_daemon.gateway.fence import Fence
 from infctl_daemon.gateway.lull import Lull
 
@@ -60,6 +61,7 @@ class Journal:
         self._hurry = asyncio.Event()  # somebody waits
         self._flushed = asyncio.Event()
         self._turn = asyncio.Lock()  # who drains comes beside the writer: an old value must not overtake a newer one
+        self._leisure: asyncio.TimerHandle | None = None
         self._retry = 0.05
         self._room = 0  # more than the bound where only ends are left
         self.lull = Lull()
@@ -77,19 +79,23 @@ class Journal:
         *,
         asks: bool = True,
         last: bool = False,
+        soon: bool = True,
     ) -> None:
         """Write `key` soon; a value that still waits is replaced, in its place. `written` is told once it is there.
         One that is given as a function is made when it is sent.
 
         `asks`: written only where the fence still stands; without that it just keeps its place among the stream's.
-        `last`: it says that the stream has ended.
+        `last`: it says that the stream has ended. Without `soon` it waits for company, `LEISURE` at most.
         """
         if fence is not None and fence.gone:
             return
         self._pending[key] = _Value(value, lease, fence, written, asks, last)
         if len(self._pending) > max(BOUND, self._room):
             self._make_room()
-        self._wake.set()
+        if soon or len(self._pending) >= BATCH:
+            self._wake.set()
+        elif self._leisure is None:
+            self._leisure = asyncio.get_running_loop().call_later(LEISURE, self._wake.set)
         if written is not None:
             self._hurry.set()
 
@@ -111,6 +117,7 @@ class Journal:
 
     async def settled(self, name: str, seconds: float) -> None:
         """Until nothing waits under a key with `name` in it, or the time is over."""
+        self._wake.set()
         self._hurry.set()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
@@ -142,12 +149,16 @@ class Journal:
     async def _flush(self) -> None:
         self._wake.clear()
         self._hurry.clear()
+        if self._leisure is not None:
+            self._leisure.cancel()
+            self._leisure = None
         batches = self._batches()
         if not batches:
             if self._pending:
                 await asyncio.sleep(self._retry)
                 self._wake.set()
             return
+        all_of_it = sum(map(len, batches)) == len(self._pending)
         troubles = await asyncio.gather(*(self._send(batch) for batch in batches))
         self._flushed.set()
         self._flushed = asyncio.Event()
@@ -158,7 +169,7 @@ class Journal:
             log.info("journal.available", waited=len(self._pending))
         self.available = True
         self._retry = 0.05
-        if self._pending:
+        if not all_of_it:
             self._wake.set()
 
     def _batches(self) -> list[dict[str, _Value]]:
@@ -193,6 +204,7 @@ class Journal:
             done = await self._store.txn(compares, [Put(k, v.made(), v.lease()) for k, v in batch.items()], timeout=3.0)
             if not done.succeeded:
                 await self.look(list(fences.values()))
+                self._wake.set()  # for the others among them
                 return ""
         except LeaseLost:
             return "a lease is gone"  # the keeper has a new one soon; nothing is lost here

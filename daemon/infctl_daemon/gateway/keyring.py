@@ -10,6 +10,7 @@ import asyncio
 import hashlib
 import os
 import time
+from bisect import bisect
 from pathlib import Path
 
 from infctl.domain.api_key import ApiKey
@@ -30,6 +31,8 @@ class Keyring:
         self._secret = os.urandom(32)
         self._keys: dict[bytes, ApiKey] = {}
         self._certificates: dict[str, ApiKey] = {}
+        self._readings = 0
+        self._expiries: list[float] = []
         self._mark = file_mark(self._path)
         if path is not None:
             self._take(_load(path))
@@ -41,6 +44,10 @@ class Keyring:
     def of_certificate(self, name: str) -> ApiKey:
         """The entry for a client certificate with this CN; one without an entry has no limits and no rights."""
         return self._certificates.get(name) or ApiKey(name)
+
+    def edition(self) -> tuple[int, int]:
+        """Another one after each new file, and each time that a key has expired."""
+        return self._readings, bisect(self._expiries, time.time())
 
     async def run(self) -> None:
         """Look for a new file until cancelled."""
@@ -59,6 +66,8 @@ class Keyring:
 
     def _take(self, keys: list[ApiKey]) -> None:
         now = time.time()
+        self._readings += 1
+        self._expiries = sorted(key.expires_at for key in keys)
         self._keys = {self._mixed(key.digest): key for key in keys if key.digest}
         self._certificates = {key.name: key for key in keys if not key.digest}
         if expired := sorted({key.name for key in keys if key.expired(now)}):

@@ -25,9 +25,10 @@ if TYPE_CHECKING:
     from infctl_daemon.gateway.answer import Part
     from infctl_daemon.gateway.stream import Stream
 
-LONG: Final = 8 * 1024  # bytes: a copy of fewer costs less than the bookkeeping for several pieces
 UNREAD: Final = 256  # tokens whose text is made together: no more, as frames wait meanwhile
+STRIDE: Final = 16  # tokens after which the places that a frame is searched from are moved up
 _OPENING: Final = b"%x\r\n" + BEGIN
+_CLOSING: Final = b"}\n\n\r\n"
 _one: Final = struct.Struct("<I").pack
 crc32: Final = zlib.crc32
 write: Final = os.write
@@ -43,8 +44,8 @@ class Lane:
     """
 
     __slots__ = ("_before", "_booked", "_client", "_crc", "_decode", "_due", "_ending", "_frames", "_goes_on",
-                 "_heard_at", "_lanes", "_length", "_number", "_part", "_recent", "_stream", "_tokens", "_transport",
-                 "launch")  # fmt: skip
+                 "_heard_at", "_lanes", "_number", "_part", "_read_at", "_recent", "_skipped", "_stream", "_tokens",
+                 "_transport", "launch")  # fmt: skip
 
     def __init__(
         self,
@@ -59,58 +60,76 @@ class Lane:
         self._lanes, self._number = lanes, number
         self._frames, self._stream, self._part, self._transport = frames, stream, part, transport
         self._client: int = transport.get_extra_info("socket").fileno()
-        self._ending = ending
-        self._decode = frames.decode_ids
-        self._goes_on = frames.goes_on
-        self._before, self._length, self._recent = frames.place
+        self._ending = ending and ending + b"\r\n"
+        self._decode = frames.decode_id
+        self._goes_on = frames.goes_on.removeprefix(b"]")
+        self._before, length, self._recent = frames.place
+        self._skipped = len(IDS) + length - len(self._recent)  # bytes from where `IDS` stands to the recent ones
         self._tokens, self._crc, self._heard_at = stream.tokens, stream.crc, stream.heard_at
-        self._booked = len(stream.tokens)
-        self._due = self._booked + stream.crc % UNREAD  # streams that began together are not due together
+        self._booked = self._due = len(stream.tokens)
+        self._read_at = self._booked + stream.crc % UNREAD  # streams that began together are not due together
         self.launch = stream.launch
         lanes[number] = stream.lane = part.lane = self
 
     def take(self, data: bytes, now: float) -> Chunk | None:
         """Commit the ids of an HTTP chunk with one frame; what `send` is to be given. None: it is no such chunk."""
-        recent, ending = self._recent, self._ending
+        ending, tokens = self._ending, self._tokens
         begin = data.find(10) + 1
-        at = data.find(IDS, self._before) + 14
-        cut = at + self._length
-        fresh, _, meta = data[cut:].partition(self._goes_on)
+        at = data.find(IDS, self._before)
+        cut = at + self._skipped
+        ids, _, meta = data[cut:].partition(b"]")
         if (
-            at < 14
-            or fresh[:1] != b","
-            or meta[-5:] != b"}\n\n\r\n"
-            or data[cut - len(recent) : cut] != recent
+            at < 0
+            or meta[: len(self._goes_on)] != self._goes_on
+            or meta[-5:] != _CLOSING
             or data[: begin + 14] != _OPENING % (len(data) - begin - 2)
             or data.find(10, begin, -4) > 0  # by an end of a line an engine could speak as the gateway
-            or (ending and data.find(13, begin, -4) > 0)
+            or (ending and data.rfind(13, begin, -4) > 0)
         ):
             return None
+        known, _, last = ids.rpartition(b",")
         try:
-            ids = self._decode(b"[%b]" % fresh[1:])
+            if known == self._recent:
+                fresh = [self._decode(last)]
+                crc = crc32(_one(fresh[0]), self._crc)
+            elif known.startswith(self._recent + b","):
+                fresh = self._frames.decode_ids(b"[%b]" % ids[len(self._recent) + 1 :])
+                crc = crc_of(fresh, self._crc)
+            else:
+                return None
         except (MsgspecError, ValueError):
             return None
-        if not ids:
-            return None
-        end = cut + len(fresh)
-        self._length = length = end - at
-        self._recent = data[end - RECENT if length > RECENT else at : end]
-        self._before = at - SHORTER if at > SHORTER else 0
-        self._heard_at = now
-        self._crc = crc = crc32(_one(ids[0]), self._crc) if len(ids) == 1 else crc_of(ids, self._crc)
-        tokens = self._tokens
-        tokens += ids
-        count = len(tokens)
+        self._recent, self._crc, self._heard_at = ids, crc, now
+        tokens += fresh
+        if (count := len(tokens)) > self._due:
+            self._move_up(at, count)
         if not ending:
-            frame = self._part.frame(ids, self._stream.detok.feed(ids), MARK % (count, crc))
+            frame = self._part.frame(fresh, self._stream.detok.feed(fresh), MARK % (count, crc))
             return b"%x\r\n%b\r\n" % (len(frame), frame) if frame else b""
-        if count > self._due:
-            self._due = count + UNREAD
-            self._stream.read()
         ending %= (count, count, crc)
-        if end < LONG:
-            return b"%x\r\n%b%b\r\n" % (end - begin + len(ending), data[begin:end], ending)
-        return b"%x\r\n" % (end - begin + len(ending)), memoryview(data)[begin:end], ending + b"\r\n"
+        end = cut + len(ids)
+        return b"%x\r\n" % (end - begin + len(ending) - 2), memoryview(data)[begin:end], ending
+
+    def _move_up(self, at: int, count: int) -> None:
+        """What need not be done for each token. `at`: where the ids stood in the last frame."""
+        self._due, self._before = count + STRIDE, max(0, at - SHORTER)
+        if (old := len(self._recent) - RECENT) > 0:
+            self._skipped += old
+            self._recent = self._recent[old:]
+        if self._ending and count > self._read_at:
+            self._read_at = count + UNREAD - STRIDE
+            self._stream.read()
+
+    def take_last(self, data: bytes, now: float) -> Chunk | None:
+        """As `take`, of several such chunks: who fell behind needs the last one only, which repeats the others."""
+        *chunks, rest = data.split(_CLOSING)
+        if rest or len(chunks) < 2:
+            return None
+        for chunk in chunks[:-1]:
+            size, _, said = chunk.partition(b"\r\n")
+            if size != b"%x" % (len(said) + 3) or 10 in said or said.rfind(self._goes_on) < 0:
+                return None
+        return self.take(chunks[-1] + _CLOSING, now)
 
     def send(self, chunk: Chunk) -> None:
         """What the socket does not take goes to its transport, which waits for room or tells why there will be none."""
@@ -133,7 +152,8 @@ class Lane:
         count = len(self._tokens)
         if more := count - self._booked:
             self._booked = count
-            self._frames.passed(more, self._before, self._length, self._recent)
+            length = self._skipped - len(IDS) + len(self._recent)
+            self._frames.passed(more, self._before, length, self._recent)
             self._stream.passed(more, self._crc, self._heard_at)
             self._part.passed(count, self._crc)
 

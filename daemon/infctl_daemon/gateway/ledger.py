@@ -91,7 +91,8 @@ class Ledger:
 
     def open(self, streams: Sequence[Stream], prompt: PromptRecord, *, sync: bool) -> None:
         """All answers of a request. Behind the streams' own records, so that a prompt never stands alone."""
-        self._journal.put(self._keys.prompt(streams[0].id), encode(prompt), self._lease, streams[0].fence)
+        lead, soon = streams[0], sync or streams[0].wanted_elsewhere
+        self._journal.put(self._keys.prompt(lead.id), encode(prompt), self._lease, lead.fence, soon=soon)
         for stream in streams:
             self.follow(stream, sync=sync, written=0)  # its first tokens may have come already
 
@@ -109,7 +110,7 @@ class Ledger:
         """
         book = self._close(stream)
         if book is not None:
-            self._write(book)
+            self._write(book, soon=False)  # with that record
             request = _request(stream)
             self._ended.setdefault(request, []).append(stream.fence)
             if request not in self._open:
@@ -163,7 +164,7 @@ class Ledger:
             if self._over and self._over[0][0] <= now:
                 await self._sweep(now)
 
-    def _write(self, book: _Book) -> None:
+    def _write(self, book: _Book, *, soon: bool = True) -> None:
         stream = book.stream
         count = len(stream.tokens)
         if count == book.upto or stream.fence.gone:
@@ -177,7 +178,7 @@ class Ledger:
             self._journal.put(book.key, value, self._lease, stream.fence, lambda: hold.release(count))
         else:
             # its own term keeps it apart from a successor's: the comparison is only how we learn of one
-            self._journal.put(book.key, value, self._lease, stream.fence, asks=not book.writes % FENCED)
+            self._journal.put(book.key, value, self._lease, stream.fence, asks=not book.writes % FENCED, soon=soon)
         if count - book.start >= SEGMENT or len(value) > LARGE:
             book.start, book.key = count, ""
 

@@ -58,6 +58,7 @@ from infctl_daemon.gateway.options import add_options, find_settings, read_argum
 from infctl_daemon.gateway.others import Others
 from infctl_daemon.gateway.peer_tls import PeerTls
 from infctl_daemon.gateway.peers import PeerKey, Peers
+from infctl_daemon.gateway.precedent import LARGEST
 from infctl_daemon.gateway.site import open_port
 from infctl_daemon.gateway.snapshot import SnapshotFile, SnapshotKeeper
 from infctl_daemon.gateway.takeover import Takeover
@@ -197,7 +198,10 @@ async def _run(
             keepalive_timeout=access.bounds.idle,
             lingering_time=LINGER,
         )
-        clients = runner(client_app(core, gate, max_body, keep_alive), hurry=core.rounds.hurry)
+        gate.door.on_knock = core.rounds.give_way
+        core.head_starts.keys = gate.keyring.edition
+        ahead = core.head_starts.give if max_body >= LARGEST else None
+        clients = runner(client_app(core, gate, max_body, keep_alive), hurry=core.rounds.hurry, ahead=ahead)
         idle = IdleCheck(core, store, keys)
         intents = Intents(core, store, keys, Moves(core), idle)
         core.elsewhere = Elsewhere(core, store, keys)

@@ -93,6 +93,7 @@ class Numbers:
             of.ENDPOINTS: _counted(str(endpoint.state) for endpoint in core.fleet.endpoints()),
             of.CALLERS_REFUSED: _named(counters, "refused_"),
             of.DROPPED: _named(counters, "dropped_"),
+            of.HEAD_STARTS: _named(counters, "head_starts_"),
             of.RETRIES: {("allowed",): counters.get("retries", 0), ("refused",): counters.get("retries_refused", 0)},
         }
 

@@ -16,9 +16,10 @@ from infctl.domain.request_events import Break
 from infctl.domain.trace_context import TraceParent
 from infctl.store.records import EndpointRecord
 from infctl_daemon.gateway.breaks import of_abort, of_end, report
+from infctl_daemon.gateway.engine_request import address, request_head
 from infctl_daemon.gateway.errors import first_line
 from infctl_daemon.gateway.frames import Frame
-from infctl_daemon.gateway.upstream import End, Upstream, request_head
+from infctl_daemon.gateway.upstream import End, Upstream
 
 if TYPE_CHECKING:
     from infctl_daemon.gateway.attempt import Attempt
@@ -45,8 +46,7 @@ class PrefillHalf:
         self._attempt = attempt
         self.launch = worker.launch
         self.open = True
-        core, at = attempt.core, urlsplit(worker.url)
-        host, port = at.hostname or "127.0.0.1", at.port or 80
+        core, (host, port) = attempt.core, address(worker.url)
         head = request_head(f"{host}:{port}", "/generate", core.fleet.api_key(worker.launch), len(body), trace)
         self._upstream = Upstream(self, head, body, worker.vocab_size)
         core.joins(worker.launch, attempt)

@@ -7,12 +7,13 @@ responses may show one request at once, each in the request's own form.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 
 import msgspec
 import structlog
 from aiohttp import web
+from msgspec.structs import replace
 
 from infctl.domain import request_events as ev
 from infctl.domain.request import TERMINAL

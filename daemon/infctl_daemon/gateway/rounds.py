@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from infctl_daemon.gateway.frames import Frame
+from infctl_daemon.gateway.frames import LONG, Frame
 from infctl_daemon.gateway.heard import Heard
-from infctl_daemon.gateway.lane import LONG, Chunk, Lane
+from infctl_daemon.gateway.lane import Chunk, Lane
 from infctl_daemon.gateway.lull import Lull
 
 if TYPE_CHECKING:  # by name, and not by what they can do: compiled, that saves each call a search
@@ -27,8 +27,8 @@ if TYPE_CHECKING:  # by name, and not by what they can do: compiled, that saves 
     from infctl_daemon.gateway.upstream import Upstream
 
 MOST: Final = 32  # sockets in a round: others get their turn in between
-FEW: Final = 3
-HURRY: Final = 0.02  # so many seconds after somebody new came, or was answered: tokens cost a third more then,
+FEW: Final = 8
+HURRY: Final = 0.02  # so many seconds after somebody new came, or was answered: tokens cost more then,
 SPARE: Final = 0.02  # so only who had nothing left to read within so many seconds can afford it
 PIECE: Final = 64 * 1024
 CACHED: Final = 128 * 1024  # bytes: so many are handled before more are read, while the processor still has them
@@ -58,6 +58,7 @@ class Rounds:
         self._taken: dict[int, tuple[Upstream, asyncio.Transport]] = {}
         self._mouths: list[Answer] = []
         self._hurry_until = 0.0
+        self._gives_way = self._gave_way = False
         self._all_read = 0.0  # when that was so last
         self._late: list[tuple[asyncio.Transport, Pieces, int]] | None = None
 
@@ -79,6 +80,10 @@ class Rounds:
     def hurry(self) -> None:
         """Somebody new is to be served, which takes several turns of the loop."""
         self._hurry_until = time.monotonic() + HURRY
+
+    def give_way(self) -> None:
+        """Somebody's request can be read with the loop's next turn: this one has no round, unless the last had none."""
+        self._gives_way = not self._gave_way
 
     def leave(self, number: int) -> None:
         """Also where it was left before."""
@@ -104,6 +109,9 @@ class Rounds:
 
     def _round(self) -> None:
         assert self._epoll is not None
+        self._gave_way, self._gives_way = self._gives_way, False
+        if self._gave_way:
+            return
         now = time.monotonic()
         most = FEW if now < self._hurry_until and now < self._all_read + SPARE else MOST
         ready = self._epoll.poll(0, most)
@@ -142,7 +150,8 @@ class Rounds:
         for number, data in pieces:
             if (lane := lanes.get(number)) is not None:
                 try:
-                    chunk = lane.take(data, now)
+                    if (chunk := lane.take(data, now)) is None:
+                        chunk = lane.take_last(data, now)
                 except Exception as error:
                     lane.broke(error)
                     continue

@@ -7,9 +7,9 @@ it is needed, unless the record was written by a stranger.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 
 import msgspec
+from msgspec.structs import replace
 
 from infctl.domain.model import Contract
 from infctl.domain.trace_context import TraceParent

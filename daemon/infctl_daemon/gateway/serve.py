@@ -53,11 +53,11 @@ def model_of(core: Core, model: str, tokenizer_digest: str = "") -> Served:
     return Served(record, tokenizer)
 
 
-async def _jobs(bundle: Bundle, served: Served) -> list[Job]:
+async def _jobs(core: Core, bundle: Bundle, served: Served) -> list[Job]:
     """Raises ClientError with the field at fault."""
     record, tokenizer = served.record, served.tokenizer
     texts = [asked.prompt for asked in bundle.answers[:: bundle.per_prompt] if isinstance(asked.prompt, str)]
-    encoded = iter(await encode(tokenizer, texts, record.context_length))
+    encoded = iter(core.head_starts.ids_of(texts, served) or await encode(tokenizer, texts, record.context_length))
     jobs: list[Job] = []
     ids: list[int] = []
     for number, asked in enumerate(bundle.answers):
@@ -82,7 +82,7 @@ async def serve(
 ) -> web.StreamResponse:
     """Run every answer of the bundle. Raises ClientError before the response has begun."""
     caller, came_at = caller_of(request, bundle.recovery), core.now()
-    jobs = await _jobs(bundle, served)
+    jobs = await _jobs(core, bundle, served)
     promises = [core.promise(job) for job in jobs]
     if caller.wishes.recovery_required:
         _require(promises)
@@ -91,7 +91,9 @@ async def serve(
         mode = core.ledger.settings.mode
     if first := mode is JournalMode.SYNC:
         mode, why_not = _journalled(core, mode, caller.wishes, bundle, jobs, promises)
-    parent = core.new_stream_id()
+    alone = len(jobs) == 1 and not first
+    sent = core.head_starts.confirm(request, caller, jobs[0], served) if alone else None
+    parent = core.new_stream_id() if sent is None else sent.stream
     if core.leaving:
         raise ClientError(ErrorType.UNAVAILABLE, "this gateway stops")
     bound: Bound | None = None
@@ -138,6 +140,7 @@ async def serve(
 
     for stream in streams:
         stream.shows_meta = surface is SurfaceName.GENERATE
+        stream.head_start = sent
         stream.journal = mode
         if first:
             core.tell.record(stream)

@@ -37,6 +37,7 @@ from infctl_daemon.gateway.wishes import JournalMode
 
 if TYPE_CHECKING:
     from infctl_daemon.gateway.core import Core
+    from infctl_daemon.gateway.head_start import HeadStart
 
 log = structlog.get_logger()
 _step: Final = machine.step
@@ -82,6 +83,7 @@ class Stream:
         self.tokens: list[int] = []
         self.crc = 0
         self.attempt: Attempt | None = None
+        self.head_start: HeadStart | None = None  # until its first dispatch
         self.rid = ""
         self.group = ""
         self.launch = ""
@@ -384,6 +386,12 @@ class Stream:
             hold.refuse(part)
         else:
             self.parts.append(part)
+
+    @property
+    def wanted_elsewhere(self) -> bool:
+        """The store should have it soon: its client may ask another gateway for it, or something has happened to it."""
+        wishes = self.caller.wishes
+        return wishes.resume or bool(wishes.key) or self.hold is not None or self._state.epoch > Epoch(1, 1)
 
     @property
     def why_failed(self) -> str:

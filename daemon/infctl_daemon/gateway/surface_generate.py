@@ -8,8 +8,7 @@ from typing import Any, Final
 import msgspec
 
 from infctl_daemon.gateway.asked import Bundle, Job
-from infctl_daemon.gateway.frames import Frame
-from infctl_daemon.gateway.lane import LONG
+from infctl_daemon.gateway.frames import LONG, Frame
 from infctl_daemon.gateway.sse import DONE, MARK, data, encode, tail
 from infctl_daemon.gateway.usage import Usage
 

@@ -27,6 +27,7 @@ from infctl.store.keys import Keys
 from infctl.store.records import GatewayRecord, StreamRecord
 from infctl.store.stamp import now_text
 from infctl.store.stream_records import PromptRecord
+from infctl.store.young import read_patiently
 from infctl_daemon.gateway.catalogue import TAKEOVERS
 from infctl_daemon.gateway.core import Core
 from infctl_daemon.gateway.errors import ClientError
@@ -97,7 +98,7 @@ class Takeover:
         until = self._core.now() + self._core.limits.lease_ttl + SLACK
         let_go = 0
         while True:
-            kept = await self._read(named)
+            kept = await read_patiently(named, lambda: self._read(named))
             if kept is None or not who.may_touch(kept.lead.principal or ANYONE.name):
                 raise _unknown()
             lead = kept.lead

@@ -1,7 +1,7 @@
 """One attempt on one worker: a connection of its own, read as bytes arrive (R12), told in callbacks.
 
-No task and no timer runs for a frame: the transport's callback parses it and hands it over at once. A connection is
-used once: SGLang closes idle ones after 5 s. It may have been opened in advance (`spares`), but just before.
+No task and no timer runs for a frame: the transport's callback parses it and hands it over at once. A plain connection
+comes from `spares` where there is one, and goes there once its answer is read to the last byte.
 """
 
 from __future__ import annotations
@@ -9,15 +9,12 @@ from __future__ import annotations
 import asyncio
 import ssl
 import time
-from collections.abc import Callable
-from functools import partial
 from typing import Final, Protocol, cast
 
 import httptools
 import structlog
 
 from infctl.domain.tls_failure import explain
-from infctl.domain.trace_context import TraceParent
 from infctl_daemon.gateway.errors import A_BUG
 from infctl_daemon.gateway.frames import BadFrame, Frame, FrameReader
 from infctl_daemon.gateway.lane import Lane
@@ -26,6 +23,7 @@ from infctl_daemon.gateway.spares import Spares
 
 CONNECT_TIMEOUT: Final = 2.0
 TLS_TIMEOUT: Final = 5.0  # the same with a handshake: after a fault there are hundreds at once
+LAST_BYTES: Final = 1.0  # seconds from the last frame to the end of its response
 LATE: Final = 0.1  # seconds behind its own timers: a loop that is later than that has no judgement on others
 BODY_LIMIT: Final = 64 * 1024
 FRAME_LIMIT: Final = 128 * 1024 * 1024  # cumulative: 30,000 tokens with twenty alternatives each are 20 MiB
@@ -68,6 +66,7 @@ class Upstream:
 
     __slots__ = (
         "__weakref__",
+        "_at",
         "_between",
         "_buffer",
         "_chunk_over",
@@ -75,15 +74,16 @@ class Upstream:
         "_listener",
         "_parser",
         "_payload",
-        "_renew",
         "_rests_until",
         "_rounds",
         "_scanned",
+        "_spares",
         "_status",
         "_taken",
         "_task",
         "_timer",
         "_transport",
+        "_whole",
         "frames",
     )  # fmt: skip
 
@@ -102,7 +102,9 @@ class Upstream:
         self._done = False
         self._chunk_over = self._between = False  # the parser stands between two chunks
         self._rounds: Rounds | None = None
-        self._renew: Callable[[], None] | None = None
+        self._spares: Spares | None = None  # where the connection goes if its answer ends well
+        self._at = ("", 0)
+        self._whole = False  # it did, and nothing came after it
         self._taken: int | None = None
         self._rests_until = 0.0
         self.frames = FrameReader(vocab_size, keep_meta=keep_meta)
@@ -114,14 +116,15 @@ class Upstream:
         tls: ssl.SSLContext | None = None,
         rounds: Rounds | None = None,
         spares: Spares | None = None,
+        asked: asyncio.Transport | None = None,
     ) -> None:
         """Connect in the background; every outcome is told to the listener. `rounds` and `spares` are for what is not
-        encrypted.
+        encrypted; `asked` is one of those on which the request has left already.
         """
         self._rounds = None if tls else rounds
         if not tls and spares is not None:
-            self._renew = partial(spares.renew, host, port)
-            if (ready := spares.take(host, port)) is not None:
+            self._spares, self._at = spares, (host, port)
+            if (ready := asked or spares.take(self._at)) is not None:
                 ready.set_protocol(cast("asyncio.Protocol", self))
                 self.connection_made(ready)
                 return
@@ -156,15 +159,37 @@ class Upstream:
         self.close()
 
     def close(self, *, gently: bool = False) -> None:
-        """Forget the attempt: nothing is told from now on, the engine sees the connection close (or reset)."""
+        """Forget the attempt: nothing is told from now on, the engine sees the connection close (or reset).
+
+        `gently`: it has said its last frame, and the few bytes behind that are waited for.
+        """
         self._listener = None
         if self._task is not None and not self._task.done() and self._transport is None:
             self._task.cancel()
-        if self._transport is not None:
-            if gently:
-                self._transport.close()
-            else:
-                self._transport.abort()
+        if self._transport is None or self._transport.is_closing():
+            return
+        if not gently:
+            self.give_up()
+        elif self._spares is None:
+            self._transport.close()
+        else:
+            self._timer = asyncio.get_running_loop().call_later(LAST_BYTES, self.give_up)
+
+    def _spare(self) -> None:
+        """The connection is not ours any more."""
+        transport = self._transport
+        if self._spares is not None and transport is not None and not transport.is_closing():
+            self._transport = None
+            self._let_go()
+            transport.resume_reading()
+            self._spares.keep(self._at, transport)
+
+    def _let_go(self) -> None:
+        if self._rounds is not None and self._taken is not None:
+            self._rounds.leave(self._taken)
+        if self._timer is not None:
+            self._timer.cancel()
+        self._forget_parser()
 
     def _forget_parser(self) -> None:
         """It knows us, too: both would stay until garbage is looked for."""
@@ -183,7 +208,7 @@ class Upstream:
         self._payload = (b"", b"")
 
     def data_received(self, data: bytes) -> None:
-        if self._listener is None:
+        if self._listener is None and self._spares is None:
             return
         if (frame := self.one_frame(data)) is not None:
             self.tell(frame)
@@ -203,6 +228,8 @@ class Upstream:
             self._failed(error)
         except httptools.HttpParserError as error:
             self._end(True, f"no HTTP: {error}")
+        if self._whole:
+            self._spare()
 
     def one_frame(self, data: bytes) -> Frame | None:
         """Most pieces are a chunk with one frame: the parser need not see it, and stands where it stood. None: it must.
@@ -242,10 +269,8 @@ class Upstream:
         self._end(True, A_BUG, bug=True)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if self._rounds is not None and self._taken is not None:
-            self._rounds.leave(self._taken)
+        self._let_go()
         self._end(True, f"connection reset: {exc}" if exc else "connection closed")
-        self._forget_parser()
 
     def eof_received(self) -> None:
         """`connection_lost` follows."""
@@ -256,11 +281,15 @@ class Upstream:
     def resume_writing(self) -> None: ...
 
     # httptools
+    def on_message_begin(self) -> None:
+        if self._whole:
+            self.give_up()
+
     def on_headers_complete(self) -> None:
         assert self._parser is not None
         self._status = self._parser.get_status_code()
-        if self._renew is not None:
-            self._renew()  # not before: the engine would take that connection in first, and then this request
+        if self._spares is not None:
+            self._spares.renew(self._at)  # not before: the engine would take that in first, and then this request
 
     def on_chunk_header(self) -> None:
         self._chunk_over = False
@@ -269,10 +298,11 @@ class Upstream:
         self._chunk_over = True
 
     def on_body(self, data: bytes) -> None:
+        if self._listener is None:
+            return
         buffer = self._buffer
         if not buffer and self._status == 200 and data.endswith(b"}\n\n") and (frame := self.frames.next(data, 0, -3)):
-            if (listener := self._listener) is not None:
-                listener.on_frame(frame)
+            self._listener.on_frame(frame)
             return
         buffer += data
         if self._status != 200:
@@ -291,7 +321,12 @@ class Upstream:
             self._block(block)
 
     def on_message_complete(self) -> None:
-        self._end(True, "response ended")
+        assert self._parser is not None
+        self._whole = self._spares is not None and self._status == 200 and self._parser.should_keep_alive()
+        if self._whole:
+            self._tell_end(True, "response ended")
+        else:
+            self._end(True, "response ended")
 
     def _block(self, block: bytes) -> None:
         if not block.startswith(b"data:"):
@@ -319,19 +354,11 @@ class Upstream:
         listener.on_frame(frame)
 
     def _end(self, connected: bool, why: str, *, bug: bool = False) -> None:
+        self._tell_end(connected, why, bug=bug)
+        self.give_up()
+
+    def _tell_end(self, connected: bool, why: str, *, bug: bool = False) -> None:
         listener, self._listener = self._listener, None
         if listener is not None:
             body = bytes(self._buffer) if self._status != 200 else b""
             listener.on_end(End(connected and (self._status != 0), self._status, self._done, why, body, bug=bug))
-        self.give_up()
-
-
-def request_head(host: str, path: str, api_key: str, length: int, trace: TraceParent | None = None) -> bytes:
-    """The head of a POST with a JSON body of `length` bytes; `trace` is the engine's place in the client's trace."""
-    auth = f"authorization: Bearer {api_key}\r\n" if api_key else ""
-    if trace is not None:
-        auth += f"traceparent: {trace}\r\n" + (f"tracestate: {trace.state}\r\n" if trace.state else "")
-    return (
-        f"POST {path} HTTP/1.1\r\nhost: {host}\r\ncontent-type: application/json\r\n"
-        f"content-length: {length}\r\nconnection: close\r\n{auth}\r\n"
-    ).encode("latin-1")

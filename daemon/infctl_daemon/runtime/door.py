@@ -38,12 +38,14 @@ class Door:
         self._silent: dict[asyncio.Protocol, asyncio.TimerHandle] = {}
         self.open = 0
         self.refused = 0
+        self.on_knock: Callable[[], None] = lambda: None  # a turn of the loop before the connection is made
 
     def opened(self, server: Callable[[], asyncio.Protocol] | None) -> Callable[[], asyncio.Protocol]:
         """What `create_server` asks for a protocol; `server` makes those of the connections that are let in."""
         assert server is not None
 
         def enter() -> asyncio.Protocol:
+            self.on_knock()
             if self._tls is not None:
                 self._tls.refresh()
             return _Visit(self, server)
