@@ -1,6 +1,6 @@
 """Every figure that the gateway is held to beside other routers (`make peers`), in one table: what `make bench` runs.
 
-`python -m bench.run targets [--quick] [--json] [--turns N]`; a quarter of an hour on a machine that does nothing else.
+`python -m bench.run targets [--quick] [--json] [--turns N]`; twenty minutes on a machine that does nothing else.
 Its parts are `gateway` with 100 and with 1,000 streams, `recovery --only beside` and `frames`.
 """
 
