@@ -1,11 +1,12 @@
 """Text from ids: whatever the cuts, the pieces make the text the whole would have made."""
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
 from infctl_daemon.gateway.detok import Detokenizer
+from infctl_daemon.gateway.pieces import pieces_of
 
 
 def byte_tokenizer() -> Tokenizer:
@@ -42,6 +43,45 @@ def test_many_ids_at_once_make_the_text_that_they_make_one_by_one(text, cut, bro
     for token in ids[cut:]:
         assert quick.feed([token]) == slow.feed([token])
     assert quick.finish(None) == slow.finish(None) and quick.text == slow.text
+
+
+def mixed_tokenizer() -> Tokenizer:
+    """With tokens that end one character and begin the next, special ones, and added ones that are not spelt."""
+    alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
+    tokenizer = Tokenizer(models.BPE({c: i for i, c in enumerate([*alphabet, "aÃ", "©Ã", "©b", "ðŁ"])}, []))
+    tokenizer.decoder = decoders.ByteLevel()
+    tokenizer.add_special_tokens(["<end>"])
+    tokenizer.add_tokens(["two words", "\ufffd!", "é?"])
+    return tokenizer
+
+
+MIXED = mixed_tokenizer()
+SOME_IDS = st.lists(st.sampled_from([*ids_of("ab 😀é"), *range(256, 265)]), max_size=8)  # the last one is nobody's
+
+
+@settings(max_examples=500)
+@example([ids_of("é"), [260] * 5, ids_of("éa")], True)  # of the first character only its end is still looked at
+@given(st.lists(SOME_IDS, max_size=4), st.booleans())
+def test_joined_bytes_make_the_text_that_the_library_makes(batches, skip):
+    quick, slow = (Detokenizer(MIXED, ids_of("x"), skip_special_tokens=skip) for _ in range(2))
+    for ids in batches:
+        assert quick.feed(ids) == "".join(slow.feed([token]) for token in ids)
+    quick.finish(None)
+    assert quick.text == MIXED.decode([token for ids in batches for token in ids], skip_special_tokens=skip)
+
+
+def test_each_byte_is_known_by_its_spelling():
+    raw = pieces_of(TOKENIZER, True).raw
+    text = "".join(map(chr, range(0x800))) + "€😀"
+    assert b"".join(raw[token] for token in ids_of(text)) == text.encode()
+    assert sorted(raw[token] for token in range(256)) == [bytes([byte]) for byte in range(256)]
+
+
+@pytest.mark.parametrize("prompt", [ids_of("hello\ufffd"), ids_of("hello😀")[:-1]])
+def test_nothing_of_a_prompt_that_ends_in_a_broken_character_is_in_the_answer(prompt):
+    detok = Detokenizer(TOKENIZER, prompt)
+    assert [detok.feed([token]) for token in ids_of("abé")[:-1]] == ["a", "b", ""]
+    assert detok.finish(None) == "\ufffd"
 
 
 def test_half_an_emoji_is_never_shown():
@@ -96,6 +136,7 @@ def test_tokens_without_text_cost_no_more_the_longer_they_come():
     """A decoder reads all of them again at each step; a bias on such a token is all that a hostile client needs."""
     detok = Detokenizer(TOKENIZER, ids_of("prompt "))
     (half, *_), asked = ids_of("é"), 0
+    detok.feed((half,))
     stream = detok._stream
 
     class Counted:
@@ -105,9 +146,9 @@ def test_tokens_without_text_cost_no_more_the_longer_they_come():
             return stream.step(tokenizer, ids)
 
     detok._stream = Counted()
-    for _ in range(4000):
+    for _ in range(3999):
         detok.feed((half,))
-    assert asked < 200
+    assert 0 < asked < 200
     assert detok.text + detok.finish(None) == TOKENIZER.decode([half] * 4000)
 
 

@@ -7,36 +7,17 @@ and stop tokens are cut off, as the engine does unless `no_stop_trim` was asked 
 from __future__ import annotations
 
 from collections.abc import Container, Sequence
-from functools import lru_cache
-from typing import Final, cast
+from typing import Final
 
 from tokenizers import Tokenizer
-from tokenizers.decoders import ByteLevel, DecodeStream
+from tokenizers.decoders import DecodeStream
 
 from infctl.domain.tool_calls import overlap
+from infctl_daemon.gateway.pieces import Pieces, pieces_of
 
 CONTEXT: Final = 6  # prompt ids that decide whether a leading space belongs to the first token
 MANY: Final = 32  # first ids at once from which on they are decoded together
 SPLIT: Final = 4  # a character has at most so many ids
-
-
-class Pieces(dict[int, str | None]):
-    """The text of each token by itself, learnt as they come; None for a part of a character."""
-
-    def __init__(self, tokenizer: Tokenizer, skip_special_tokens: bool) -> None:
-        self._tokenizer = tokenizer
-        self._skip = skip_special_tokens
-
-    def __missing__(self, token: int) -> str | None:
-        text = str(self._tokenizer.decode([token], skip_special_tokens=self._skip))
-        self[token] = piece = None if "\ufffd" in text else text
-        return piece
-
-
-@lru_cache(maxsize=8)
-def _pieces(tokenizer: Tokenizer, skip_special_tokens: bool) -> Pieces | None:
-    """None where the text of a token depends on its neighbours; bytes, as most models have them, are just joined."""
-    return Pieces(tokenizer, skip_special_tokens) if isinstance(tokenizer.decoder, ByteLevel) else None
 
 
 class Detokenizer:
@@ -46,7 +27,7 @@ class Detokenizer:
     """
 
     __slots__ = ("_behind", "_context", "_end", "_ends", "_ids", "_late", "_pending", "_pieces", "_raw", "_ready",
-                 "_shown", "_silent", "_skip", "_stops", "_stream", "_tokenizer", "_trim")  # fmt: skip
+                 "_shown", "_silent", "_skip", "_stops", "_stream", "_surplus", "_tokenizer", "_trim")  # fmt: skip
 
     def __init__(
         self,
@@ -62,7 +43,7 @@ class Detokenizer:
         self._context = list(prompt_ids[-CONTEXT:])
         self._skip = skip_special_tokens
         self._stream: DecodeStream | None = None
-        self._pieces = None if ends else _pieces(tokenizer, skip_special_tokens)
+        self._pieces = None if ends else pieces_of(tokenizer, skip_special_tokens)
         self._ready: Pieces | None = None  # the last id ended a character: the text of the next one is its own
         if self._pieces is not None and prompt_ids and self._pieces[prompt_ids[-1]]:
             self._ready = self._pieces
@@ -75,6 +56,7 @@ class Detokenizer:
         self._raw = 0  # characters that the decoder has given so far
         self._silent = 0  # ids since the decoder last gave text
         self._late: list[int] = []  # it decodes all of those again at each step: after many it is asked less often
+        self._surplus = 0  # characters that it will give of what came before its beginning
         self._pending = ""
         self._shown: list[str] = []
 
@@ -106,8 +88,8 @@ class Detokenizer:
             return self._show(self._pending + piece) if piece else ""
         if len(ids) > MANY and not self._ids:
             self._ready = None  # one decoding for all of them is cheaper still
-        elif pieces is not None and len(ids) > 1:
-            return self._feed_runs(ids, pieces)
+        elif self._pieces is not None and len(ids) > 1:
+            return self._feed_joined(ids)
         if self._ends:
             ids = self._but_the_end(ids)
         self._ids.extend(ids)
@@ -117,24 +99,25 @@ class Detokenizer:
         self._raw += len(fresh)
         return self._show(self._pending + fresh)
 
-    def _feed_runs(self, ids: Sequence[int], pieces: Pieces) -> str:
-        """Ids that are whole characters are joined, as many as follow each other; the others go one by one."""
-        texts = [*map(pieces.__getitem__, ids), None]
-        shown: list[str] = []
-        at = 0
-        while at < len(ids):
-            if self._ready is None or texts[at] is None:
-                shown.append(self.feed((ids[at],)))
-                at += 1
-                continue
-            end = texts.index(None, at)
-            text = "".join(cast("list[str]", texts[at:end]))
-            self._ids += ids[at:end]
+    def _feed_joined(self, ids: Sequence[int]) -> str:
+        """From the first end of a character to the last token that is whole, bytes are joined; the ids before and
+        behind go one by one.
+        """
+        shown, begin, end = "", 0, len(ids)
+        while begin < end and self._ready is None and self._pieces is not None:
+            shown += self.feed((ids[begin],))
+            begin += 1
+        if (pieces := self._ready) is None:
+            return shown + self.feed(ids[begin:]) if begin < end else shown
+        while end > begin and not pieces[ids[end - 1]]:
+            end -= 1
+        if whole := ids[begin:end]:
+            text = b"".join(map(pieces.raw.__getitem__, whole)).decode(errors="replace")
+            self._ids += whole
             self._raw += len(text)
             self._behind = True
-            shown.append(self._show(self._pending + text))
-            at = end
-        return "".join(shown)
+            shown += self._show(self._pending + text)
+        return shown + "".join([self.feed((token,)) for token in ids[end:]])
 
     def _but_the_end(self, ids: Sequence[int]) -> Sequence[int]:
         """Keep an id back that may be the last."""
@@ -186,8 +169,11 @@ class Detokenizer:
     def _begin_after(self, end: int) -> None:
         """Let the stream go on behind id number `end`."""
         before = [*self._context, *self._ids[max(0, end - CONTEXT) : end]][-CONTEXT:]
+        text = self._tokenizer.decode(before, skip_special_tokens=self._skip)
+        self._silent, self._late, self._behind, self._surplus = 0, [], False, 0
+        if text.endswith("\ufffd"):  # the library cannot begin behind that: it says all of it with the next character
+            before, self._late, self._surplus = [], before, len(text)
         self._stream = DecodeStream(ids=before, skip_special_tokens=self._skip)
-        self._silent, self._late, self._behind = 0, [], False
 
     def _step(self, token: int) -> str | None:
         self._late.append(token)
@@ -198,6 +184,8 @@ class Detokenizer:
         self._ready = self._pieces if piece else None
         self._silent = 0 if piece else self._silent + len(self._late)
         self._late = []
+        if piece and self._surplus:
+            piece, self._surplus = piece[self._surplus :], max(0, self._surplus - len(piece))
         return piece
 
     def finish(self, matched: str | int | None) -> str:
