@@ -29,6 +29,7 @@ from infctl_daemon.gateway.caller import Caller
 from infctl_daemon.gateway.core import Core
 from infctl_daemon.gateway.detok import Detokenizer
 from infctl_daemon.gateway.heard import Heard
+from infctl_daemon.gateway.lane import send
 from infctl_daemon.gateway.rounds import CACHED
 from infctl_daemon.gateway.stream import Stream
 from infctl_daemon.gateway.surface_chat import ChatForm
@@ -113,7 +114,7 @@ def _one(tokenizer: Tokenizer, surface: str, chunks: list[bytes], nowhere: int) 
     lane: Any = stream.lane
 
     def hear(chunk: bytes) -> None:
-        lane.send(lane.take(chunk, 0.0))
+        send([lane.take(chunk, 0.0)])
 
     took: list[float] = []
     for length in LENGTHS:

@@ -10,7 +10,6 @@ import pytest
 
 from infctl.domain.ids import Epoch
 from infctl.domain.model import Limits
-from infctl.domain.request import Phase
 from infctl_daemon.gateway import muted as module
 from infctl_daemon.gateway.engines import EngineLoad
 from infctl_daemon.gateway.engines import _loads as read_loads
@@ -43,16 +42,14 @@ class World:
         self.attempts = [self.attempt(n) for n in range(3)]
 
     def attempt(self, number: int) -> Any:
-        stream = SimpleNamespace(
-            state=SimpleNamespace(phase=Phase.DECODING, committed=1), feed=lambda event: self.moved.append(number)
-        )
+        stream = SimpleNamespace(decoding=True, tokens=[7], feed=lambda event: self.moved.append(number))
         return Attempt(stream=stream, epoch=Epoch(1, 1))
 
     def second(self, *speak: int, waiting: int = 0, decodes: bool = True, prefilled: int = 0) -> None:
         self.time += 1.0
         self.steps += 30 * decodes
         for number in speak:
-            self.attempts[number].stream.state.committed += 30
+            self.attempts[number].stream.tokens += [7] * 30
             self.core.pulse.last["a-1"] = self.time
         load = EngineLoad(self.time, 3, waiting, [float(self.steps)], prefilled)
         self.muted.looked("a-1", [load], [a for n, a in enumerate(self.attempts) if n not in self.moved])

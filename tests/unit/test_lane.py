@@ -17,6 +17,7 @@ from infctl.domain import request_events as ev
 from infctl.domain.ids import Epoch
 from infctl_daemon.gateway.answer import Answer
 from infctl_daemon.gateway.attempt import Attempt
+from infctl_daemon.gateway.frame_shapes import Spellings
 from infctl_daemon.gateway.frames import LONG
 from infctl_daemon.gateway.heard import Heard
 from infctl_daemon.gateway.lane import UNREAD
@@ -246,6 +247,36 @@ async def test_what_a_full_socket_does_not_take_follows_in_order_and_the_lane_op
         assert length == LONG or (road.stream.lane is not None) == road.attempt.lanes
 
     await alike("generate", play)
+
+
+async def test_ids_that_begin_with_a_comma_are_not_taken_for_new_ones():
+    async def play(road):
+        known = ",".join(map(str, road.ids)).encode()
+        await road.send(chunk(event([*road.ids, 77]).replace(known, b"")))
+
+    await alike("generate", play)
+
+
+def test_an_engine_cannot_fill_the_memory_with_ways_to_spell_ids():
+    spellings = Spellings(256)
+    assert [spellings[said][0] for said in (b",7", b", 7", b",7 ", b",7,8")] == [(7,), (7,), (7,), (7, 8)]
+    assert list(spellings) == [b",7"]
+
+
+async def test_a_lane_stays_open_at_the_time_for_a_keep_alive_unless_one_is_sent():
+    async with road_of() as road:
+        lane, pinged = road.stream.lane, asyncio.Queue()
+        road.answer._keep_alive = 0
+        road.answer._response = SimpleNamespace(write=lambda ping: pinged.put(road.stream.lane))
+        road.answer._wake.clear()
+        waiting = asyncio.create_task(road.answer._woken())
+        for _ in range(20):
+            assert lane.take(road.next([70]), 0.0)
+            await asyncio.sleep(0)
+        assert pinged.empty() and road.stream.lane is lane
+        assert await asyncio.wait_for(pinged.get(), 20) is None
+        road.answer._wake.set()
+        await waiting
 
 
 async def test_nothing_is_written_to_who_has_the_socket_number_of_a_client_that_is_gone():

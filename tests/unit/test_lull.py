@@ -2,10 +2,15 @@
 
 import asyncio
 import time
+from types import SimpleNamespace
+
+import pytest
 
 from infctl_daemon.gateway import lull as module
 from infctl_daemon.gateway.lull import Lull
 from tests.support.witness import until
+
+COUNTLESS = 10**9
 
 
 async def test_nothing_waits_where_no_frames_come():
@@ -14,28 +19,46 @@ async def test_nothing_waits_where_no_frames_come():
     assert done == [1]
 
 
-async def test_work_waits_for_the_end_of_the_next_frames(monkeypatch):
+@pytest.fixture
+def clock(monkeypatch):
+    """Stands still unless `now` is set."""
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(module, "time", clock)
     monkeypatch.setattr(module, "PATIENCE", 600.0)
+    return clock
+
+
+async def test_work_waits_for_silence_behind_the_next_frames_however_long_those_took(clock):
     lull, done = Lull(), []
-    lull.frames(time.monotonic())
+    lull.frames(0.0, 1, COUNTLESS)
     lull.then(lambda: done.append(1))
+    clock.now = 2.0
     await asyncio.sleep(0.02)
     assert not done, "this lull may be nearly over"
-    end = time.monotonic() + 0.02
-    while time.monotonic() < end:
-        lull.frames(time.monotonic())
-        await asyncio.sleep(0)
-    assert not done, "frames still come"
-    lull.frames(time.monotonic())
+    lull.frames(1.0, 1, COUNTLESS)
+    await asyncio.sleep(0.02)
+    assert not done, "a long round is no silence"
+    clock.now = 3.0
     await until(lambda: done == [1], 20, "it is done")
+
+
+async def test_work_begins_at_once_when_each_stream_had_its_frame_of_this_step(clock):
+    lull, done = Lull(), []
+    lull.frames(0.0, 60, 100)
+    lull.then(lambda: done.append(1))
+    clock.now = 1.0
+    lull.frames(1.0, 60, 100)
+    assert not done, "the first ones were of another step"
+    lull.frames(1.0, 40, 100)
+    assert done == [1]
 
 
 async def test_frames_without_an_end_hold_nothing_up_for_ever():
     lull, done = Lull(), []
-    lull.frames(time.monotonic())
+    lull.frames(time.monotonic(), 1, COUNTLESS)
     lull.then(lambda: done.append(1))
     async with asyncio.timeout(20):
         while not done:
-            lull.frames(time.monotonic())
+            lull.frames(time.monotonic(), 1, COUNTLESS)
             await asyncio.sleep(0)
     assert done == [1]

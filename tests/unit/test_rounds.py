@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from infctl_daemon.gateway.rounds import CACHED, FEW, MOST, Rounds
+from infctl_daemon.gateway.rounds import CACHED, FEW, MOST, SHARE, Rounds
 from tests.support.witness import until
 
 
@@ -160,6 +160,19 @@ async def test_rounds_are_small_for_who_waits_unless_there_is_more_to_read_than_
         assert await largest(theirs) == FEW
         rounds._all_read = -float("inf")
         assert await largest(theirs) == MOST
+
+
+async def test_rounds_grow_with_the_number_of_streams_unless_somebody_waits():
+    said = []
+    rounds = Rounds()
+    async with connections(SHARE * (MOST + 1), lambda ear, data: said.append(data), rounds) as (_, theirs):
+        for one in theirs:
+            one.sendall(b"more")
+        rounds._all_read = -float("inf")
+        for rounds._hurry_until, heard in ((0.0, MOST + 1), (float("inf"), MOST)):
+            said.clear()
+            rounds._round()
+            assert len(said) == heard
 
 
 async def test_newcomers_without_end_do_not_keep_frames_waiting():

@@ -417,8 +417,10 @@ class Answer:
                 async with asyncio.timeout(self._keep_alive):
                     await self._wake.wait()
             except TimeoutError:
-                self.close_lane()
+                if self.parts and (lane := self.parts[0].lane) is not None:
+                    lane.book()
                 if self.written == before and response is not None:
+                    self.close_lane()
                     await response.write(PING)
 
     def _collect(self) -> None:

@@ -14,12 +14,10 @@ from typing import Any, Final
 
 import msgspec
 
-from infctl_daemon.gateway.frame_shapes import Meta, id_readers, read_full, read_meta, read_object
+from infctl_daemon.gateway.frame_shapes import Meta, read_full, read_meta, read_object, spellings_of
 
 BEGIN: Final = b'data: {"text":'
 IDS: Final = b'"output_ids":['
-_COMMA: Final = ord(",")
-_ZERO: Final = ord("0")
 _META: Final = b'],"meta_info":'
 _GOES_ON: Final = b'"finish_reason":null,'
 UNENDED: Final = Meta()  # of a frame that is not the last one
@@ -59,13 +57,13 @@ class Frame:
 class FrameReader:
     """Turns the data lines of one attempt into frames. `count` ids were taken so far."""
 
-    __slots__ = ("_before", "_id", "_length", "_recent", "_vocab_size", "count", "decode_id", "decode_ids", "goes_on",
-                 "keep_meta", "last_meta")  # fmt: skip
+    __slots__ = ("_before", "_id", "_length", "_recent", "_vocab_size", "count", "goes_on", "keep_meta", "last_meta",
+                 "spellings")  # fmt: skip
 
     def __init__(self, vocab_size: int, *, keep_meta: bool = False) -> None:
         self.count = 0
         self._vocab_size = vocab_size
-        self.decode_id, self.decode_ids = id_readers(vocab_size)
+        self.spellings = spellings_of(vocab_size)
         self._length = 0  # bytes of the ids that were taken, as they stood in the last frame
         self._recent = b""  # and their end
         self._id = ""  # the request's own, as its first frame says it
@@ -134,16 +132,7 @@ class FrameReader:
         ids: list[int] = []
         if end > cut:
             fresh = data[cut:end]
-            if start:
-                if fresh[0] != _COMMA:
-                    return None  # the last known number goes on: 12 became 123
-                said = fresh[1:]
-                if said.isdigit() and said[0] != _ZERO and (token := int(said)) < self._vocab_size:
-                    ids = [token]  # as nearly always
-                else:
-                    ids = self.decode_ids(b"[" + said + b"]")
-            else:
-                ids = self.decode_ids(b"[" + fresh + b"]")
+            ids = list(self.spellings[fresh if start else b"," + fresh][0])  # without a comma 12 has become 123
             recent += fresh
             self._recent = recent if len(recent) <= 2 * RECENT else recent[-RECENT:]
             self._length += end - cut

@@ -12,10 +12,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from itertools import islice
 
 import structlog
+from msgspec import Struct
 
 from infctl.domain.errors import LeaseLost, StoreError
 from infctl.ports.store import Get, Put, Store
@@ -23,7 +23,7 @@ from infctl.store.young import LEISURE
 from infctl_daemon.gateway.fence import Fence
 from infctl_daemon.gateway.lull import Lull
 
-BATCH = 100
+BATCH = 125  # values in a transaction: etcd takes 128 (`--max-txn-ops`)
 AT_ONCE = 8  # transactions: a call costs more than its values do, and several share most of that
 MOST_BYTES = 1_000_000  # of values in a transaction: etcd takes 1.5 MiB, with all that is around them
 GATHER, LONGER = 0.005, 0.015  # seconds; the second ones only while nobody waits for what is written
@@ -31,8 +31,7 @@ BOUND = 20_000
 log = structlog.get_logger()
 
 
-@dataclass(slots=True)
-class _Value:
+class _Value(Struct):
     value: bytes | Callable[[], bytes]
     lease: Callable[[], int]
     fence: Fence | None
@@ -90,7 +89,7 @@ class Journal:
         if fence is not None and fence.gone:
             return
         self._pending[key] = _Value(value, lease, fence, written, asks, last)
-        if len(self._pending) > max(BOUND, self._room):
+        if len(self._pending) > BOUND and len(self._pending) > self._room:
             self._make_room()
         if soon or len(self._pending) >= BATCH:
             self._wake.set()
@@ -181,7 +180,8 @@ class Journal:
         for key, value in islice(self._pending.items(), BATCH * AT_ONCE * 2):
             if id(value.fence) in flying or not value.lease():
                 continue
-            if batch and (len(batch) == BATCH or size + len(value.made()) > MOST_BYTES):
+            length = len(value.made())
+            if batch and (len(batch) == BATCH or size + length > MOST_BYTES):
                 batches.append(batch)
                 flying.update(id(one.fence) for one in batch.values() if one.fence is not None)
                 batch, size = {}, 0
@@ -190,7 +190,7 @@ class Journal:
                 if id(value.fence) in flying:
                     continue
             batch[key] = value
-            size += len(value.made())
+            size += length
         return [*batches, batch] if batch else batches
 
     async def _send(self, batch: dict[str, _Value]) -> str:

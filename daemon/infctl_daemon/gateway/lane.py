@@ -12,14 +12,13 @@ from __future__ import annotations
 
 import asyncio
 import os
-import struct
 import zlib
 from typing import TYPE_CHECKING, Final
 
 from msgspec import MsgspecError
 
 from infctl_daemon.gateway.frames import BEGIN, IDS, RECENT, SHORTER, FrameReader
-from infctl_daemon.gateway.sse import MARK, crc_of
+from infctl_daemon.gateway.sse import MARK
 
 if TYPE_CHECKING:
     from infctl_daemon.gateway.answer import Part
@@ -29,11 +28,21 @@ UNREAD: Final = 256  # tokens whose text is made together: no more, as frames wa
 STRIDE: Final = 16  # tokens after which the places that a frame is searched from are moved up
 _OPENING: Final = b"%x\r\n" + BEGIN
 _CLOSING: Final = b"}\n\n\r\n"
-_one: Final = struct.Struct("<I").pack
 crc32: Final = zlib.crc32
-write: Final = os.write
+writev: Final = os.writev
 
-Chunk = bytes | tuple[bytes, memoryview, bytes]
+Chunk = tuple["Lane", int, tuple[bytes | memoryview, ...], int]  # with the client's socket, in pieces, and its size
+
+
+def send(chunks: list[Chunk]) -> None:
+    """In the turn of the loop in which they were taken."""
+    for lane, client, pieces, size in chunks:
+        try:
+            sent = writev(client, pieces)
+        except OSError:
+            sent = 0
+        if sent != size:
+            lane.overflow(b"".join(pieces)[sent:])
 
 
 class Lane:
@@ -43,9 +52,9 @@ class Lane:
     `ending` follows the engine's own text and ids where the client gets those (`GenerateSurface.ending`), or is empty.
     """
 
-    __slots__ = ("_before", "_booked", "_client", "_crc", "_decode", "_due", "_ending", "_frames", "_goes_on",
-                 "_heard_at", "_lanes", "_number", "_part", "_read_at", "_recent", "_skipped", "_stream", "_tokens",
-                 "_transport", "launch")  # fmt: skip
+    __slots__ = ("_before", "_beyond", "_booked", "_client", "_crc", "_due", "_ending", "_frames", "_goes_on",
+                 "_heard_at", "_ids_of", "_lanes", "_number", "_part", "_read_at", "_recent", "_skipped", "_stream",
+                 "_tokens", "_transport", "launch")  # fmt: skip
 
     def __init__(
         self,
@@ -61,8 +70,9 @@ class Lane:
         self._frames, self._stream, self._part, self._transport = frames, stream, part, transport
         self._client: int = transport.get_extra_info("socket").fileno()
         self._ending = ending and ending + b"\r\n"
-        self._decode = frames.decode_id
+        self._ids_of = frames.spellings.__getitem__
         self._goes_on = frames.goes_on.removeprefix(b"]")
+        self._beyond = self._goes_on + b"\xff"
         self._before, length, self._recent = frames.place
         self._skipped = len(IDS) + length - len(self._recent)  # bytes from where `IDS` stands to the recent ones
         self._tokens, self._crc, self._heard_at = stream.tokens, stream.crc, stream.heard_at
@@ -72,43 +82,40 @@ class Lane:
         lanes[number] = stream.lane = part.lane = self
 
     def take(self, data: bytes, now: float) -> Chunk | None:
-        """Commit the ids of an HTTP chunk with one frame; what `send` is to be given. None: it is no such chunk."""
-        ending, tokens = self._ending, self._tokens
+        """Commit the ids of an HTTP chunk with one frame; what `send` is to be given. None: not for a lane."""
+        ending = self._ending
         begin = data.find(10) + 1
-        at = data.find(IDS, self._before)
-        cut = at + self._skipped
-        ids, _, meta = data[cut:].partition(b"]")
+        try:
+            cut = data.index(IDS, self._before) + self._skipped
+            ids, _, meta = data[cut:].partition(b"]")
+            said = ids.removeprefix(self._recent)
+            fresh, packed = self._ids_of(said)
+        except (MsgspecError, ValueError):
+            return None
         if (
-            at < 0
-            or meta[: len(self._goes_on)] != self._goes_on
+            said == ids
+            or not self._goes_on <= meta < self._beyond  # as `startswith`, for half the price
             or meta[-5:] != _CLOSING
             or data[: begin + 14] != _OPENING % (len(data) - begin - 2)
             or data.find(10, begin, -4) > 0  # by an end of a line an engine could speak as the gateway
             or (ending and data.rfind(13, begin, -4) > 0)
+            or self._transport.is_closing()  # the socket's number may be another client's by now
         ):
             return None
-        known, _, last = ids.rpartition(b",")
-        try:
-            if known == self._recent:
-                fresh = [self._decode(last)]
-                crc = crc32(_one(fresh[0]), self._crc)
-            elif known.startswith(self._recent + b","):
-                fresh = self._frames.decode_ids(b"[%b]" % ids[len(self._recent) + 1 :])
-                crc = crc_of(fresh, self._crc)
-            else:
-                return None
-        except (MsgspecError, ValueError):
-            return None
-        self._recent, self._crc, self._heard_at = ids, crc, now
+        self._crc = crc = crc32(packed, self._crc)
+        self._recent, self._heard_at, tokens = ids, now, self._tokens
         tokens += fresh
         if (count := len(tokens)) > self._due:
-            self._move_up(at, count)
+            self._move_up(cut - self._skipped, count)
         if not ending:
             frame = self._part.frame(fresh, self._stream.detok.feed(fresh), MARK % (count, crc))
-            return b"%x\r\n%b\r\n" % (len(frame), frame) if frame else b""
+            chunk = frame and b"%x\r\n%b\r\n" % (len(frame), frame)
+            return self, self._client, (chunk,), len(chunk)
         ending %= (count, count, crc)
         end = cut + len(ids)
-        return b"%x\r\n" % (end - begin + len(ending) - 2), memoryview(data)[begin:end], ending
+        size = end - begin + len(ending)
+        head = b"%x\r\n" % (size - 2)
+        return self, self._client, (head, memoryview(data)[begin:end], ending), len(head) + size
 
     def _move_up(self, at: int, count: int) -> None:
         """What need not be done for each token. `at`: where the ids stood in the last frame."""
@@ -131,21 +138,11 @@ class Lane:
                 return None
         return self.take(chunks[-1] + _CLOSING, now)
 
-    def send(self, chunk: Chunk) -> None:
-        """What the socket does not take goes to its transport, which waits for room or tells why there will be none."""
-        if self._transport.is_closing():  # the socket's number may be another client's by now
-            self.close()
-            return
-        try:
-            if isinstance(chunk, bytes):
-                if (sent := write(self._client, chunk)) == len(chunk):
-                    return
-            elif (sent := os.writev(self._client, chunk)) == len(chunk[0]) + len(chunk[1]) + len(chunk[2]):
-                return
-        except OSError:
-            sent = 0
+    def overflow(self, rest: bytes) -> None:
+        """What the socket did not take goes to its transport, which waits for room or tells why there will be none."""
         self.close()
-        self._transport.write((chunk if isinstance(chunk, bytes) else b"".join(chunk))[sent:])
+        if not self._transport.is_closing():
+            self._transport.write(rest)
 
     def book(self) -> None:
         """Tell reader, stream and answer what went past them."""

@@ -20,6 +20,7 @@ class Lull:
 
     def __init__(self) -> None:
         self._heard = -math.inf
+        self._count = 0  # frames of this step
         self._waiting: list[Callable[[], None]] = []
         self._latest: asyncio.TimerHandle | None = None
         self._look: asyncio.TimerHandle | None = None
@@ -39,18 +40,27 @@ class Lull:
         self.then(begun.set)
         await begun.wait()
 
-    def frames(self, now: float) -> None:
-        """Some came, at this moment of `time.monotonic`."""
-        self._heard = now
-        if self._waiting and self._look is None:
-            self._look = asyncio.get_running_loop().call_later(QUIET, self._looked, now)
+    def frames(self, began: float, count: int, streams: int) -> None:
+        """So many were dealt with since `began` (`time.monotonic`). Once there was one for each of the `streams` the
+        step is through: to wait for silence would waste much of the lull.
+        """
+        self._count = count if began - self._heard >= QUIET else self._count + count
+        self._heard = time.monotonic()
+        if self._count >= streams:
+            self._count = 0
+            if self._waiting:
+                self._begin()
+        elif self._waiting and self._look is None:
+            self._listen()
 
-    def _looked(self, before: float) -> None:
-        self._look = None
-        if self._heard == before and time.monotonic() - before >= QUIET:  # uvloop's timers may be a millisecond early
+    def _listen(self) -> None:
+        self._look = asyncio.get_running_loop().call_later(QUIET, self._looked)
+
+    def _looked(self) -> None:
+        if time.monotonic() - self._heard >= QUIET:  # uvloop's timers may be a millisecond early
             self._begin()
         else:
-            self.frames(self._heard)
+            self._listen()
 
     def _begin(self) -> None:
         for timer in (self._latest, self._look):

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 
 from infctl.domain import request_events as ev
 from infctl.domain.model import EndpointState
-from infctl.domain.request import Phase
 from infctl.domain.request_events import Break
 from infctl.domain.stall import Output, Still
 
@@ -44,7 +43,7 @@ class Muted:
             return
         now, stall = core.now(), core.limits.stall
         waiting = sum(one.num_waiting_reqs for one in loads)  # those that were put back count among them
-        speaking = sum(a.stream.state.phase is Phase.DECODING for a in attempts) - waiting
+        speaking = sum(a.stream.decoding for a in attempts) - waiting
         steps = sum(one.decode_moments[0] for one in loads if one.decode_moments)
         idle = not waiting and not any(one.num_running_reqs for one in loads)
         before = self._outputs.get(launch, Output())
@@ -79,9 +78,9 @@ class Muted:
         """Streams that stand still while the others go on leave the worker, and it keeps the others."""
         now, known = self._core.now(), self._still.get(launch, {})
         seen = self._still[launch] = {
-            attempt: (known.get(attempt) or Still(-1, now)).looked(attempt.stream.state.committed, others, now)
+            attempt: (known.get(attempt) or Still(-1, now)).looked(len(attempt.stream.tokens), others, now)
             for attempt in attempts
-            if attempt.stream.state.phase is Phase.DECODING
+            if attempt.stream.decoding
         }
         for attempt in [a for a, still in seen.items() if still.stalled(now, self._core.limits.stall)]:
             why = f"no token for {now - seen.pop(attempt).since:.1f} s, while others on its worker go on"

@@ -19,7 +19,7 @@ import structlog
 
 from infctl_daemon.gateway.frames import LONG, Frame
 from infctl_daemon.gateway.heard import Heard
-from infctl_daemon.gateway.lane import Chunk, Lane
+from infctl_daemon.gateway.lane import Chunk, Lane, send
 from infctl_daemon.gateway.lull import Lull
 
 if TYPE_CHECKING:  # by name, and not by what they can do: compiled, that saves each call a search
@@ -27,6 +27,8 @@ if TYPE_CHECKING:  # by name, and not by what they can do: compiled, that saves 
     from infctl_daemon.gateway.upstream import Upstream
 
 MOST: Final = 32  # sockets in a round: others get their turn in between
+SHARE: Final = 8  # or one in so many of them, up to `CROWD`: a round costs as much as two or three frames do
+CROWD: Final = 128
 FEW: Final = 8
 HURRY: Final = 0.02  # so many seconds after somebody new came, or was answered: tokens cost more then,
 SPARE: Final = 0.02  # so only who had nothing left to read within so many seconds can afford it
@@ -113,9 +115,11 @@ class Rounds:
         if self._gave_way:
             return
         now = time.monotonic()
-        most = FEW if now < self._hurry_until and now < self._all_read + SPARE else MOST
+        if now < self._hurry_until:
+            most = FEW if now < self._all_read + SPARE else MOST
+        else:
+            most = min(CROWD, max(MOST, len(self._taken) // SHARE))
         ready = self._epoll.poll(0, most)
-        self._lull.frames(now)
         if len(ready) < most:
             self._all_read = now
         pieces: list[tuple[int, bytes]] = []
@@ -136,6 +140,7 @@ class Rounds:
             self.leave(number)  # it ended or broke: its transport reads what is left, and tells how
             transport.resume_reading()
         self._handle(pieces)
+        self._lull.frames(now, len(ready), len(self._taken))
 
     def _handle(self, pieces: list[tuple[int, bytes]]) -> None:
         if others := self._by_lanes(pieces):
@@ -145,7 +150,7 @@ class Rounds:
         """Returns those that no lane took."""
         now = self._heard.awake()  # first: after a long sleep no lane stays open
         lanes, last = self._lanes, self._heard.last
-        chunks: list[tuple[Lane, Chunk]] = []
+        chunks: list[Chunk] = []
         others: list[tuple[int, bytes]] = []
         for number, data in pieces:
             if (lane := lanes.get(number)) is not None:
@@ -157,12 +162,11 @@ class Rounds:
                     continue
                 if chunk is not None:
                     last[lane.launch] = now
-                    chunks.append((lane, chunk))
+                    chunks.append(chunk)
                     continue
                 lane.close()
             others.append((number, data))
-        for lane, chunk in chunks:
-            lane.send(chunk)
+        send(chunks)
         return others
 
     def _the_long_way(self, ears: list[Upstream], pieces: list[bytes]) -> None:

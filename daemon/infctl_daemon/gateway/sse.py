@@ -25,11 +25,14 @@ MARK: Final = b"id: %d-%08x\n\n"  # of a response with one answer: position and 
 _one: Final = struct.Struct("<I").pack
 
 
+def packed(ids: Sequence[int]) -> bytes:
+    """As their digest takes them."""
+    return _one(ids[0]) if len(ids) == 1 else struct.pack(f"<{len(ids)}I", *ids)
+
+
 def crc_of(ids: Sequence[int], crc: int = 0) -> int:
     """Go on with `crc` over more ids."""
-    if len(ids) == 1:
-        return zlib.crc32(_one(ids[0]), crc)
-    return zlib.crc32(struct.pack(f"<{len(ids)}I", *ids), crc)
+    return zlib.crc32(packed(ids), crc)
 
 
 def tail(mark: bytes, comment: str) -> bytes:

@@ -127,6 +127,11 @@ class Stream:
     def state(self, state: machine.Request) -> None:
         self._state, self._ahead = state, 0
 
+    @property
+    def decoding(self) -> bool:
+        """For who asks it of all streams: `state` would bring each one up to date."""
+        return self._state.phase is machine.Phase.DECODING
+
     def feed(self, event: ev.RequestEvent) -> None:
         """Let the machine decide on `event` and carry out what it says."""
         self.close_lane()

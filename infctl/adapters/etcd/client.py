@@ -120,7 +120,10 @@ class EtcdStore:
             checked = await self.txn(compares, (Get(compares[0].key),), (Get(compares[0].key),), timeout=timeout)
             return TxnResult(checked.succeeded, checked.revision)
         read = all(isinstance(op, Get) for op in (*then, *orelse))
-        return txn_result(await self.call("Txn", txn_request(compares, then, orelse), timeout, read=read))
+        response = await self.call("Txn", txn_request(compares, then, orelse), timeout, read=read)
+        if not orelse and set(map(type, then)) == {Put}:  # a journal's hundred answers say nothing
+            return TxnResult(response.succeeded, response.header.revision)
+        return txn_result(response)
 
     async def grant(self, ttl_s: float, *, timeout: float = 5.0) -> Lease:
         """A new lease. An unclear end leaves at most a lease that nobody renews."""
