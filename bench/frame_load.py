@@ -1,8 +1,8 @@
 """Clients of one router, for as little CPU as asyncio can do it with: N streams at once, and what their frames tell.
 
-A process for one measurement. All streams open together; once each has its first frame the window begins, at whose
-ends the CPU time of the processes in question is read here, so that frames and time belong together. The streams go on
-until standard input ends: `measure` asks for first tokens beside them.
+A process for one measurement. All streams open together, which is timed apart. `SETTLE` steps after the last of them
+has its first frame the window begins, at whose ends the CPU time of the processes in question is read here, so that
+frames and time belong together. The streams go on until standard input ends: `measure` asks for first tokens beside.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ import json
 import sys
 import time
 from dataclasses import asdict, dataclass, field
-from pathlib import Path
 from typing import Any, cast
 
 import uvloop
@@ -21,6 +20,8 @@ from bench.envelope import quantile
 from bench.first_token import FRAME, probe
 
 TAIL = 500  # bytes that are kept of what came last
+SETTLE = 10  # steps of the engine
+IDLE = 0.1  # of a core
 
 
 @dataclass
@@ -95,9 +96,8 @@ def request(load: Load, number: int, **more: Any) -> bytes:
 
 def _cpu(parts: dict[str, list[int]]) -> dict[str, float]:
     def spent(pid: int) -> float:
-        """Of all threads that live. The kernel's finest count: clock ticks are too coarse for a second."""
-        threads = Path(f"/proc/{pid}/task").glob("*/schedstat")
-        return sum(int(thread.read_text().split()[0]) for thread in threads) / 1e9
+        """Of all its threads, ended ones too, by the clock that clock_getcpuclockid(3) names: ticks are too coarse."""
+        return time.clock_gettime(~pid << 3 | 2)
 
     return {part: sum(map(spent, pids)) for part, pids in parts.items()} | {"client": time.process_time()}
 
@@ -107,11 +107,15 @@ async def run(load: Load) -> dict[str, Any]:
     readers = [Reader(request(load, number)) for number in range(load.streams)]
     for reader in readers:
         await loop.create_connection(lambda one=reader: one, "127.0.0.1", load.port)  # type: ignore[misc]
-    while any(not reader.frames for reader in readers):  # noqa: ASYNC110  an event would cost each frame a look
+    while any(not reader.frames for reader in readers):
+        if refused := [one.tail for one in readers if not one.frames and one.transport and one.transport.is_closing()]:
+            raise RuntimeError(f"{len(refused)} streams ended without a frame, the first with {refused[0]!r}")
         await asyncio.sleep(0.02)
+    await asyncio.sleep(SETTLE * load.step)
+    before = _cpu(load.counted)
+    frames, began = sum(r.frames for r in readers), time.monotonic()
     for reader in readers:
         reader.gaps.clear()
-    frames, began, before = sum(r.frames for r in readers), time.monotonic(), _cpu(load.counted)
     await asyncio.sleep(load.seconds)
     after, seconds = _cpu(load.counted), time.monotonic() - began
     frames = sum(r.frames for r in readers) - frames
@@ -134,6 +138,15 @@ async def run(load: Load) -> dict[str, Any]:
     }
 
 
+async def _rest(counted: dict[str, list[int]]) -> None:
+    """Until these have cleared up after their streams, ten seconds at most: the next turn is not to feel it."""
+    for _ in range(100):
+        before = sum(_cpu(counted).values())
+        await asyncio.sleep(0.1)
+        if sum(_cpu(counted).values()) - before < IDLE * 0.1:
+            return
+
+
 async def measure(load: Load) -> dict[str, Any]:
     """`run` in a process of its own, and first tokens beside its streams."""
     command = (sys.executable, "-m", "bench.frame_load", json.dumps(asdict(load)))
@@ -154,6 +167,7 @@ async def measure(load: Load) -> dict[str, Any]:
             await process.wait()
     if process.returncode:
         raise RuntimeError(f"the clients of port {load.port} came to no end: see above")
+    await _rest(load.counted)
     return {
         **json.loads(out),
         "ttft_p50_ms": quantile([one.arrived for one in waits], 0.5) * 1000.0,

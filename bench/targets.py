@@ -1,6 +1,6 @@
 """Every figure that the gateway is held to beside other routers (`make peers`), in one table: what `make bench` runs.
 
-`python -m bench.run targets [--quick] [--json] [--turns N]`; twenty minutes on a machine that does nothing else.
+`python -m bench.run targets [--quick] [--json] [--turns N]`; half an hour on a machine that does nothing else.
 Its parts are `gateway` with 100 and with 1,000 streams, `recovery --only beside` and `frames`.
 """
 
@@ -10,7 +10,7 @@ from typing import Any
 
 from bench import frames, gateway, recovery_beside, verdict
 
-MANY = ["--streams", "1000", "--only", "infctl,sglang_router,smg", "--turns", "7", "--probing", "0"]
+MANY = ["--streams", "1000", "--only", "infctl,sglang_router,smg", "--turns", "15", "--seconds", "4", "--probing", "0"]
 
 
 async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
