@@ -287,6 +287,18 @@ async def test_a_daemon_that_dies_at_any_point_of_an_end_finishes_it(cluster: Cl
     assert (await cluster.fault(first.launch)).launch == first.launch
 
 
+async def test_no_key_file_outlives_the_record_of_its_launch(cluster: Cluster) -> None:
+    cluster.noded.signal(signal.SIGTERM)
+    await cluster.noded.ended()
+    cluster.noded.start(stop_groups=False, crash_at="swept")
+    await cluster.apply(cluster.spec())
+    await cluster.ready()
+    (key,) = cluster.footprint().keys_dir.iterdir()
+    os.kill(cluster.noded.pid("a", "scheduler_TP1"), signal.SIGKILL)
+    assert await cluster.noded.ended(40.0) == -signal.SIGKILL
+    assert not key.exists()
+
+
 async def _one_launch(cluster: Cluster) -> None:
     """Ready, registered, one set of processes, and nothing of any other launch: no process, key file, record."""
 

@@ -230,10 +230,12 @@ async def end(context: Context, launch: Launch, on_stuck: Callable[[str], None],
             launch.remains = await _forget(context, launch.container)
         crash.point("killed")
         await asyncio.to_thread(_sweep, launch, tree)  # before the names of it are off the record
-        await record(context, launch)
-        tree.close()
     if launch.key_path is not None:
-        launch.key_path.unlink(missing_ok=True)
+        launch.key_path.unlink(missing_ok=True)  # this too: no later daemon looks at a launch without processes
+    if tree is not None:
+        await record(context, launch)
+        crash.point("swept")
+        tree.close()
     context.turns.leave(launch.spec.name, launch.name)
 
 
