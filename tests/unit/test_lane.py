@@ -12,6 +12,7 @@ import pytest
 import uvloop
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec import MsgspecError
 
 from infctl.domain import request_events as ev
 from infctl.domain.ids import Epoch
@@ -253,8 +254,15 @@ async def test_ids_that_begin_with_a_comma_are_not_taken_for_new_ones():
     async def play(road):
         known = ",".join(map(str, road.ids)).encode()
         await road.send(chunk(event([*road.ids, 77]).replace(known, b"")))
+        assert road.stream.tokens == road.ids and road.attempt.why.startswith("bad frame")
 
     await alike("generate", play)
+
+
+@pytest.mark.parametrize("said", [b"", b",", b"77", b",256", b",-1", b",077", b",7.5", b",7,"])
+def test_what_is_no_new_id_is_refused_by_the_table_that_both_ways_share(said):
+    with pytest.raises((ValueError, MsgspecError)):
+        Spellings(256)[said]
 
 
 def test_an_engine_cannot_fill_the_memory_with_ways_to_spell_ids():

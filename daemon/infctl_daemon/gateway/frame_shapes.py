@@ -33,15 +33,15 @@ class Spellings(dict[bytes, tuple[tuple[int, ...], bytes]]):
     """From what a frame has behind the known ids (`,12` or `,12,7`) to those ids, and the bytes of their digest.
 
     Single ones are kept, one entry for a token at most, so that all streams share them. A lookup raises ValueError or
-    MsgspecError for anything but ids of the vocabulary, as `decode` does for a list.
+    MsgspecError for anything but ids of the vocabulary.
     """
 
     def __init__(self, vocab_size: int) -> None:
         token = Annotated[int, msgspec.Meta(ge=0, lt=vocab_size)]
-        self.decode: Callable[[bytes], list[int]] = msgspec.json.Decoder(list[token]).decode
+        self._decode: Callable[[bytes], list[int]] = msgspec.json.Decoder(list[token]).decode
 
     def __missing__(self, said: bytes) -> tuple[tuple[int, ...], bytes]:
-        if said[:1] != b"," or not (ids := self.decode(b"[%b]" % said[1:])):
+        if said[:1] != b"," or not (ids := self._decode(b"[%b]" % said[1:])):
             raise ValueError("no new id")
         found = tuple(ids), packed(ids)
         if said == b",%d" % ids[0]:
