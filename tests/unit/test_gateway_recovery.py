@@ -6,6 +6,7 @@ import asyncio
 from collections import defaultdict
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -17,6 +18,7 @@ from infctl.domain.recovery import EACH, EBB, FLOOR, WAVE
 from infctl.domain.request_events import Break
 from infctl.store.records import FaultNotice
 from infctl_daemon.gateway import recovery as module
+from infctl_daemon.gateway.breaks import report
 from infctl_daemon.gateway.recovery import Recovery
 
 E2 = Epoch(1, 2)
@@ -171,6 +173,33 @@ async def test_a_marked_stream_waits_for_the_reason_but_not_for_ever(monkeypatch
     assert gateway.told == []
     await asyncio.sleep(0.1)
     assert gateway.told == [("s", eof("a-1"))]
+
+
+def breaks(gateway: Gateway, stream: Any, launch: str, kind: Break) -> None:
+    """As an attempt tells it."""
+    core = Mock(recovery=gateway.recovery, worker_suspect=lambda *_: False)
+    report(core, stream, E2, launch, kind, "gone")
+
+
+@pytest.mark.parametrize("kind", [Break.REFUSED, Break.EOF, Break.RESET])
+async def test_a_bystander_of_a_trial_pays_nothing_however_its_connection_ends(kind: Break) -> None:
+    gateway = Gateway()
+    suspect, bystander = gateway.stream("suspect"), gateway.stream("bystander")
+    gateway.recovery.marks.update(suspect=2, bystander=1)
+    gateway.recovery.sent(suspect, "a-1", 5, recovering=True)
+    breaks(gateway, bystander, "a-1", kind)
+    gateway.ends("a-1", suspect)
+    assert sorted((name, event.spends) for name, event in gateway.told) == [("bystander", False), ("suspect", True)]
+
+
+async def test_a_request_that_ends_engines_before_they_answer_is_found_too() -> None:
+    gateway = Gateway()
+    stream = gateway.stream("s")
+    for launch in ("a-1", "b-1", "a-2", "b-2"):
+        gateway.recovery.sent(stream, launch, 5, recovering=True)
+        breaks(gateway, stream, launch, Break.REFUSED)
+        gateway.ends(launch)
+    assert [isinstance(event, ev.Condemned) for _, event in gateway.told] == [False, False, False, True]
 
 
 async def test_who_ends_an_engine_alone_on_trial_is_condemned_and_the_others_pay_nothing() -> None:

@@ -16,7 +16,9 @@ if TYPE_CHECKING:
     from infctl_daemon.gateway.stream import Stream
 
 
-_CONNECTION = (Break.REFUSED, Break.EOF, Break.RESET, Break.UNAUTHORIZED)
+# how an engine's end looks, also before its first word: who moved on past `recovery` would pay for another's crash
+_GONE = (Break.REFUSED, Break.EOF, Break.RESET)
+_CONNECTION = (*_GONE, Break.UNAUTHORIZED)
 
 
 def of_abort(reason: dict[str, Any]) -> tuple[Break, str]:
@@ -55,7 +57,7 @@ def report(core: Core, stream: Stream, epoch: Epoch, launch: str, kind: Break, w
         core.breakers.broke(launch, kind, why)
     if kind is Break.ABORTED:
         core.aborted(stream, event)
-    elif kind in (Break.EOF, Break.RESET):
+    elif kind in _GONE:
         core.recovery.broke(stream, event)
     else:
         stream.feed(event)
