@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator
+from typing import Any
 
 import aiohttp
 import pytest
 import pytest_asyncio
 
+from infctl.store.records import Secret
 from tests.support.cluster import BIN, Cluster, running
 from tests.support.net import free_ports
 from tests.support.witness import PATIENCE, Seen, body, until, watch
@@ -72,8 +74,51 @@ async def test_five_times_too_many_are_served_or_told_so_and_people_go_first(clu
     assert all(status == 200 for status, _, _ in people), "they go before all the others"
     assert len(served) > 3 * ROOM and refused
     assert all(status == 503 and int(after or 0) >= 1 for status, _, after in refused)
-    counters = (await cluster.get(cluster.admin + "/v1/status"))["counters"]
-    assert counters.get("retries", 0) <= 10 + 0.1 * len(served)  # type: ignore[attr-defined]
+    assert not await _refusals(cluster), "its engine was never sent more than it takes"
+
+
+@pytest.mark.parametrize(("strangers", "most"), [(1, 0), (2, 4)], ids=["the canary", "one more"])
+async def test_what_others_have_in_an_engines_queue_does_not_empty_the_line(
+    cluster: Cluster, strangers: int, most: int
+) -> None:
+    """The canary has a place of its own. Who takes another one costs a request a second, not all that wait."""
+    (endpoint,) = await cluster.ready("a")
+    secret = await cluster.one(cluster.keys.secret("a"), Secret)
+    assert secret is not None
+    before, running = await _refusals(cluster), [Seen() for _ in range(ROOM // 2)]
+    key = {"authorization": f"Bearer {secret.api_key}"}
+
+    async def stranger() -> None:
+        asked = {"input_ids": [10, 11], "sampling_params": {"max_new_tokens": 1}}
+        async with engine.post("/generate", json=asked) as answer:
+            await answer.read()
+
+    async def queued() -> bool:
+        async with engine.get("/v1/loads") as answer:
+            return bool((await answer.json())["loads"][0]["num_waiting_reqs"] >= strangers)
+
+    async def all_there() -> bool:
+        status: Any = await cluster.get(cluster.admin + "/v1/status")
+        return bool(status["admission"]["waiting"] + sum(task.done() for task in line) >= ROOM // 2)
+
+    async with aiohttp.ClientSession(endpoint.url, headers=key) as engine, asyncio.TaskGroup() as group:
+        first = [group.create_task(watch(cluster.url, body(tokens=5000), seen)) for seen in running]
+        await until(lambda: all(seen.ids for seen in running), 30, "the batch is full")
+        for _ in range(strangers):
+            group.create_task(stranger())
+        await until(queued, 30, "they stand in the engine's queue")
+        line = [group.create_task(ask(cluster, "standard", 2)) for _ in range(ROOM)]
+        await until(all_there, 30, "half of them are at the engine, the others in the line")
+        for task in first:
+            task.cancel()
+    assert sum(task.result()[0] != 200 for task in line) <= most
+    assert await _refusals(cluster) - before <= most
+
+
+async def _refusals(cluster: Cluster) -> int:
+    """By the engine, so far."""
+    counters: Any = (await cluster.get(cluster.admin + "/v1/status"))["counters"]
+    return int(counters.get("retries", 0) + counters.get("retries_refused", 0))
 
 
 async def test_a_stream_that_its_engine_refused_with_a_200_gets_a_status_of_its_own(cluster: Cluster) -> None:

@@ -65,7 +65,7 @@ def test_what_the_specification_says_is_passed_once() -> None:
     assert value(command, "--weight-version") == "abc"
     assert value(command, "--served-model-name") == "tiny"
     assert value(command, "--max-running-requests") == "8"
-    assert value(command, "--max-queued-requests") == "16"
+    assert value(command, "--max-queued-requests") == "17", "one is the canary's"
     assert value(command, "--context-length") == "2048"
     assert value(command, "--nccl-port") == "12261"
     assert "--nccl-port" not in build(spec()).argv
@@ -87,8 +87,8 @@ def test_replicas_choose_their_own_rendezvous_ports_since_the_engine_binds_a_giv
 def test_the_caps_of_a_group_are_shared_out_to_its_replicas_which_have_their_own() -> None:
     command = build(spec(dp=4))
     assert value(command, "--max-running-requests") == "2"
-    assert value(command, "--max-queued-requests") == "4"
-    assert value(build(spec(dp=4, max_queued=0)), "--max-queued-requests") == "1", "an engine with 0 refuses all"
+    assert value(command, "--max-queued-requests") == "5"
+    assert value(build(spec(dp=4, max_queued=0)), "--max-queued-requests") == "2", "an engine with 0 refuses all"
 
 
 def test_each_host_is_told_its_rank_and_where_the_ranks_of_this_launch_meet() -> None:

@@ -83,7 +83,8 @@ def _caps(spec: GroupSpec, rendezvous: int) -> list[str]:
     words = ["--max-running-requests", str(max(1, spec.max_running // spec.dp))]
     if spec.role == Role.UNIFIED:
         # each request stands in the queue for a moment: with 0 it would refuse them all (SGLang 0.5.23)
-        return [*words, "--max-queued-requests", str(max(1, spec.max_queued // spec.dp))]
+        for_gateways = max(1, spec.max_queued // spec.dp)
+        return [*words, "--max-queued-requests", str(for_gateways + 1)]  # and the canary, which no gateway counts
     # the cap on the queue is ignored in these modes (SGLang 0.5.23), so it is not pretended
     words += ["--disaggregation-mode", spec.role]
     if spec.role == Role.PREFILL:

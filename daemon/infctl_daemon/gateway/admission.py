@@ -20,6 +20,8 @@ from infctl.domain.routing import NoRoute, why_not
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.fleet import Fleet
 
+TAKEN = 1.0  # seconds
+
 
 class Place(NamedTuple):
     """What is asked for: `pin` is the group that a client is tied to, `adapter` one that only some groups have."""
@@ -114,6 +116,18 @@ class Admission:
         self._retries, wait = self._left().take(1.0, self._now())
         self._counters["retries" if not wait else "retries_refused"] += 1
         return not wait
+
+    def refused_by(self, launch: str) -> None:
+        """Its queue had no place where we counted one. That stays taken for a while: else all who wait are called to
+        it, and refused, one after the other.
+        """
+
+        def free_again() -> None:
+            self._fleet.strangers(launch, -1)
+            self.look()
+
+        self._fleet.strangers(launch, 1)
+        asyncio.get_running_loop().call_later(TAKEN, free_again)
 
     def stats(self) -> dict[str, Any]:
         return {

@@ -120,6 +120,8 @@ class Attempt:
     def _broken(self, kind: Break, why: str) -> None:
         if self._closed:
             return
+        if kind is Break.OVERLOADED and self.silent:
+            self.core.admission.refused_by(self.launch)  # before the next one is called to its place
         self._release()
         report(self.core, self.stream, self.epoch, self.launch, kind, why)
 

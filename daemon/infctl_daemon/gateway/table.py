@@ -63,7 +63,8 @@ class Table:
         self.doubts = Doubts()
         self.load: dict[str, int] = {}  # ours
         self.crowd = Crowd()  # with that of other gateways
-        self.silent: dict[str, int] = defaultdict(int)  # those of them that got no token yet
+        self.silent: dict[str, int] = defaultdict(int)  # those of them that got no token yet, and strangers
+        self._strangers: dict[str, int] = {}
         self.dispatched: dict[str, tuple[int, float]] = {}
         self.changed = asyncio.Event()
         self.on_fault: Callable[[FaultNotice], None] = lambda notice: None
@@ -191,8 +192,17 @@ class Table:
             self.load[launch] = count
         else:
             self.load.pop(launch, None)
-            self.silent.pop(launch, None)
+            if launch not in self._strangers:
+                self.silent.pop(launch, None)
         self.crowd.ours(launch, count)
+
+    def strangers(self, launch: str, more: int) -> None:
+        """So many more (or fewer) places in the launch's queue are taken by requests that we do not know."""
+        self.silent[launch] += more
+        if left := self._strangers.pop(launch, 0) + more:
+            self._strangers[launch] = left
+        elif launch not in self.load:
+            del self.silent[launch]
 
     def looked(self, launch: str, *, cramped: bool) -> None:
         """Whether the launch has no memory for what waits there: then new requests wait here, not there."""
