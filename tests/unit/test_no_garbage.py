@@ -14,6 +14,7 @@ from infctl_daemon.gateway.attempt import Attempt
 from infctl_daemon.gateway.engine_request import request_head
 from infctl_daemon.gateway.prefill_half import PrefillHalf
 from infctl_daemon.gateway.upstream import Upstream
+from infctl_daemon.runtime.at_once import begin
 from tests.unit.test_readers import say, stream_of
 from tests.unit.test_upstream import HEAD, Listener
 
@@ -33,6 +34,23 @@ async def test_an_ended_stream():
     assert stream.ended.is_set()
     seen = weakref.ref(stream)
     del stream
+    assert seen() is None
+
+
+@pytest.mark.parametrize("turns", [0, 3])
+async def test_what_a_handler_had_in_hand_when_its_client_left(turns):
+    async def handle(held):
+        await held.wait()
+
+    held = asyncio.Event()
+    seen, task = weakref.ref(held), begin(handle(held))
+    del held
+    for _ in range(turns):
+        await asyncio.sleep(0)
+    task.cancel()
+    await asyncio.wait([task])
+    del task
+    await asyncio.sleep(0)
     assert seen() is None
 
 

@@ -63,14 +63,17 @@ class Begun(Coroutine[Any, Any, Result]):
         return self._work.send(value)
 
     def throw(self, *error: Any) -> Any:
-        if isinstance(self._end, StopIteration):
-            self._end = None
-            raise error[0]  # who cancels it relies on that, and not on a result
-        self._tell_end()
-        first, self._waits_for = self._waits_for, None
-        if first is not None and isinstance(error[0], asyncio.CancelledError) and first.cancel():
-            return first  # as `Task.cancel` does: what is waited for ends first
-        return self._work.throw(*error)
+        try:
+            if isinstance(self._end, StopIteration):
+                self._end = None
+                raise error[0]  # who cancels it relies on that, and not on a result
+            self._tell_end()
+            first, self._waits_for = self._waits_for, None
+            if first is not None and isinstance(error[0], asyncio.CancelledError) and first.cancel():
+                return first  # as `Task.cancel` does: what is waited for ends first
+            return self._work.throw(*error)
+        finally:
+            del error  # its traceback knows this frame, and all that the work had in hand
 
     def _tell_end(self) -> None:
         end, self._end = self._end, None
