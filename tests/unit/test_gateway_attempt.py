@@ -32,6 +32,7 @@ def attempt(told):
         worker_suspect=lambda launch, kind, why: suspects.append(kind),
         aborted=lambda stream, event: stream.feed(event),
         suspects=suspects,
+        admission=SimpleNamespace(refused_by=lambda launch: None),
         breakers=SimpleNamespace(broke=lambda launch, kind, why: None, worked=lambda launch: None),
         recovery=SimpleNamespace(broke=lambda stream, event: stream.feed(event)),
         chronicle=SimpleNamespace(book=Book()),
