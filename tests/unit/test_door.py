@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import socket
 
+import pytest
+import uvloop
 from aiohttp import web
 
 from infctl_daemon.gateway.connections import ClientRunner
-from infctl_daemon.gateway.site import DoorSite
+from infctl_daemon.gateway.site import AT_ONCE, DoorSite
 from infctl_daemon.runtime.door import Door
 from tests.support.witness import until
 
@@ -44,6 +47,27 @@ async def test_one_address_does_not_take_every_place() -> None:
         assert six[0] == b"hello\n" and door.refused == 2
         for _, writer in (two, three, four, five, six):
             writer.close()
+
+
+def test_several_who_wait_come_in_together_and_nobody_once_the_listener_is_stopped() -> None:
+    async def look() -> None:
+        door, runner = Door(100, 10.0), ClientRunner(web.Application())
+        await runner.setup()
+        site = DoorSite(runner, "127.0.0.1", 0, door, None, share=False)
+        await site.start()
+        at = runner.addresses[0]
+        with contextlib.ExitStack() as clients:
+            for _ in range(AT_ONCE):
+                clients.enter_context(socket.create_connection(at))
+            while not door.open:  # noqa: ASYNC110
+                await asyncio.sleep(0)
+            assert door.open == AT_ONCE > 1
+        await site.stop()
+        with pytest.raises(ConnectionRefusedError):
+            await asyncio.open_connection(*at)
+        await runner.cleanup()
+
+    uvloop.run(asyncio.wait_for(look(), 20))
 
 
 async def test_who_leaves_untaken_what_it_is_sent_is_ended_by_the_kernel() -> None:

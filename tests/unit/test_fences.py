@@ -79,7 +79,7 @@ async def test_tokens_go_to_the_store_as_they_grow_and_all_of_it_goes_in_the_end
     async with running(store) as journal:
         ledger = Ledger(store, journal, KEYS, lambda: lease, JournalSettings(interval=0.01))
         work = asyncio.create_task(ledger.run())
-        ledger.open([stream], PromptRecord(stream="r1", surface="chat", created=1, ids=[1]), sync=False)
+        ledger.open([stream], lambda: PromptRecord(stream="r1", surface="chat", created=1, ids=[1]), sync=False)
         for n in range(SEGMENT + 40):
             stream.tokens.append(n)
             if n % 30 == 0:
@@ -100,7 +100,7 @@ async def test_tokens_that_came_before_the_journal_was_opened_are_written_too() 
     stream.tokens += [7, 8]
     async with running(store) as journal:
         ledger = Ledger(store, journal, KEYS, lambda: lease, JournalSettings())
-        ledger.open([stream], PromptRecord(stream="r1", surface="chat", created=1, ids=[1]), sync=False)
+        ledger.open([stream], lambda: PromptRecord(stream="r1", surface="chat", created=1, ids=[1]), sync=False)
         stream.tokens.append(9)
         ledger.flush()
         await until(lambda: journal.lag == 0, 20, "written")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Any
 
 import pytest
@@ -23,15 +22,15 @@ class Request(dict[Any, Any]):
 
 
 async def test_no_worker_goes_on_for_a_client_that_cannot_be_answered(monkeypatch: pytest.MonkeyPatch) -> None:
-    heard: list[str] = []
+    heard: dict[str, str] = {}
 
-    async def generate(request: web.Request) -> web.StreamResponse:
-        heard.append("asked")
-        await asyncio.sleep(1)
+    async def hear(request: web.Request) -> web.StreamResponse:
+        heard[request.path] = (await request.json())["rid"]
         return web.Response()
 
     engine = web.Application()
-    engine.router.add_post("/generate", generate)
+    engine.router.add_post("/generate", hear)
+    engine.router.add_post("/abort_request", hear)
     monkeypatch.setattr(module, "form_maker", lambda *args: 1 / 0)
     async with one_core(engine, endpoint("a")) as core:
         record = core.fleet.of_group("a")
@@ -42,5 +41,5 @@ async def test_no_worker_goes_on_for_a_client_that_cannot_be_answered(monkeypatc
         with pytest.raises(ZeroDivisionError):
             await serve(request, core, bundle, Served(record, TOKENIZER), SurfaceName.GENERATE, 15.0)
         await until(lambda: not core.streams, 10, "its stream is over")
-        await asyncio.sleep(0.2)
-        assert not heard, "it was called back before it was asked"
+        await until(lambda: "/abort_request" in heard, 10, "it is called back")
+        assert len(set(heard.values())) == 1, "by the name under which it was asked, if that got through"

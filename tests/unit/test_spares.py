@@ -55,7 +55,8 @@ async def ask(port, spares):
     return listener.ids, end.connected
 
 
-async def test_a_request_takes_the_connection_that_was_opened_after_the_last_one():
+async def test_a_request_takes_the_connection_that_was_opened_after_the_last_one(monkeypatch):
+    monkeypatch.setattr(module, "BURST", 0.0)
     spares = Spares()
     async with Engine() as engine:
         for number in range(1, 4):
@@ -64,6 +65,15 @@ async def test_a_request_takes_the_connection_that_was_opened_after_the_last_one
             await until(lambda: spares._ready, 20, "and known here")
         assert engine.asked == 3
         spares.close()
+
+
+async def test_none_is_opened_in_a_burst(monkeypatch):
+    monkeypatch.setattr(module, "BURST", 600.0)
+    spares = Spares()
+    spares._asked = time.monotonic()
+    async with Engine() as engine:
+        assert await ask(engine.port, spares) == ([1], True)
+        assert not spares._opening and spares.empty and engine.made == 1
 
 
 async def test_one_that_ends_without_a_word_counts_as_refused():

@@ -9,7 +9,6 @@ What fails while a client's own bytes are made is that client's error: its strea
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
@@ -376,9 +375,11 @@ class Answer:
 
     async def first_word(self, seconds: float) -> None:
         """Until there is something to do for the handler, or the time is over."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self._wake.wait()
+        timer = asyncio.get_running_loop().call_later(seconds, self._wake.set)  # for most it is: no exception for that
+        try:
+            await self._wake.wait()
+        finally:
+            timer.cancel()
 
     async def begin(self, request: web.Request, response: web.StreamResponse) -> None:
         """Send the head, unless the first words had it with them; from here on frames go out as they come."""

@@ -90,6 +90,8 @@ class HeadStarts:
 
     def give(self, connection: object, data: bytes) -> Callable[[], None] | None:
         """`data` came on a connection that was idle. What is returned is to be called once its handler has begun."""
+        if self._known and self._core.spares.empty:
+            return None  # as in a burst, where the look would only hold up the next one
         if self._read is not None or (both := split(data)) is None:
             return None
         read = self._read = _Read(connection, data, *both)

@@ -91,7 +91,7 @@ class Journal:
         self._pending[key] = _Value(value, lease, fence, written, asks, last)
         if len(self._pending) > BOUND and len(self._pending) > self._room:
             self._make_room()
-        if soon or len(self._pending) >= BATCH:
+        if soon:
             self._wake.set()
         elif self._leisure is None:
             self._leisure = asyncio.get_running_loop().call_later(LEISURE, self._wake.set)

@@ -89,10 +89,16 @@ class Ledger:
         """Those that another gateway could take over."""
         return [book.stream for book in self._books.values()]
 
-    def open(self, streams: Sequence[Stream], prompt: PromptRecord, *, sync: bool) -> None:
+    def open(self, streams: Sequence[Stream], prompt: Callable[[], PromptRecord], *, sync: bool) -> None:
         """All answers of a request. Behind the streams' own records, so that a prompt never stands alone."""
         lead, soon = streams[0], sync or streams[0].wanted_elsewhere
-        self._journal.put(self._keys.prompt(lead.id), encode(prompt), self._lease, lead.fence, soon=soon)
+
+        def value() -> bytes:
+            return encode(prompt())
+
+        # made when it is sent, unless that may be long: ids take a sixth of the room then
+        made = value if self._journal.available else value()
+        self._journal.put(self._keys.prompt(lead.id), made, self._lease, lead.fence, soon=soon)
         for stream in streams:
             self.follow(stream, sync=sync, written=0)  # its first tokens may have come already
 

@@ -41,17 +41,13 @@ class PulseWatch:
 
     def streams(self, launch: str, count: int) -> None:
         """The number of streams on a launch changed."""
-        now = asyncio.get_running_loop().time()
         if count == 0:
             self._pulses.pop(launch, None)
             self.last.pop(launch, None)
             self._polled.pop(launch, None)
-            return
-        pulse = self._pulses.get(launch)
-        if pulse is None:
-            pulse = WorkerPulse(last_token=now)
-            self.last[launch] = now
-        self._pulses[launch] = pulse.streams_now(count, now)
+        elif launch not in self._pulses:  # whether there are any is all that counts
+            self.last[launch] = now = asyncio.get_running_loop().time()
+            self._pulses[launch] = WorkerPulse(last_token=now).streams_now(count, now)
 
     async def run(self) -> None:
         loop = asyncio.get_running_loop()

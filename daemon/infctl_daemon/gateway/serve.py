@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Container
 from dataclasses import dataclass
+from functools import partial
 
 from aiohttp import web
 from tokenizers import Tokenizer
@@ -135,8 +136,8 @@ async def serve(
 
     def journal(sync: bool = False) -> None:
         if mode is not JournalMode.OFF and not all(stream.ended.is_set() for stream in streams):
-            script = script_of(parent, surface, created, bundle, jobs, resume=resume, sync=sync, trace=caller.trace)
-            core.ledger.open(streams, script, sync=sync)
+            script = partial(script_of, parent, surface, created, bundle, jobs, resume=resume, trace=caller.trace)
+            core.ledger.open(streams, partial(script, sync=sync), sync=sync)
 
     for stream in streams:
         stream.shows_meta = surface is SurfaceName.GENERATE

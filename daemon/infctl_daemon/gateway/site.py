@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 import structlog
 from aiohttp import web
@@ -13,6 +14,7 @@ from infctl_daemon.runtime.door import Door
 from infctl_daemon.runtime.server_tls import ServerTls
 
 BACKLOG = 1024
+AT_ONCE = 4  # connections in a turn of the loop: libuv takes one from each file, however many wait there
 log = structlog.get_logger()
 
 
@@ -26,6 +28,7 @@ class DoorSite(web.BaseSite):
         self._at = (host, port)
         self._door = door
         self._share = share
+        self._twins: list[asyncio.Server] = []
 
     @property
     def name(self) -> str:
@@ -34,19 +37,26 @@ class DoorSite(web.BaseSite):
     async def start(self) -> None:
         """Raises OSError."""
         await super().start()
-        server = self._server = await asyncio.get_running_loop().create_server(
+        listen = partial(
+            asyncio.get_running_loop().create_server,
             self._door.opened(self._runner.server),
-            *self._at,
             ssl=self._ssl_context,
             backlog=self._backlog,
-            reuse_port=self._share or None,
             ssl_handshake_timeout=10.0 if self._ssl_context else None,
             ssl_shutdown_timeout=2.0 if self._ssl_context else None,
-            start_serving=False,
         )
+        server = self._server = await listen(*self._at, reuse_port=self._share or None, start_serving=False)
         for listener in server.sockets:
             self._door.prepare(listener)
         await server.start_serving()
+        for listener in server.sockets:
+            for _ in range(AT_ONCE - 1):
+                self._twins.append(await listen(sock=listener.dup()))
+
+    async def stop(self) -> None:
+        while self._twins:
+            self._twins.pop().close()
+        await super().stop()
 
 
 async def open_port(

@@ -14,9 +14,12 @@ import socket
 import struct
 import time
 
+from infctl_daemon.gateway.wire import Wires
+
 KEPT = 3.0  # seconds
 PATIENCE = 1.0
 MOST = 32  # for one engine
+BURST = 0.005  # seconds from one answer's beginning to the next
 
 Address = tuple[str, int]
 _SILENCE = struct.Struct("52xI")  # linux/tcp.h: `tcpi_last_data_recv`, in milliseconds
@@ -46,6 +49,12 @@ class Spares:
         self._ready: dict[Address, list[_Idle]] = {}  # the youngest last
         self._opening: dict[Address, asyncio.Task[None]] = {}
         self._sweeping: asyncio.TimerHandle | None = None
+        self._asked = 0.0
+        self.wires = Wires()  # for who finds none
+
+    @property
+    def empty(self) -> bool:
+        return not any(self._ready.values())
 
     def has(self, at: Address) -> bool:
         """One that is young enough; the engine may have closed it."""
@@ -73,8 +82,9 @@ class Spares:
         self._sweep_later()
 
     def renew(self, at: Address) -> None:
-        """One was taken, or none was there."""
-        if at not in self._opening and not self.has(at):
+        """One was taken, or none was there. In a burst none is opened: what the next one wins, all after it lose."""
+        before, self._asked = self._asked, time.monotonic()
+        if self._asked > before + BURST and at not in self._opening and not self.has(at):
             self._opening[at] = asyncio.get_running_loop().create_task(self._open(at))
 
     def close(self) -> None:

@@ -20,6 +20,7 @@ from infctl_daemon.gateway.frames import BadFrame, Frame, FrameReader
 from infctl_daemon.gateway.lane import Lane
 from infctl_daemon.gateway.rounds import Rounds
 from infctl_daemon.gateway.spares import Spares
+from infctl_daemon.gateway.wire import Wire
 
 CONNECT_TIMEOUT: Final = 2.0
 TLS_TIMEOUT: Final = 5.0  # the same with a handshake: after a fault there are hundreds at once
@@ -128,6 +129,11 @@ class Upstream:
                 ready.set_protocol(cast("asyncio.Protocol", self))
                 self.connection_made(ready)
                 return
+            if (wire := spares.wires.open(self._at, cast("asyncio.Protocol", self))) is not None:
+                self.connection_made(wire)
+                if wire.connecting:
+                    self._await_connection(CONNECT_TIMEOUT)
+                return
         self._task = asyncio.get_running_loop().create_task(self._connect(host, port, tls))
         self._await_connection(TLS_TIMEOUT if tls else CONNECT_TIMEOUT)
 
@@ -150,13 +156,17 @@ class Upstream:
         self._timer = loop.call_later(patience, self._no_connection, patience, loop.time() + patience, again)
 
     def _no_connection(self, patience: float, due: float, again: int) -> None:
-        if self._listener is None:
+        if self._listener is None or self._is_connected():
             return
         if again and asyncio.get_running_loop().time() > due + LATE:
             self._await_connection(patience, again - 1)  # we were late ourselves: it may have answered long ago
             return
         self._end(False, "no connection in time")
         self.close()
+
+    def _is_connected(self) -> bool:
+        transport = self._transport
+        return not transport.connecting if isinstance(transport, Wire) else transport is not None
 
     def close(self, *, gently: bool = False) -> None:
         """Forget the attempt: nothing is told from now on, the engine sees the connection close (or reset).
@@ -270,7 +280,10 @@ class Upstream:
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._let_go()
-        self._end(True, f"connection reset: {exc}" if exc else "connection closed")
+        if isinstance(exc, OSError) and not self._is_connected():
+            self._end(False, exc.strerror or str(exc))
+        else:
+            self._end(True, f"connection reset: {exc}" if exc else "connection closed")
 
     def eof_received(self) -> None:
         """`connection_lost` follows."""
