@@ -223,7 +223,7 @@ def ratios(turned: Turns, results: dict[str, dict[str, Any]]) -> dict[str, float
         if ours not in results or name in ("direct", ours):
             continue
         found[f"{name}.cpu_per_frame"] = _median(_cpu_by(turned[ours], turned[name]), 2)
-        for key in ("added_ttft_p50", "added_itl_p99"):
+        for key in ("added_ttft_p50", "added_opening_ttft_p50", "added_itl_p99"):
             if theirs[f"{key}_ms"] > 0:
                 found[f"{name}.{key}"] = round(max(0.0, results[ours][f"{key}_ms"]) / theirs[f"{key}_ms"], 2)
     return found
@@ -239,18 +239,20 @@ def verdicts(turned: Turns, streams: int) -> list[dict[str, Any]]:
         bounds = (1.0, 1.3) if name in RUST else (0.6,)
         found.append(verdict.judge(f"CPU a frame by {name}'s, {streams:,} streams", _cpu_by(ours, theirs), *bounds))
         if name in RUST:
-            for what, key in (("TTFT p50", "ttft_p50_ms"), ("ITL p99", "itl_p99_ms")):
+            at_once = f"TTFT p50 of {streams:,} at once"
+            for what, key in (("TTFT p50", "ttft_p50_ms"), (at_once, "opening_ttft_p50_ms"), ("ITL p99", "itl_p99_ms")):
                 found.append(verdict.judge(f"{what} less {name}'s, ms", _less(ours, theirs, key), 0))
     return found
 
 
 def table(report: dict[str, Any]) -> str:
     """A line for each contestant, then the verdicts. The last columns show that clients and engine kept up."""
-    columns = "{:22} {:>7} {:>16} {:>10} {:>10} {:>9} {:>8} {:>7}"
-    lines = [columns.format("", "version", "CPU us a frame", "TTFT p50", "ITL p99", "frames/s", "clients", "engine")]
+    columns = "{:22} {:>7} {:>16} {:>10} {:>12} {:>10} {:>9} {:>8} {:>7}"
+    heads = ("version", "CPU us a frame", "TTFT p50", "all at once", "ITL p99", "frames/s", "clients", "engine")
+    lines = [columns.format("", *heads)]
     for name, found in report["results"].items():
         cpu = f"{found['cpu_per_frame_us']} ({found['least_us']:.0f}-{found['most_us']:.0f})"
-        added = [f"{found[key]:+.2f} ms" for key in ("added_ttft_p50_ms", "added_itl_p99_ms")]
+        added = [f"{found[f'added_{key}_ms']:+.2f} ms" for key in ("ttft_p50", "opening_ttft_p50", "itl_p99")]
         shares = found["share_of_a_core"]
         busy = [f"{shares[part]:.0%}" if part in shares else "" for part in ("client", "engine")]
         lines.append(columns.format(name, report["versions"].get(name, ""), cpu, *added, found["frames_per_s"], *busy))

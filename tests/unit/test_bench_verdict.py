@@ -28,10 +28,14 @@ def test_the_median_decides_and_doubt_is_told(turns, said):
 
 def test_ours_is_held_against_theirs_of_the_same_turn():
     def turns(*figures):
-        return [{"cpu_us": {"proxy": one}, "ttft_p50_ms": one, "itl_p99_ms": -one} for one in figures]
+        return [
+            {"cpu_us": {"proxy": one}, "ttft_p50_ms": one, "opening_ttft_p50_ms": 2 * one, "itl_p99_ms": -one}
+            for one in figures
+        ]
 
     found = gateway.verdicts({"infctl": turns(10, 20, 30), "smg": turns(20, 5, 60)}, 100)
-    assert [(one["figure"], one["verdict"]) for one in found] == [(0.5, "met"), (-10, "met"), (10, "missed")]
+    said = [(one["figure"], one["verdict"]) for one in found]
+    assert said == [(0.5, "met"), (-10, "met"), (-20, "met"), (10, "missed")]
 
 
 def test_a_stream_that_never_went_on_is_a_miss():
