@@ -234,3 +234,13 @@ async def test_what_has_time_goes_with_the_next_that_has_none_or_else_by_itself(
             assert store.sizes == [3, 1]
         journal.put("alone", b"v", lambda: lease.id, soon=False)
         await until(lambda: journal.lag == 0, 20, "that one, too")
+
+
+async def test_a_value_that_cannot_be_made_is_dropped_and_the_others_are_written():
+    store = Counting()
+    lease = await store.grant(60)
+    async with running(store) as journal:
+        journal.put("bad", lambda: b"%d" % (1 // 0), lambda: lease.id)
+        journal.put("good", lambda: b"v", lambda: lease.id)
+        await until(lambda: journal.lag == 0, 20, "nothing waits")
+        assert (journal.dropped, journal.written) == (1, 1) and await store.get("good")

@@ -177,10 +177,16 @@ class Journal:
         batch: dict[str, _Value] = {}
         size = 0
         flying: set[int] = set()
-        for key, value in islice(self._pending.items(), BATCH * AT_ONCE * 2):
+        for key, value in list(islice(self._pending.items(), BATCH * AT_ONCE * 2)):
             if id(value.fence) in flying or not value.lease():
                 continue
-            length = len(value.made())
+            try:
+                length = len(value.made())
+            except Exception as error:  # of what one client sent, it may be: no end of the others
+                log.error("journal.unmade", key=key, exc_info=error)
+                del self._pending[key]
+                self.dropped += 1
+                continue
             if batch and (len(batch) == BATCH or size + length > MOST_BYTES):
                 batches.append(batch)
                 flying.update(id(one.fence) for one in batch.values() if one.fence is not None)

@@ -183,6 +183,8 @@ class Upstream:
         elif self._spares is None:
             self._transport.close()
         else:
+            if self._timer is not None:
+                self._timer.cancel()  # a wire that took its time to connect has left it
             self._timer = asyncio.get_running_loop().call_later(LAST_BYTES, self.give_up)
 
     def _spare(self) -> None:
