@@ -39,7 +39,9 @@ class Authority:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         folder.mkdir(parents=True, exist_ok=True)
-        self._openssl("req", "-x509", *_CURVE, "-days", "2", "-keyout", "ca.key", "-out", "ca.pem", "-subj", "/CN=CA")
+        files = ("-keyout", "ca.key", "-out", "ca.pem")
+        use = ("-addext", "keyUsage=critical,keyCertSign,cRLSign")  # from 3.13 on Python trusts no CA without
+        self._openssl("req", "-x509", *_CURVE, "-days", "2", *files, "-subj", "/CN=CA", *use)
         (folder / "index").write_text("")
         (folder / "serial").write_text("1000\n")
         (folder / "ca.conf").write_text(_CA)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import sys
 
 import pytest
 
@@ -46,6 +47,9 @@ async def test_who_is_cancelled_while_it_waits_for_one_that_is_over_already_is_c
         return await begin(work())
 
     task = begin(outer())
+    if sys.version_info >= (3, 12):  # there it never waited, and is over itself
+        assert not task.cancel() and await task == 7
+        return
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
