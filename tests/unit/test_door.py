@@ -67,7 +67,9 @@ def test_several_who_wait_come_in_together_and_nobody_once_the_listener_is_stopp
             await asyncio.open_connection(*at)
         await runner.cleanup()
 
-    uvloop.run(asyncio.wait_for(look(), 20))
+    loop = uvloop.new_event_loop()
+    loop.run_until_complete(asyncio.wait_for(look(), 20))
+    loop.close()  # not after a failure: it would wait for ever for a listener that is left
 
 
 async def test_who_leaves_untaken_what_it_is_sent_is_ended_by_the_kernel() -> None:

@@ -146,8 +146,7 @@ class Wire(asyncio.Transport):
             self._closing = True
             self._unsent.clear()
             self._wires.watch(self, self._sock.fileno(), 0)
-            # its traceback would know this wire, and keep it until garbage is looked for
-            asyncio.get_running_loop().call_soon(self._lost, error and error.with_traceback(None))
+            asyncio.get_running_loop().call_soon(self._lost, error)
 
     def _lost(self, error: Exception | None) -> None:
         protocol, self._protocol = self._protocol, None
