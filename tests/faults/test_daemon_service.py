@@ -18,6 +18,7 @@ import pytest
 from tests.support.cluster import BIN, running
 from tests.support.etcd import BINARIES, live_etcd
 from tests.support.noded import CALM, Cluster, node_cluster, until
+from tests.support.written import whole_lines
 
 pytestmark = [pytest.mark.faults]
 
@@ -66,7 +67,7 @@ class Manager:
         del self.heard[:end]
 
     def lines(self, event: str) -> list[dict[str, Any]]:
-        found = [json.loads(line) for line in self.log.read_text().splitlines() if line.startswith("{")]
+        found = [json.loads(line) for line in whole_lines(self.log).splitlines() if line.startswith("{")]
         return [line for line in found if line["event"] == event]
 
     async def hup(self) -> None:

@@ -21,6 +21,7 @@ from infctl_daemon.engine.argv import MARK
 from infctl_daemon.proc import procfs
 from tests.support.net import free_ports
 from tests.support.noded import Cluster, node_cluster, until
+from tests.support.written import whole_lines
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 
@@ -78,9 +79,8 @@ async def condition(cluster: Cluster, kind: str, status: str, seconds: float = 1
 
 def health_steps(cluster: Cluster, kind: str) -> list[dict[str, Any]]:
     """Recorded steps of the health machine whose event or one of whose effects is of this type."""
-    lines = [
-        msgspec.json.decode(line) for f in cluster.noded.record.glob("*.jsonl") for line in f.read_bytes().splitlines()
-    ]
+    files = cluster.noded.record.glob("*.jsonl")
+    lines = [msgspec.json.decode(line) for file in files for line in whole_lines(file).splitlines()]
     steps = [line for line in lines if line["machine"] == "health" and "event" in line]
     return [s for s in steps if s["event"]["type"] == kind or any(e["type"] == kind for e in s["effects"])]
 

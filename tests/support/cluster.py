@@ -34,6 +34,7 @@ from tests.support.containers import remove_cgroups
 from tests.support.etcd import BINARIES, LiveCluster, LiveEtcd
 from tests.support.left_behind import Footprint, footprint, nothing_left, sweep
 from tests.support.witness import until
+from tests.support.written import whole_lines
 
 BIN = Path(sys.executable).parent
 COMMAND_S = 180.0  # that any command may take: a drain waits for streams, which are longer on a busy machine
@@ -91,7 +92,7 @@ class Cluster:
         return url[1], admin[1]
 
     def log(self, name: str) -> str:
-        return (self.folder / f"{name}.log").read_text()
+        return whole_lines(self.folder / f"{name}.log")
 
     async def cli(self, *arguments: str, timeout: float = 60.0) -> tuple[int, str, str]:
         process = await asyncio.create_subprocess_exec(
