@@ -16,6 +16,9 @@ _STREAM = re.compile(r"r[a-z2-7]{26}([0-9a-f]{2})?")
 _ADDRESSED = re.compile(r"[a-z0-9]([-a-z0-9.]*[a-z0-9])?")
 # digits first, as in ASCII: the text then sorts like the number it stands for
 _BASE32 = "234567abcdefghijklmnopqrstuvwxyz"
+_DIGITS = (_BASE32 * 8).encode()
+# five bits to a byte, by halves: the digits that stay where they are, and how far the others move
+_SPREAD = [(sum((1 << 5 * n) - 1 << at for at in range(0, 256, 16 * n)), 3 * n) for n in (16, 8, 4, 2, 1)]
 
 
 def check_name(text: str, what: str = "name") -> str:
@@ -29,9 +32,11 @@ def check_name(text: str, what: str = "name") -> str:
 
 
 def base32(raw: bytes, length: int) -> str:
-    """The first `length` characters (5 bits each, big endian) of `raw` in lower-case base32."""
+    """The first `length` characters (1 to 32; 5 bits each, big endian) of `raw` in lower-case base32."""
     number = int.from_bytes(raw) << 5 * length >> 8 * len(raw)  # `b32encode` takes a tenth of a head start (ADR 11)
-    return "".join([_BASE32[number >> shift & 31] for shift in range(5 * length - 5, -1, -5)])
+    for stay, move in _SPREAD:
+        number = number & stay | (number & ~stay) << move
+    return number.to_bytes(length).translate(_DIGITS).decode()
 
 
 def stream_id(now_ms: int, entropy: bytes) -> str:
@@ -70,6 +75,9 @@ class Epoch:
 
     term: int
     attempt: int
+
+
+FIRST = Epoch(1, 1)  # most requests have no other
 
 
 def engine_rid(stream: str, epoch: Epoch, gateway: int) -> str:

@@ -7,16 +7,17 @@ serve the request, and a new one finds room on both. Unified workers need nobody
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from infctl.domain.admission import NOBODY
 from infctl.domain.model import Endpoint, EndpointState, Role
 from infctl.domain.routing import NoRoute, Wanted, able, pick
+from infctl.domain.value import value
 
 _ANSWERS = (EndpointState.READY, EndpointState.SUSPECT)
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Route:
     """Tokens come from `speaker`; `prefill` computes the prompt for it, None: it does so itself."""
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from infctl.domain.model import Contract
+from infctl.domain.value import value
 
 # SGLang 0.5.23 admits inputs shorter than the context less 6, and ends an answer two places before the context does
 # (both held by the conformance suite)
@@ -17,7 +18,7 @@ CONTEXT_RESERVE = 6
 ANSWER_RESERVE = 2
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Sampling:
     """The part of a request that a replay must adjust; the rest travels unchanged.
 
@@ -78,7 +79,7 @@ def replayability(sampling: Sampling, *, deterministic: bool, adapter: bool = Fa
     return Contract.EXACT, ""
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Continue:
     """Ask a worker for `input_ids` = prompt + committed with these adjusted limits."""
 

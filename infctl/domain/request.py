@@ -12,17 +12,17 @@ another epoch or launch is dropped; tokens are delivered once each and in order;
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
 from infctl.domain import request_events as ev
-from infctl.domain.ids import Epoch
+from infctl.domain.ids import FIRST, Epoch
 from infctl.domain.phases import ON_WORKER as ON_WORKER
 from infctl.domain.phases import RUNNING as RUNNING
 from infctl.domain.phases import TERMINAL as TERMINAL
 from infctl.domain.phases import Phase as Phase
 from infctl.domain.request_events import Break, ErrorType, RequestEffect, RequestEvent
+from infctl.domain.value import value
 
 RETRY_FIRST = 0.05
 RETRY_MOST = 1.0
@@ -36,7 +36,7 @@ _NOT_THE_WORKER = frozenset({Break.ERROR_FRAME})
 _HASTY = frozenset({Break.REFUSED, Break.EOF, Break.RESET, Break.OVERLOADED, Break.ENGINE_FAILED, Break.ABORTED})
 
 
-@dataclass(frozen=True)  # without slots: see `replace`
+@value
 class Request:
     """One request. `committed` counts the tokens that belong to the stream for ever.
 
@@ -87,6 +87,10 @@ def step(request: Request, event: RequestEvent, now: float) -> Step:
     """What the request becomes and what is to be done. Total: an event that does not fit changes nothing."""
     if type(event) is ev.TokensArrived:
         return _tokens(request, event, now)
+    if type(event) is ev.Started:  # as every request has these, they are not sought among all the others
+        return _started(request, now)
+    if type(event) is ev.WorkerChosen:
+        return _chosen(request, event, now)
     match event:
         case ev.TermSeen(term):
             return _term(request, term)
@@ -95,21 +99,9 @@ def step(request: Request, event: RequestEvent, now: float) -> Step:
                 return request, ()
             joined = replace(request, readers=request.readers + 1, detached=False)
             return joined, (ev.Record(),) if request.detached else ()
-        case ev.WorkerChosen(epoch, launch, _, prefill) if not _searching(request, epoch):
-            if _live(request, epoch, launch):
-                return request, ()
-            # sent before a cancel, a deadline or another owner was known: nobody waits for it any more
-            return request, (ev.AbortAttempt(epoch, launch, prefill),)
     if request.phase in TERMINAL:
         return request, ()
     match event:
-        case ev.Started() if request.phase is Phase.ADMITTED and request.epoch.attempt == 0:
-            epoch = Epoch(request.epoch.term, 1)
-            started = replace(request, epoch=epoch, searching_since=now)
-            return started, (
-                ev.SetTimer("deadline", epoch, max(0.0, request.deadline - now)),
-                ev.Dispatch(epoch, request.committed, (), recovering=False),
-            )
         case ev.TakenOver() if request.phase is Phase.ADMITTED and request.epoch.attempt == 0:
             epoch = Epoch(request.epoch.term, 1)
             lost = "its gateway was lost"
@@ -119,12 +111,6 @@ def step(request: Request, event: RequestEvent, now: float) -> Step:
                 ev.Dispatch(epoch, request.committed, (), recovering=True),
                 ev.Announce("stream.taken-over", "", f"term {epoch.term} goes on at token {request.committed}"),
             )
-        case ev.WorkerChosen(_, launch, _, prefill):
-            phase = Phase.TRANSFERRING if prefill else Phase.PREFILLING
-            chosen = replace(request, phase=phase, launch=launch, prefill=prefill)
-            if lost := next((one for one in (launch, prefill) if one in request.excluded), ""):
-                return _migrate(chosen, lost, Break.FAULT, "the worker was lost while it was chosen", now)
-            return chosen, (ev.Record(),)
         case ev.TransferDone(epoch, launch) if request.phase is Phase.TRANSFERRING and _live(request, epoch, launch):
             return replace(request, phase=Phase.PREFILLING, prefill=""), ()
         case ev.NothingLeft(epoch, reason) if _searching(request, epoch):
@@ -162,6 +148,30 @@ def step(request: Request, event: RequestEvent, now: float) -> Step:
         case ev.TimerFired(name, epoch):
             return _timer(request, name, epoch, now)
     return request, ()
+
+
+def _started(request: Request, now: float) -> Step:
+    if request.phase is not Phase.ADMITTED or request.epoch.attempt:
+        return request, ()
+    epoch = FIRST if request.epoch.term == 1 else Epoch(request.epoch.term, 1)
+    return replace(request, epoch=epoch, searching_since=now), (
+        ev.SetTimer("deadline", epoch, max(0.0, request.deadline - now)),
+        ev.Dispatch(epoch, request.committed, (), recovering=False),
+    )
+
+
+def _chosen(request: Request, event: ev.WorkerChosen, now: float) -> Step:
+    epoch, launch, prefill = event.epoch, event.launch, event.prefill
+    if not _searching(request, epoch):
+        if _live(request, epoch, launch):
+            return request, ()
+        # sent before a cancel, a deadline or another owner was known: nobody waits for it any more
+        return request, (ev.AbortAttempt(epoch, launch, prefill),)
+    chosen = replace(request, phase=Phase.TRANSFERRING if prefill else Phase.PREFILLING, launch=launch, prefill=prefill)
+    for lost in (launch, prefill):
+        if lost and lost in request.excluded:
+            return _migrate(chosen, lost, Break.FAULT, "the worker was lost while it was chosen", now)
+    return chosen, (ev.Record(),)
 
 
 def _live(request: Request, epoch: Epoch, launch: str) -> bool:
@@ -223,7 +233,7 @@ def grown(request: Request, committed: int) -> Request:
 
 def _first_token(request: Request) -> tuple[RequestEffect, ...]:
     """Once for each attempt that speaks: the store learns of it, and people of a stream that goes on."""
-    if request.epoch <= Epoch(1, 1):
+    if request.epoch <= FIRST:
         return (ev.Record(),)
     message = f"attempt {request.epoch.attempt} goes on at token {request.committed}"
     return ev.Record(), ev.Announce("stream.resumed", request.launch, message)

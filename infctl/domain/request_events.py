@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import StrEnum
 
 from infctl.domain.ids import Epoch
+from infctl.domain.value import value
 
 
 class ErrorType(StrEnum):
@@ -43,17 +43,17 @@ class Break(StrEnum):
     FROZEN = "frozen"  # silence, confirmed by the heartbeat
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Started:
     """The request was admitted and recorded; begin."""
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class TakenOver:
     """The request came from another gateway, with its committed tokens; go on from there."""
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class WorkerChosen:
     """The attempt `epoch` was sent to `launch` and begins at token `base`.
 
@@ -66,7 +66,7 @@ class WorkerChosen:
     prefill: str = ""
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class NothingLeft:
     """The replay plan says that the stream is complete already."""
 
@@ -74,7 +74,7 @@ class NothingLeft:
     reason: str
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class NoWorker:
     """Nothing can serve the attempt now; `error` says what the client would be told."""
 
@@ -83,7 +83,7 @@ class NoWorker:
     message: str
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class TransferDone:
     """The prefill half ended and the decode half holds the KV cache."""
 
@@ -91,7 +91,7 @@ class TransferDone:
     launch: str
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class TokensArrived:
     """`count` tokens, the first of which is number `start` of the whole stream (from 0)."""
 
@@ -101,7 +101,7 @@ class TokensArrived:
     count: int
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class AttemptFinished:
     """The engine said `stop` or `length` after `total` tokens of the whole stream."""
 
@@ -111,7 +111,7 @@ class AttemptFinished:
     total: int
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class AttemptBroken:
     """`spends`: the move counts against the request's limit; not where the gateway's own network broke it (R6)."""
 
@@ -122,7 +122,7 @@ class AttemptBroken:
     spends: bool = True
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class LaunchLost:
     """A fault notice (FAULT) or two witnesses of a hang (FROZEN) concern every stream of `launch`.
 
@@ -135,36 +135,36 @@ class LaunchLost:
     spends: bool = True
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Condemned:
     """Engines end when they run this request, and it was alone on the last one (R8)."""
 
     why: str
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class GatewayFailed:
     """A bug of the gateway itself came up while it served this request: no worker is to blame, and none can help."""
 
     why: str
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class ReaderLeft:
     pass
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class ReaderJoined:
     pass
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class CancelRequested:
     by: str
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class MigrateRequested:
     """Somebody wants the stream elsewhere although its worker is well; `to` names a group ("": any other one)."""
 
@@ -172,21 +172,21 @@ class MigrateRequested:
     to: str = ""
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class AbortSettled:
     """The attempt that a cancel ended holds no worker any more. `epoch` is the one that the cancel raised."""
 
     epoch: Epoch
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class TermSeen:
     """The store names a term of this stream; a higher one than ours means another gateway owns it."""
 
     term: int
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class TimerFired:
     name: str
     epoch: Epoch
@@ -215,7 +215,7 @@ RequestEvent = (
 )
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Dispatch:
     """Find a worker for the attempt and send it the request from token `base` on; avoid `exclude` (launches).
 
@@ -230,7 +230,7 @@ class Dispatch:
     retry: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Deliver:
     """Give the client the last `count` tokens of the frame, after skipping its first `skip`."""
 
@@ -238,7 +238,7 @@ class Deliver:
     count: int
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Drop:
     """A frame that nobody may see: of another epoch, another launch, or all known already."""
 
@@ -246,7 +246,7 @@ class Drop:
     count: int
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class AbortAttempt:
     """Close the connections of the attempt and tell its engines to abort it; waits for nothing."""
 
@@ -255,35 +255,35 @@ class AbortAttempt:
     prefill: str = ""
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Record:
     """Write the stream's state to the store; serving does not wait for it."""
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Finish:
     reason: str
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Fail:
     error: ErrorType
     message: str
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Silence:
     """Say nothing more to any client: another gateway owns the stream."""
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class SetTimer:
     name: str
     epoch: Epoch
     delay: float
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Announce:
     """For people. `cause`: the `Break` or `ErrorType` that is behind it, "" where there is none."""
 

@@ -7,13 +7,13 @@ is not quarantined by this gateway.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
 from enum import StrEnum
 from operator import attrgetter
 
 from infctl.domain.admission import NOBODY
 from infctl.domain.model import Endpoint, EndpointState
 from infctl.domain.request_events import ErrorType
+from infctl.domain.value import value
 
 _GROUP = attrgetter("group")
 
@@ -26,7 +26,7 @@ class NoRoute(StrEnum):
     ALL_FULL = "overloaded"
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Wanted:
     """What the next worker must be. Revision, digest and version are empty at admission and set for a replay.
 

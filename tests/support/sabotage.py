@@ -26,10 +26,10 @@ def late_frames() -> None:
     """After each migration the old attempt speaks up again, with a token that is not in the model's mind."""
     original = stream.Stream._dispatch
 
-    def dispatch(self: stream.Stream, epoch: Any, exclude: Any, recovering: bool, retry: bool) -> None:
-        old = (replace(epoch, attempt=epoch.attempt - 1), exclude[-1] if exclude else "")
-        original(self, epoch, exclude, recovering, retry)
-        if recovering:
+    def dispatch(self: stream.Stream, order: ev.Dispatch) -> None:
+        old = (replace(order.epoch, attempt=order.epoch.attempt - 1), order.exclude[-1] if order.exclude else "")
+        original(self, order)
+        if order.recovering:
             for delay in LATE_BY:
                 asyncio.get_running_loop().call_later(delay, speak, self, *old)
 
@@ -55,9 +55,9 @@ def repeated_frames() -> None:
     """After each migration the live attempt says its last token a second time."""
     original = stream.Stream._dispatch
 
-    def dispatch(self: stream.Stream, epoch: Any, exclude: Any, recovering: bool, retry: bool) -> None:
-        original(self, epoch, exclude, recovering, retry)
-        if recovering:
+    def dispatch(self: stream.Stream, order: ev.Dispatch) -> None:
+        original(self, order)
+        if order.recovering:
             for delay in LATE_BY:
                 asyncio.get_running_loop().call_later(delay, speak, self)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from base64 import b32encode
 
 import pytest
 from hypothesis import given, settings
@@ -64,6 +65,12 @@ def test_a_launch_names_its_group_and_eight_characters() -> None:
 def test_base32_keeps_the_order_of_numbers_of_one_size(a: bytes, b: bytes) -> None:
     a, b = a.ljust(20, b"\0"), b.ljust(20, b"\0")
     assert (base32(a, 32) < base32(b, 32)) == (a < b)
+
+
+@given(st.binary(max_size=24), st.integers(1, 32))
+def test_base32_is_that_of_rfc_4648_with_other_digits(raw: bytes, length: int) -> None:
+    digits = str.maketrans("ABCDEFGHIJKLMNOPQRSTUVWXYZ234567", "234567abcdefghijklmnopqrstuvwxyz")
+    assert base32(raw, length) == b32encode(raw.ljust(25, b"\0")).decode().translate(digits)[:length]
 
 
 def test_base32_fills_up_what_is_too_short() -> None:

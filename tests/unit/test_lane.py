@@ -77,7 +77,7 @@ class Road:
         await self.send(HEAD)
         for token in ids_of("one"):
             await self.say([token])
-        assert (stream.lane is not None) == lanes
+            assert (stream.lane is not None) == lanes
 
     async def send(self, data, *, read=True):
         with suppress(ConnectionError):

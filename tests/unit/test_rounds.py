@@ -29,6 +29,8 @@ class Ear(asyncio.Protocol):
             raise RuntimeError("of this one")
         return None
 
+    def calm(self, lanes): ...
+
     def give_up(self):
         self.transport.abort()
 

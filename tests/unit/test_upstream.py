@@ -23,6 +23,8 @@ class Listener:
     def on_frame(self, frame):
         self.ids += frame.ids
 
+    def on_calm(self, lanes, number): ...
+
     def on_end(self, end):
         self.ended.set_result(end)
 

@@ -53,13 +53,17 @@ def read_generate(body: bytes) -> Bundle:
     given = asked.sampling_params
     if isinstance(given, list) and (not batch or len(given) != len(prompts)):
         raise invalid(f"sampling_params has {len(given)} entries for {len(prompts)} prompts", "sampling_params")
-    extra = {k: v for k, v in whole.items() if k not in _OURS}
+    extra = {} if _OURS.issuperset(whole) else {k: v for k, v in whole.items() if k not in _OURS}
+    if not batch:
+        assert not isinstance(given, list)
+        single, n = _one(asked.model or "", prompts[0], given or {}, extra)
+        return Bundle(multiply(single, n), asked.stream, per_prompt=n, keep=n, listed=n > 1, recovery=asked.recovery)
     singles = [
         _one(
             asked.model or "",
             prompt,
             dict((given[i] if isinstance(given, list) else given) or {}),
-            _of(extra, i, len(prompts)) if batch else extra,
+            _of(extra, i, len(prompts)),
         )
         for i, prompt in enumerate(prompts)
     ]
@@ -69,7 +73,7 @@ def read_generate(body: bytes) -> Bundle:
     (n,) = counts
     check_total(len(prompts), n)
     answers = [one for single, _ in singles for one in multiply(single, n)]
-    return Bundle(answers, stream=asked.stream, per_prompt=n, keep=n, listed=batch or n > 1, recovery=asked.recovery)
+    return Bundle(answers, stream=asked.stream, per_prompt=n, keep=n, listed=True, recovery=asked.recovery)
 
 
 def _prompts(asked: GenerateBody) -> tuple[list[str | list[int]], bool]:

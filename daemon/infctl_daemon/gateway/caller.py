@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from aiohttp import web
 
 from infctl.domain.trace_context import TraceParent, read_traceparent
+from infctl.domain.value import value
 from infctl_daemon.gateway.allowance import Allowance, Claim, allowance_of
 from infctl_daemon.gateway.asked import Job
 from infctl_daemon.gateway.principal import ANYONE, Principal, principal_of
 from infctl_daemon.gateway.wishes import Wishes, read_wishes
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class Caller:
     """`pin`: only this group will do at admission; a fault releases the stream from it. `claim`: what each answer has
     taken of the caller's limits. `trace`: where the client's own trace stands, if it has one."""

@@ -48,7 +48,7 @@ class Detokenizer:
         if self._pieces is not None and prompt_ids and self._pieces[prompt_ids[-1]]:
             self._ready = self._pieces
         self._behind = True  # the stream has not seen the last ids
-        self._stops = tuple(s for s in stops if s)
+        self._stops = tuple(filter(None, stops))
         self._trim = not no_stop_trim
         self._ends = ends
         self._end: list[int] = []

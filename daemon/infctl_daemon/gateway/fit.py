@@ -43,12 +43,17 @@ def fit(asked: Asked, prompt_ids: list[int], *, context_length: int, vocab_size:
             code="context_length_exceeded",
         )
     sampling = _sampling(asked, max_new, vocab_size, deterministic=deterministic)
-    _check_logprobs(asked.extra, vocab_size, len(prompt_ids))
-    stop = asked.sampling.get("stop") or []
-    stops = [stop] if isinstance(stop, str) else stop
+    if asked.extra:
+        _check_logprobs(asked.extra, vocab_size, len(prompt_ids))
+    stops = _stops(stop) if (stop := asked.sampling.get("stop")) else ()
+    return Job(asked, prompt_ids, sampling, stops, Logprobs() if asked.extra.get("return_logprob") else None)
+
+
+def _stops(given: Any) -> tuple[str, ...]:
+    stops = [given] if isinstance(given, str) else given
     if not isinstance(stops, list) or len(stops) > MAX_STOPS or not all(isinstance(s, str) for s in stops):
         raise invalid(f"stop takes up to {MAX_STOPS} strings", "stop")
-    return Job(asked, prompt_ids, sampling, tuple(stops), Logprobs() if asked.extra.get("return_logprob") else None)
+    return tuple(stops)
 
 
 def check_length(tokens: int, context_length: int) -> None:
@@ -80,46 +85,37 @@ def _check_logprobs(extra: dict[str, Any], vocab_size: int, prompt: int) -> None
 
 
 def _sampling(asked: Asked, max_new: int, vocab_size: int, *, deterministic: bool) -> Sampling:
+    """Only what was given is looked at: most requests name few of the fields."""
     given = asked.sampling
+    known: dict[str, Any] = {}
     for name, value in given.items():
         if name not in _NUMBERS or value is None:
             continue
-        if not isinstance(value, int | float) or isinstance(value, bool):
+        if type(value) is not float and type(value) is not int:
             raise invalid(f"{name} must be a number", name)
         if name in ("temperature", "top_p", "min_p") and value < 0:
             raise invalid(f"{name} must not be negative", name)
+        if name not in ("top_p", "min_p"):
+            known[name] = float(value)
     if deterministic and given.get("min_p"):
         raise invalid("min_p ends an engine in deterministic mode (SGLang #33695)", "min_p")
     min_new = given.get("min_new_tokens") or 0
     if not isinstance(min_new, int) or min_new < 0 or min_new > max_new:
         raise invalid(f"min_tokens must be between 0 and max_tokens ({max_new})", "min_tokens")
-    stop_ids = given.get("stop_token_ids") or []
-    if not isinstance(stop_ids, list) or not all(isinstance(t, int) and 0 <= t < vocab_size for t in stop_ids):
-        raise invalid("stop_token_ids must be ids of the vocabulary", "stop_token_ids")
-    extras = {n for n in _NOT_REPLAYABLE_TOP & asked.extra.keys() if asked.extra[n]}
-    extras |= {n for n in _NOT_REPLAYABLE_SAMPLING & given.keys() if given[n]}
-    return Sampling(
-        max_new=max_new,
-        min_new=min_new,
-        temperature=_or(given.get("temperature"), 1.0),
-        seed=given.get("sampling_seed"),
-        frequency_penalty=_or(given.get("frequency_penalty"), 0.0),
-        presence_penalty=_or(given.get("presence_penalty"), 0.0),
-        repetition_penalty=_or(given.get("repetition_penalty"), 1.0),
-        logit_bias=_bias(given.get("logit_bias"), vocab_size),
-        stop_token_ids=frozenset(stop_ids),
-        ignore_eos=bool(given.get("ignore_eos")),
-        extras=frozenset(extras),
-    )
-
-
-def _or(value: Any, default: float) -> float:
-    return default if value is None else float(value)
+    if stop_ids := given.get("stop_token_ids"):
+        if not isinstance(stop_ids, list) or not all(isinstance(t, int) and 0 <= t < vocab_size for t in stop_ids):
+            raise invalid("stop_token_ids must be ids of the vocabulary", "stop_token_ids")
+        known["stop_token_ids"] = frozenset(stop_ids)
+    if bias := given.get("logit_bias"):
+        known["logit_bias"] = _bias(bias, vocab_size)
+    if asked.extra or not _NOT_REPLAYABLE_SAMPLING.isdisjoint(given):
+        extras = {n for n in _NOT_REPLAYABLE_TOP & asked.extra.keys() if asked.extra[n]}
+        known["extras"] = frozenset(extras | {n for n in _NOT_REPLAYABLE_SAMPLING & given.keys() if given[n]})
+    seed, ignore_eos = given.get("sampling_seed"), bool(given.get("ignore_eos"))
+    return Sampling(max_new, min_new, seed=seed, ignore_eos=ignore_eos, **known)
 
 
 def _bias(given: Any, vocab_size: int) -> tuple[tuple[int, float], ...]:
-    if not given:
-        return ()
     try:
         bias = tuple((int(k), float(v)) for k, v in given.items())
     except (AttributeError, TypeError, ValueError):

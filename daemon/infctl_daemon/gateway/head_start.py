@@ -16,7 +16,7 @@ import structlog
 from aiohttp import web
 
 from infctl.domain.admission import Priority
-from infctl.domain.ids import Epoch, engine_rid
+from infctl.domain.ids import FIRST, engine_rid
 from infctl.domain.model import Endpoint
 from infctl.domain.routing import NoRoute, choose
 from infctl_daemon.gateway.admission import Place
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from infctl_daemon.gateway.serve import Served
 
 KINDS = 256  # that are remembered
-FIRST = Epoch(1, 1)
 log = structlog.get_logger()
 
 

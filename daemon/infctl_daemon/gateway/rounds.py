@@ -79,6 +79,10 @@ class Rounds:
         self._epoll.register(number, select.EPOLLIN)
         return number
 
+    def calm(self, ear: Upstream) -> None:
+        """Outside of a round: what it has heard is dealt with."""
+        ear.calm(self._lanes)
+
     def hurry(self) -> None:
         """Somebody new is to be served, which takes several turns of the loop."""
         self._hurry_until = time.monotonic() + HURRY
@@ -172,7 +176,7 @@ class Rounds:
     def _the_long_way(self, ears: list[Upstream], pieces: list[bytes]) -> None:
         late = self._late = []
         try:
-            frames = self._hear(ears, pieces)
+            self._hear(ears, pieces)
             for mouth in self._mouths:
                 try:
                     mouth.say()
@@ -184,11 +188,10 @@ class Rounds:
         for transport, answer, size in late:
             if not transport.is_closing():
                 _write(transport, answer, size)
-        for ear, frame in zip(ears, frames, strict=True):
-            if frame is not None:
-                ear.calm(self._lanes)
+        for ear in ears:
+            ear.calm(self._lanes)
 
-    def _hear(self, ears: list[Upstream], pieces: list[bytes]) -> list[Frame | None]:
+    def _hear(self, ears: list[Upstream], pieces: list[bytes]) -> None:
         frames: list[Frame | None] = []
         for number in range(len(ears)):
             try:
@@ -205,4 +208,3 @@ class Rounds:
             except Exception as error:  # one connection's trouble, and not the others'
                 log.error("attempt.failed", exc_info=error)
                 ear.give_up()
-        return frames

@@ -35,13 +35,13 @@ def hindrance(bundle: Bundle, jobs: Sequence[Job], contract: Contract) -> str:
     """Why no other gateway could go on with the request: a stable word, "" where one could. `contract`: the weakest."""
     if contract not in (Contract.EXACT, Contract.CONTINUABLE):
         return "not-continuable"
-    prompts = jobs[:: bundle.per_prompt]
-    if len(jobs) > MOST_ANSWERS or sum(len(job.prompt_ids) for job in prompts) > MOST_IDS:
-        return "too-large"
-    if not all(_can_be_listed(job) for job in prompts):
-        return "too-large"
-    rest = ([(replace(job.asked, prompt=""), job.text) for job in prompts], replace(bundle, answers=[]))
-    return "too-large" if len(msgspec.json.encode(rest)) > MOST_BYTES else ""
+    ids, rest = 0, []
+    for job in jobs[:: bundle.per_prompt]:
+        ids += len(job.prompt_ids)
+        if len(jobs) > MOST_ANSWERS or ids > MOST_IDS or not _can_be_listed(job):
+            return "too-large"
+        rest.append((replace(job.asked, prompt=""), job.text))
+    return "too-large" if len(msgspec.json.encode((rest, replace(bundle, answers=[])))) > MOST_BYTES else ""
 
 
 def _can_be_listed(job: Job) -> bool:

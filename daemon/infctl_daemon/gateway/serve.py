@@ -164,7 +164,7 @@ async def serve(
         core.calls.add(call)
         for stream in streams:
             stream.journal = mode
-            if stream.error is None:  # else its end is told in a moment
+            if stream.attempt is None and stream.error is None:  # else it was told, or its end is in a moment
                 core.tell.record(stream)
     except Exception:
         for stream in streams:
@@ -213,7 +213,7 @@ def _ends(job: Job, record: EndpointRecord) -> Container[int]:
 
 
 def _weakest(promises: list[Promise]) -> Promise:
-    return max(promises, key=lambda promise: _PROMISES.index(promise[0]))
+    return max(promises, key=lambda promise: _PROMISES.index(promise[0])) if len(promises) > 1 else promises[0]
 
 
 def recovery_header(promises: list[Promise]) -> str:

@@ -18,7 +18,7 @@ import structlog
 
 from infctl.domain import request as machine
 from infctl.domain import request_events as ev
-from infctl.domain.ids import Epoch, engine_rid
+from infctl.domain.ids import FIRST, Epoch, engine_rid
 from infctl.domain.model import Contract
 from infctl.domain.request_events import ErrorType
 from infctl_daemon.gateway.answer import Part
@@ -54,6 +54,14 @@ class Stream:
 
     While it has a `lane`, only `tokens` keeps up by itself; `state` and `read` bring the rest up to date.
     """
+
+    __slots__ = ("__weakref__", "_ahead", "_busy", "_dispatched_at", "_frame_ids", "_frozen_at_ms",
+                 "_goes_on", "_matched", "_queue", "_repeats", "_rest", "_state", "_timers", "_told",
+                 "_unread", "allowed", "attempt", "bound_for", "caller", "chain", "contract",
+                 "contract_reason", "core", "crc", "detok", "dropped", "ended", "engine_version", "error",
+                 "fence", "finish_reason", "group", "head_start", "heard_at", "history", "hold", "id",
+                 "job", "journal", "lane", "launch", "node", "note", "parts", "replayed", "revision", "rid",
+                 "shows_meta", "started_ms", "tokenizer_digest", "tokens")  # fmt: skip
 
     def __init__(
         self,
@@ -155,7 +163,7 @@ class Stream:
             return False
         known = self._goes_on
         if known is None or known[0] is not state or known[1] is not epoch or known[2] is not launch:
-            if not _straight(state, epoch, launch) or self.core.recorder.on or self.job.logprobs is not None:
+            if not self._only_grows(epoch, launch):
                 return False
             self._goes_on = state, epoch, launch
             self._choose(whole=start == frame.start)
@@ -184,6 +192,9 @@ class Stream:
             self._busy = False
         return True
 
+    def _only_grows(self, epoch: Epoch, launch: str) -> bool:
+        return _straight(self._state, epoch, launch) and not self.core.recorder.on and self.job.logprobs is None
+
     def _choose(self, *, whole: bool) -> None:
         """Whether the text of the next tokens is needed. `whole`: the engine's frames have all of the answer."""
         only = self.parts[0] if len(self.parts) == 1 else None
@@ -195,13 +206,13 @@ class Stream:
 
     def open_lane(self, attempt: Attempt, lanes: dict[int, Lane], number: int) -> None:
         """Where `grow` would take the attempt's next frames, for one client who has all so far."""
-        known, parts, frames = self._goes_on, self.parts, attempt.upstream.frames
-        if known is None or known[0] is not self._state or known[1] is not attempt.epoch:
-            return
+        parts, frames = self.parts, attempt.upstream.frames
         if len(parts) != 1 or self.hold is not None or self.note or attempt.base + frames.count != len(self.tokens):
             return
         part = parts[0]
-        if isinstance(part, Part) and (transport := part.clear_socket()) is not None:
+        if not isinstance(part, Part) or (transport := part.clear_socket()) is None:
+            return
+        if self._only_grows(attempt.epoch, attempt.launch):
             self._choose(whole=not attempt.base)
             ending = cast("GenerateSurface", part.surface).ending if self._repeats is not None else b""
             Lane(lanes, number, frames, self, part, transport, ending)
@@ -245,7 +256,7 @@ class Stream:
 
     def _one(self, event: ev.RequestEvent) -> None:
         now = self.core.now()
-        self.state, effects = _step(self.state, event, now)
+        self._state, effects = _step(self.state, event, now)
         recorder = self.core.recorder
         if recorder.on:
             recorder.step("request", self.id, now, event, effects)
@@ -253,26 +264,24 @@ class Stream:
             self._execute(effect)
 
     def _execute(self, effect: ev.RequestEffect) -> None:
-        if type(effect) is ev.Deliver:
+        if type(effect) is ev.Deliver:  # every request has the first four, and `match` takes its time for each case
             self._deliver(effect)
-            return
+        elif type(effect) is ev.Record:
+            self._record()
+        elif type(effect) is ev.Dispatch:
+            self._dispatch(effect)
+        elif type(effect) is ev.SetTimer:
+            self._set_timer(effect.name, effect.epoch, effect.delay)
+        else:
+            self._execute_rare(effect)
+
+    def _execute_rare(self, effect: ev.RequestEffect) -> None:
         match effect:
-            case ev.Dispatch(epoch, _, exclude, recovering, to, retry):
-                self.bound_for = to
-                self._dispatch(epoch, exclude, recovering, retry)
             case ev.Drop(why, count):
                 self.dropped += count
                 self.core.dropped(why, count)
             case ev.AbortAttempt(epoch, launch, prefill):
                 self._abort(epoch, {launch, prefill} - {""})
-            case ev.Record():
-                if self.state.phase in machine.TERMINAL:
-                    self.core.after(self._over)
-                    return
-                self.core.tell.record(self)
-                if self.state.phase is machine.Phase.DECODING:
-                    self.history.spoke(self.core.now(), self.heard_at)
-                    self.core.spoke(self)
             case ev.Finish(reason):
                 self.finished(reason, self._matched)
                 self._tell_end(lambda part: part.finish(reason, self._matched, self._rest))
@@ -283,10 +292,18 @@ class Stream:
             case ev.Silence():
                 self.hush()
                 self._close()
-            case ev.SetTimer(name, epoch, delay):
-                self._set_timer(name, epoch, delay)
             case ev.Announce():
                 self._announce(effect)
+
+    def _record(self) -> None:
+        core, phase = self.core, self._state.phase
+        if phase in machine.TERMINAL:
+            core.after(self._over)
+            return
+        core.tell.record(self)
+        if phase is machine.Phase.DECODING:
+            self.history.spoke(core.now(), self.heard_at)
+            core.spoke(self)
 
     def _deliver(self, effect: ev.Deliver) -> None:
         ids = self._frame_ids
@@ -395,8 +412,8 @@ class Stream:
     @property
     def wanted_elsewhere(self) -> bool:
         """The store should have it soon: its client may ask another gateway for it, or something has happened to it."""
-        wishes = self.caller.wishes
-        return wishes.resume or bool(wishes.key) or self.hold is not None or self._state.epoch > Epoch(1, 1)
+        wishes, epoch = self.caller.wishes, self._state.epoch
+        return wishes.resume or bool(wishes.key) or self.hold is not None or (epoch is not FIRST and epoch > FIRST)
 
     @property
     def why_failed(self) -> str:
@@ -433,17 +450,19 @@ class Stream:
             part.hear(told)
 
     # attempts
-    def _dispatch(self, epoch: Epoch, exclude: tuple[str, ...], recovering: bool, retry: bool) -> None:
+    def _dispatch(self, order: ev.Dispatch) -> None:
+        epoch, recovering, self.bound_for = order.epoch, order.recovering, order.to
         if self.attempt is not None:
             self.attempt.close()
             self.attempt = None
-        self.history.left(self.state.lost, self.core.now(), self.heard_at)
+        if recovering:
+            self.history.left(self._state.lost, self.core.now(), self.heard_at)
         if self.tokens and (stop := self.detok.stopped(self.tokens)):
             # its last gateway had the token, and was gone before it heard or wrote that this was the end
             self._matched = stop
             self.feed(ev.NothingLeft(epoch, "stop"))
             return
-        answer = self.core.dispatch(self, epoch, exclude, recovering=recovering, retry=retry)
+        answer = self.core.dispatch(self, epoch, order.exclude, recovering=recovering, retry=order.retry)
         if isinstance(answer, Attempt):
             self.attempt = answer
             self.history.began(Tried(epoch, self.group, self.launch, self.node, time.time() * 1000.0, answer.base))

@@ -41,7 +41,7 @@ class Tell:
 
     def record(self, stream: Stream) -> None:
         """Write `streams/<id>`: as it is now where it has ended, else as it is when that is sent."""
-        key, soon = self._core.keys.stream(stream.id), stream.wanted_elsewhere
+        key, soon = stream.fence.key, stream.wanted_elsewhere
         if stream.state.phase in TERMINAL:
             self._core.ledger.ended(stream, self._core.limits.resume_window)
             self._journal.put(key, self._record(stream), self._fading, stream.fence, last=True, soon=soon)

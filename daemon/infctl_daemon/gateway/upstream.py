@@ -39,7 +39,7 @@ class AttemptListener(Protocol):
     def on_frame(self, frame: Frame) -> None: ...
 
     def on_calm(self, lanes: dict[int, Lane], number: int) -> None:
-        """Frames come one by one, and the last one is dealt with: a lane may take the next. Only in rounds."""
+        """All frames are dealt with, and no part of another has come: a lane may take the next. Only in rounds."""
 
     def on_end(self, end: End) -> None: ...
 
@@ -231,6 +231,7 @@ class Upstream:
             if self.frames.count and self._listener is not None:
                 assert self._transport is not None
                 self._taken = self._rounds.take(self._transport, self)  # the first token did not wait for a round
+                self._rounds.calm(self)
 
     def _parse(self, data: bytes, parser: httptools.HttpResponseParser) -> None:
         try:
@@ -267,8 +268,8 @@ class Upstream:
             self._failed(error)
 
     def calm(self, lanes: dict[int, Lane]) -> None:
-        """After the round of a frame that `one_frame` could read."""
-        if self._listener is not None and self._taken is not None:
+        """After what has come was dealt with, and its clients were written to."""
+        if self._listener is not None and self._taken is not None and self._between and not self._buffer:
             self._listener.on_calm(lanes, self._taken)
 
     def give_up(self) -> None:

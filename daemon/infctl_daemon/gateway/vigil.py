@@ -88,7 +88,7 @@ class Doubts:
 
     def barred(self) -> Set[str]:
         """Those that may not."""
-        return {launch for launch in self._of if not self.allows(launch)}
+        return {launch for launch in self._of if not self.allows(launch)} if self._of else frozenset()
 
     def probed(self, launch: str, proof: Proof) -> None:
         if (doubt := self._of.get(launch)) is None:

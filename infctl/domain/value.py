@@ -1,0 +1,17 @@
+"""Values of which each request makes some: frozen for the type checker, and not once more while they are made.
+
+A frozen dataclass sets each field through `object.__setattr__`, which makes it four times as dear.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TypeVar, dataclass_transform
+
+Kind = TypeVar("Kind")
+
+
+@dataclass_transform(frozen_default=True)
+def value(kind: type[Kind]) -> type[Kind]:
+    """As `dataclass(frozen=True)`: equal by type and fields, hashable, and never changed."""
+    return dataclass(unsafe_hash=True)(kind)
