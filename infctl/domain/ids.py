@@ -55,8 +55,7 @@ def is_stream_id(text: str) -> bool:
 
 def request_of(stream: str) -> str:
     """The request that a stream is one of several answers to; "" where it is the only one."""
-    match = _STREAM.fullmatch(stream)
-    return stream[:-2] if match and match[1] else ""
+    return stream[:-2] if len(stream) == 29 and _STREAM.fullmatch(stream) else ""
 
 
 def launch_id(group: str, entropy: bytes) -> str:

@@ -12,7 +12,6 @@ another epoch or launch is dropped; tokens are delivered once each and in order;
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
 from infctl.domain import request_events as ev
@@ -22,7 +21,7 @@ from infctl.domain.phases import RUNNING as RUNNING
 from infctl.domain.phases import TERMINAL as TERMINAL
 from infctl.domain.phases import Phase as Phase
 from infctl.domain.request_events import Break, ErrorType, RequestEffect, RequestEvent
-from infctl.domain.value import value
+from infctl.domain.value import replace, value
 
 RETRY_FIRST = 0.05
 RETRY_MOST = 1.0
@@ -71,16 +70,6 @@ class Request:
 
 
 Step = tuple[Request, tuple[RequestEffect, ...]]
-
-if TYPE_CHECKING:
-    from dataclasses import replace
-else:
-
-    def replace(request: Request, /, **changes: Any) -> Request:
-        """That of `dataclasses`, for a tenth of its price."""
-        changed = object.__new__(Request)
-        changed.__dict__.update(request.__dict__, **changes)
-        return changed
 
 
 def step(request: Request, event: RequestEvent, now: float) -> Step:

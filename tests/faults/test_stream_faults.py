@@ -454,7 +454,7 @@ async def test_a_stream_that_had_a_head_start_outlives_its_worker_too(cluster: C
         assert isinstance(counters, dict)
         return int(counters.get("head_starts_taken", 0))
 
-    for _ in range(5):  # a machine that stands still in between lets the idle connection grow old
+    for _ in range(6):  # a machine that stands still in between lets the idle connection grow old
         await watch(cluster.url, body(tokens=1))
         before = await taken()
         seen, task = await start(cluster, TOKENS, at=20, group="")

@@ -1,19 +1,23 @@
-"""Whatever a precedent sends to an engine, the usual way would have accepted, and sent byte for byte."""
+"""Whatever a precedent orders, the usual way would have accepted, and ordered just so."""
 
 import json
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from infctl.domain.replay import plan_replay
+from infctl.domain.replay import replayability
 from infctl_daemon.gateway.body_completion import read_completion
 from infctl_daemon.gateway.body_generate import read_generate
-from infctl_daemon.gateway.engine_request import request_body
+from infctl_daemon.gateway.caller import Caller
 from infctl_daemon.gateway.fit import fit
-from infctl_daemon.gateway.precedent import precedent_of, split, take_apart
+from infctl_daemon.gateway.order import Order, Served, SurfaceName
+from infctl_daemon.gateway.precedent import Precedent, can_be_followed, split, take_apart
+from infctl_daemon.gateway.script import hindrance
+from infctl_daemon.gateway.wishes import JournalMode
+from tests.support.alike import post
 from tests.unit.test_detok import TOKENIZER
-from tests.unit.test_head_start import post
 from tests.unit.test_metrics import endpoint
 
 RECORD = replace(endpoint("a"), context_length=140)
@@ -42,10 +46,22 @@ def asked(field, sampling, extra, prompt, limit):
     return split(post(json.dumps({field: prompt, "sampling_params": sampling, **extra})))
 
 
-def job_of(head, body):
-    (one,) = (read_generate if b"/generate" in head else read_completion)(body).answers
+def order_of(head, body):
+    """Raises ClientError."""
+    native = b"/generate" in head
+    bundle = (read_generate if native else read_completion)(body)
+    (one,) = bundle.answers
     ids = TOKENIZER.encode(one.prompt).ids if isinstance(one.prompt, str) else one.prompt
-    return fit(one, ids, context_length=RECORD.context_length, vocab_size=RECORD.vocab_size, deterministic=False)
+    job = fit(one, ids, context_length=RECORD.context_length, vocab_size=RECORD.vocab_size, deterministic=False)
+    promise, surface = (
+        replayability(job.sampling, deterministic=False),
+        SurfaceName("generate" if native else "completion"),
+    )
+    job.text = TOKENIZER.decode(ids) if bundle.echo else ""
+    why_not = hindrance(bundle, [job], promise[0])
+    return Order(
+        Caller(), surface, Served(RECORD, TOKENIZER), bundle, [job], [promise], JournalMode.INTERVAL, why_not, 1.0
+    )
 
 
 @settings(max_examples=100, deadline=None)
@@ -55,25 +71,30 @@ def job_of(head, body):
     extra=st.sampled_from([{}, {"priority": 1}, {"logprob_start_len": -1}, {"logprob_start_len": 3}]),
     limit=st.sampled_from(["unsaid", 5]),
 )
-def test_what_is_covered_fits_and_is_asked_in_the_same_words(first, sampling, extra, limit):
+def test_a_precedent_orders_what_the_usual_way_would(first, sampling, extra, limit):
     field, prompt = first
     example = asked(field, sampling, extra, prompt, limit)
-    known = take_apart(*example)
-    precedent = precedent_of(job_of(*example), RECORD, TOKENIZER, names_limit=known.limit is not None)
-    if precedent is None:
-        assert extra == {"logprob_start_len": 3}
+    known, usual = take_apart(*example), order_of(*example)
+    if not can_be_followed(usual):
+        assert extra == {"logprob_start_len": 3} or sampling["echo"]
         return
-    sent = 0
+    precedent, ordered = Precedent(usual), 0
     for other in (asked(field, sampling, extra, prompt, limit) for prompt in PROMPTS for limit in LIMITS):
         parts = take_apart(*other)
-        if parts.kind == known.kind and (covered := precedent.covers(parts.prompt, parts.limit)):
-            job, sent = job_of(*other), sent + 1
-            plan = plan_replay(job.sampling, prompt_tokens=1, committed=(), eos_ids=frozenset(), context_length=140)
-            usual = request_body("r", job.prompt_ids, job.asked.sampling, plan, job.asked.extra)
-            assert precedent.body("r", *covered) == usual
-    assert sent
+        if parts.kind == known.kind and (order := precedent.order(parts.prompt, parts.limit, 1.0)):
+            assert order == order_of(*other)
+            ordered += 1
+    assert ordered
+
+
+@pytest.mark.parametrize(
+    "data",
+    [post() + b" ", post()[:-1], post().replace(b"Content-", b"X-"), post().replace(b"1.1", b"1.0"), post()[:30]],
+)
+def test_nothing_but_one_whole_request_is_split(data):
+    assert split(post()) and split(data) is None
 
 
 @given(st.binary(max_size=60) | st.just(b'{"a":' + b"[" * 9000) | st.just(b'{"text":"\\ud800"}'))
 def test_no_body_makes_it_fail(body):
-    take_apart(b"POST /generate ", body)
+    take_apart(b"POST /generate HTTP/1.1\r\n", body)

@@ -158,6 +158,11 @@ def test_sampling_out_of_range_is_refused(fields, param):
     assert refused(fit, completion(**fields), [1, 2, 3], **FITS).param == param
 
 
+@pytest.mark.parametrize(("name", "given"), [("temperature", 10**400), ("logit_bias", {"1": 10**400})], ids=["1", "2"])
+def test_a_number_that_no_float_holds_is_refused(name, given):
+    assert refused(fit, native(sampling_params={name: given}), [1, 2, 3], **FITS).param == name
+
+
 @pytest.mark.parametrize(
     ("fields", "param"),
     [

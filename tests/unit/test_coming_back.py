@@ -27,16 +27,16 @@ from infctl_daemon.gateway import respond
 from infctl_daemon.gateway.body_completion import read_completion
 from infctl_daemon.gateway.calls import Call
 from infctl_daemon.gateway.errors import ClientError
-from infctl_daemon.gateway.forms import SurfaceName
-from infctl_daemon.gateway.head_start import HeadStarts
 from infctl_daemon.gateway.kept import KeptAnswer
 from infctl_daemon.gateway.logprobs import PER_ENTRY, Logprobs
 from infctl_daemon.gateway.lookout import caught_up
+from infctl_daemon.gateway.order import Served, SurfaceName
 from infctl_daemon.gateway.peers import QUIET, Peers
+from infctl_daemon.gateway.precedents import Precedents
 from infctl_daemon.gateway.principal import ANYONE
 from infctl_daemon.gateway.revive import revive
 from infctl_daemon.gateway.script import script_of
-from infctl_daemon.gateway.serve import Served, serve
+from infctl_daemon.gateway.serve import serve
 from infctl_daemon.gateway.takeover import Takeover
 from tests.unit.test_detok import TOKENIZER, ids_of
 from tests.unit.test_readers import BUNDLE, Core, Reader, say, stream_of
@@ -214,7 +214,7 @@ async def test_a_request_that_waited_for_room_does_not_begin_at_a_gateway_that_s
         leaving=False, joining=None, now=lambda: 0.0, promise=lambda job: (Contract.EXACT, ""),
         allowed=lambda caller: 600.0, new_stream_id=lambda: "r1", admission=SimpleNamespace(enter=enter),
     )  # fmt: skip
-    core.head_starts = HeadStarts(core)
+    core.precedents = Precedents(object, core.now)
     bundle = read_completion(b'{"model":"m","prompt":[1,2,3]}')
     request = make_mocked_request("POST", "/v1/completions")
     with pytest.raises(ClientError, match="stops"):

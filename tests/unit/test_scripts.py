@@ -12,7 +12,7 @@ from infctl_daemon.gateway.body_chat import read_chat
 from infctl_daemon.gateway.body_completion import read_completion
 from infctl_daemon.gateway.body_generate import read_generate
 from infctl_daemon.gateway.fit import fit
-from infctl_daemon.gateway.forms import SurfaceName
+from infctl_daemon.gateway.order import SurfaceName
 from infctl_daemon.gateway.script import (
     MOST_ANSWERS,
     MOST_BYTES,

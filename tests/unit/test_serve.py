@@ -2,23 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 from aiohttp import web
+from aiohttp.test_utils import make_mocked_request
 
 from infctl_daemon.gateway import serve as module
 from infctl_daemon.gateway.body_generate import read_generate
-from infctl_daemon.gateway.forms import SurfaceName
-from infctl_daemon.gateway.serve import Served, serve
+from infctl_daemon.gateway.order import Served, SurfaceName
+from infctl_daemon.gateway.serve import serve
 from tests.support.one_core import one_core
 from tests.support.witness import until
 from tests.unit.test_detok import TOKENIZER
 from tests.unit.test_metrics import endpoint
-
-
-class Request(dict[Any, Any]):
-    headers: dict[str, str] = {}  # noqa: RUF012
 
 
 async def test_no_worker_goes_on_for_a_client_that_cannot_be_answered(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -37,7 +32,7 @@ async def test_no_worker_goes_on_for_a_client_that_cannot_be_answered(monkeypatc
         assert record is not None
         bundle = read_generate(b'{"input_ids": [1, 2], "stream": true}')
         bundle.answers[0].model = record.model
-        request: Any = Request()
+        request = make_mocked_request("POST", "/generate")
         with pytest.raises(ZeroDivisionError):
             await serve(request, core, bundle, Served(record, TOKENIZER), SurfaceName.GENERATE, 15.0)
         await until(lambda: not core.streams, 10, "its stream is over")

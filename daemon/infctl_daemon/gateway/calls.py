@@ -55,7 +55,7 @@ class Calls:
 
     def add(self, call: Call) -> None:
         self._known[call.id] = call
-        if call.over:
+        if call.streams[0].ended.is_set():
             self.stream_ended(call.id)
 
     def find(self, named: str) -> Call | None:

@@ -15,28 +15,38 @@ from typing import Any, cast
 import msgspec
 import structlog
 from aiohttp import web
+from aiohttp.http import RawRequestMessage, StreamWriter
+from aiohttp.streams import EMPTY_PAYLOAD
 
 from infctl.domain.request_events import ErrorType
 from infctl_daemon.gateway.errors import error_body
+from infctl_daemon.gateway.framing import missing
 from infctl_daemon.runtime.at_once import Begun, begin
 
+IN_ADVANCE = 128  # connections
 log = structlog.get_logger()
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
-Ahead = Callable[[object, bytes], Callable[[], None] | None]  # as `HeadStarts.give`
+Shortcut = Callable[[bytes], tuple[RawRequestMessage, Handler] | None]
 
 
 class ClientRunner(web.AppRunner):
     """An application whose connections are `_Connection`s. `hurry` is called when one is made, or says something.
 
-    `ahead` sees first what comes on an idle one. Who never asks anything is let go by the `Door` alone.
+    `shortcut` sees first what begins a request on an idle one. Where it knows that for a whole request, it says how the
+    head reads and who serves it, and the parser never sees it. Who never asks anything is let go by the `Door` alone.
     """
 
     def __init__(
-        self, app: web.Application, *, hurry: Callable[[], None] = lambda: None, ahead: Ahead | None = None, **more: Any
+        self,
+        app: web.Application,
+        *,
+        hurry: Callable[[], None] = lambda: None,
+        shortcut: Shortcut | None = None,
+        **more: Any,
     ) -> None:
         super().__init__(app, tcp_keepalive=False, **more)  # the listener has it: see `Door.prepare`
         self._hurry = hurry
-        self._ahead = ahead
+        self._shortcut = shortcut
 
     async def _make_server(self) -> web.Server:
         made = await super()._make_server()
@@ -46,7 +56,7 @@ class ClientRunner(web.AppRunner):
             handler_cancellation=made.handler_cancellation,
             **made._kwargs,
         )
-        server.hurry, server.ahead = self._hurry, self._ahead
+        server.hurry, server.shortcut = self._hurry, self._shortcut
         return server
 
 
@@ -80,19 +90,21 @@ class _Ways:
 
 class _Server(web.Server):
     hurry: Callable[[], None]
-    ahead: Ahead | None
+    shortcut: Shortcut | None
 
-    _next: _Connection | None = None
+    def __init__(self, *args: Any, **more: Any) -> None:
+        super().__init__(*args, **more)
+        self._unused: list[_Connection] = []
 
     def __call__(self) -> web.RequestHandler:
         self.hurry()
-        made, self._next = self._next, None
-        return made or _Connection(self, loop=self._loop, **self._kwargs)
+        return self._unused.pop() if self._unused else _Connection(self, loop=self._loop, **self._kwargs)
 
     def connection_lost(self, handler: web.RequestHandler, exc: BaseException | None = None) -> None:
-        """The next one is made now, when nobody waits for it."""
+        """Another one is made now, when nobody waits for it."""
         super().connection_lost(handler, exc)
-        self._next = self._next or _Connection(self, loop=self._loop, **self._kwargs)
+        if len(self._unused) < IN_ADVANCE:
+            self._unused.append(_Connection(self, loop=self._loop, **self._kwargs))
 
 
 async def _result(of: asyncio.Task[Any]) -> Any:
@@ -100,12 +112,13 @@ async def _result(of: asyncio.Task[Any]) -> Any:
 
 
 class _Connection(web.RequestHandler):
-    __slots__ = ("_ahead", "_asked", "_hurry")
+    __slots__ = ("_asked", "_hurry", "_missing", "_shortcut")
 
     def __init__(self, manager: _Server, **more: Any) -> None:
         super().__init__(manager, **more)
         self._hurry = manager.hurry
-        self._ahead = manager.ahead
+        self._shortcut = manager.shortcut
+        self._missing = 0  # bytes of the request that the parser has begun
         self._asked = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -114,25 +127,54 @@ class _Connection(web.RequestHandler):
         self.transport = cast("asyncio.Transport", transport)
         self._manager.connection_made(self, self.transport)
         if transport.get_extra_info("peercert"):
-            self._ahead = None  # who asks is not in what is sent
+            self._shortcut = None  # who asks is not in what is sent
 
     def data_received(self, data: bytes) -> None:
-        idle = not self._asked or (self._waiter is not None and not self._messages)
-        settle = self._ahead(self, data) if idle and self._ahead is not None else None
-        try:
-            self._received(data)
-        finally:
-            if settle is not None:
-                self._loop.call_soon(settle)  # behind the task that waited for this request
-
-    def _received(self, data: bytes) -> None:
         self._hurry()
+        if self._shortcut is not None:
+            if self._is_idle() and (known := self._shortcut(data)) is not None:
+                if self._task_handler is not None:
+                    self._task_handler.cancel()  # it waits for the parser
+                self._begin(self._serve_known(*known))
+                return
+            self._missing = missing(self._missing, data)
         super().data_received(data)
         if self._messages and not self._asked:
-            self._asked = True
-            task = begin(self.start())
-            if not task.done() and self.transport is not None:
-                self._task_handler = task
+            self._begin(self.start())
+
+    def _is_idle(self) -> bool:
+        """Nothing is being answered, and no byte of another request has come."""
+        if self._missing or self._messages or self._close or self._force_close:
+            return False
+        return not self._asked or (self._waiter is not None and not self._waiter.done())
+
+    def _begin(self, work: Coroutine[Any, Any, None]) -> None:
+        self._asked = True
+        task = begin(work)
+        self._task_handler = task if not task.done() and self.transport is not None else None
+
+    async def _serve_known(self, head: RawRequestMessage, handler: Callable[[Any], Awaitable[Any]]) -> None:
+        """A turn of aiohttp's `start`, which takes it from there: what comes meanwhile waits in its queue."""
+        assert self._request_factory is not None
+        self._request_count += 1
+        request = self._request_factory(head, EMPTY_PAYLOAD, self, StreamWriter(self, self._loop), cast("Any", None))
+        stays = False
+        try:
+            response, gone = await super()._handle_request(request, None, handler)
+            stays = self._keepalive = bool(response.keep_alive) and not gone
+        except Exception as error:
+            self.log_exception(exc_info=error)
+        finally:
+            if not stays or self._close:
+                self.force_close()
+        if not self._force_close:
+            del request, response, handler  # the connection may stay for hours
+            self._next_keepalive_close_time = until = self._loop.time() + self._keepalive_timeout
+            self._keepalive_handle = self._keepalive_handle or self._loop.call_at(until, self._process_keepalive)
+            await asyncio.sleep(0)  # the task that was cancelled for this one takes its waiter with it
+            if self._close:
+                self.force_close()
+            await self.start()
 
     if sys.version_info < (3, 12):  # from there on aiohttp does so itself
 

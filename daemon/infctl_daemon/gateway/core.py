@@ -45,13 +45,14 @@ from infctl_daemon.gateway.engine_request import address, request_body, request_
 from infctl_daemon.gateway.engines import Engines
 from infctl_daemon.gateway.fence import Fence
 from infctl_daemon.gateway.fleet import Fleet
-from infctl_daemon.gateway.head_start import HeadStarts
 from infctl_daemon.gateway.heard import Heard
 from infctl_daemon.gateway.journal import Journal
 from infctl_daemon.gateway.ledger import Ledger
 from infctl_daemon.gateway.logprobs import ABOUT_THE_PROMPT
 from infctl_daemon.gateway.muted import Muted
+from infctl_daemon.gateway.order import Promise
 from infctl_daemon.gateway.partings import Partings
+from infctl_daemon.gateway.precedents import Precedents
 from infctl_daemon.gateway.prefill_half import NOT_BY_PAIRS, PrefillHalf, meeting
 from infctl_daemon.gateway.prefills import Prefills
 from infctl_daemon.gateway.pulse import PulseWatch
@@ -73,7 +74,6 @@ if TYPE_CHECKING:
     from infctl_daemon.gateway.traces import Traces
 
 log = structlog.get_logger()
-Promise = tuple[Contract, str]  # with the reason where it is less than `exact`
 
 
 def _held(attempts: Iterable[Attempt], model: str = "") -> int:
@@ -136,7 +136,7 @@ class Core:
         self.http = http
         self.rounds = Rounds(self.heard, journal.lull)
         self.spares = Spares()
-        self.head_starts = HeadStarts(self)
+        self.precedents = Precedents(fleet.roster, self.now)
         self.engines = Engines(fleet, http)
         self.tell = Tell(self, journal, live_lease, fading_lease, own_lease)
         self._engine_tls = engine_tls

@@ -91,7 +91,7 @@ def _sampling(asked: Asked, max_new: int, vocab_size: int, *, deterministic: boo
     for name, value in given.items():
         if name not in _NUMBERS or value is None:
             continue
-        if type(value) is not float and type(value) is not int:
+        if type(value) is not float and (type(value) is not int or value.bit_length() > 64):
             raise invalid(f"{name} must be a number", name)
         if name in ("temperature", "top_p", "min_p") and value < 0:
             raise invalid(f"{name} must not be negative", name)
@@ -118,7 +118,7 @@ def _sampling(asked: Asked, max_new: int, vocab_size: int, *, deterministic: boo
 def _bias(given: Any, vocab_size: int) -> tuple[tuple[int, float], ...]:
     try:
         bias = tuple((int(k), float(v)) for k, v in given.items())
-    except (AttributeError, TypeError, ValueError):
+    except (AttributeError, OverflowError, TypeError, ValueError):
         raise invalid("logit_bias maps token ids to numbers", "logit_bias") from None
     if any(not 0 <= token < vocab_size for token, _ in bias):
         raise invalid("logit_bias names a token outside the vocabulary", "logit_bias")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from enum import StrEnum
 from functools import partial
 
 from tokenizers import Tokenizer
@@ -11,17 +10,12 @@ from tokenizers import Tokenizer
 from infctl_daemon.gateway.ask import ask
 from infctl_daemon.gateway.asked import Bundle
 from infctl_daemon.gateway.core import Core
+from infctl_daemon.gateway.order import SurfaceName
 from infctl_daemon.gateway.sse import Form
 from infctl_daemon.gateway.surface_chat import ChatForm
 from infctl_daemon.gateway.surface_completion import CompletionForm
 from infctl_daemon.gateway.surface_generate import GenerateForm
 from infctl_daemon.gateway.surface_read import ReadForm
-
-
-class SurfaceName(StrEnum):
-    CHAT = "chat"
-    COMPLETION = "completion"
-    GENERATE = "generate"
 
 
 def form_maker(

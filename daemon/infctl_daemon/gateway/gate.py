@@ -1,6 +1,6 @@
 """Who is let in: by an API key, by a client certificate, or as nobody in particular where that is allowed.
 
-Kept true: a request is let in before anything of its body is read (a head start is for a head that was let in before,
+Kept true: a request is let in before anything of its body is read (a precedent is for a head that was let in before,
 ADR 11); why somebody is not says nothing about others.
 """
 
@@ -19,6 +19,7 @@ from infctl.domain.request_events import ErrorType
 from infctl_daemon.gateway.allowance import UNBOUNDED, Allowance, Usage, allow
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.keyring import Keyring
+from infctl_daemon.gateway.precedents import LET_IN_BY
 from infctl_daemon.gateway.principal import ANYONE, Principal, let_in
 from infctl_daemon.runtime.bearer import bearer
 from infctl_daemon.runtime.door import Door
@@ -64,6 +65,7 @@ class Gate:
 
     def _let_in(self, request: web.Request) -> None:
         """Raises ClientError (401, 429)."""
+        request[LET_IN_BY] = self.keyring.edition()
         key = self._key_of(request)
         if key is None:
             let_in(request, ANYONE)

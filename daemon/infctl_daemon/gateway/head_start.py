@@ -1,45 +1,26 @@
-"""A request like one before it is sent to a worker the moment it is read, and served while that takes it in (ADR 11).
+"""A worker has a request before there is a stream for it, which is made while the worker takes it in (ADR 11).
 
-Kept true: a head start decides nothing. The request goes its usual way all the same; only where that comes to the same
-job, by the next turn of the loop, does its stream take over what was sent. Otherwise that is recalled, its id is never
-used again, and its precedent is forgotten. No client hears of it.
+Kept true: it is sent only where admission has room at once, and its stream takes it over in the same breath. Otherwise
+it is recalled, and its id is never used again.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 import msgspec
-import structlog
-from aiohttp import web
 
-from infctl.domain.admission import Priority
 from infctl.domain.ids import FIRST, engine_rid
 from infctl.domain.model import Endpoint
+from infctl.domain.replay import Continue
 from infctl.domain.routing import NoRoute, choose
 from infctl_daemon.gateway.admission import Place
-from infctl_daemon.gateway.asked import Job
-from infctl_daemon.gateway.caller import Caller
-from infctl_daemon.gateway.engine_request import address, request_head
-from infctl_daemon.gateway.precedent import Kind, Parts, Precedent, precedent_of, split, take_apart
+from infctl_daemon.gateway.engine_request import address, request_body, request_head
 
 if TYPE_CHECKING:
     from infctl_daemon.gateway.core import Core
-    from infctl_daemon.gateway.serve import Served
-
-KINDS = 256  # that are remembered
-log = structlog.get_logger()
-
-
-class _Known(msgspec.Struct, frozen=True):
-    """A precedent, and who may work for it."""
-
-    precedent: Precedent
-    place: Place
-    priority: Priority
-    able: list[Endpoint]
+    from infctl_daemon.gateway.order import Order
 
 
 class HeadStart(msgspec.Struct):
@@ -48,9 +29,6 @@ class HeadStart(msgspec.Struct):
     stream: str
     worker: Endpoint
     transport: asyncio.Transport
-    ids: list[int]
-    limit: int
-    known: _Known
     taken: bool = False
 
     def take(self) -> asyncio.Transport:
@@ -59,128 +37,34 @@ class HeadStart(msgspec.Struct):
         return self.transport
 
 
-class _Read(msgspec.Struct):
-    """The request that is on its way from `connection` to its handler."""
-
-    connection: object
-    data: bytes
-    head: bytes
-    body: bytes
-    parts: Parts | None = None
-    sent: HeadStart | None = None
-
-    def is_all_of(self, request: web.Request) -> bool:
-        """Not so where its head began in an earlier piece, which may have had the key."""
-        if request.protocol is not self.connection:
-            return False
-        return self.data.partition(b"\r\n\r\n")[0].count(b"\n") == len(request.raw_headers)
-
-
-class HeadStarts:
-    """One at a time, as it counts in no worker's load. `keys()` changes whenever an API key begins or ends to count."""
-
-    def __init__(self, core: Core) -> None:
-        self.keys: Callable[[], object] = lambda: None
-        self._core = core
-        self._known: dict[Kind, _Known] = {}
-        self._heads: set[bytes] = set()  # of those kinds: no body is looked into whose head was not let in before
-        self._known_of: object = None
-        self._read: _Read | None = None
-
-    def give(self, connection: object, data: bytes) -> Callable[[], None] | None:
-        """`data` came on a connection that was idle. What is returned is to be called once its handler has begun."""
-        if self._known and self._core.spares.empty:
-            return None  # as in a burst, where the look would only hold up the next one
-        if self._read is not None or (both := split(data)) is None:
-            return None
-        read = self._read = _Read(connection, data, *both)
-        try:
-            precedents = self._precedents()
-            parts = read.parts = take_apart(*both) if read.head in self._heads else None
-            if parts is not None and (known := precedents.get(parts.kind)) is not None:
-                read.sent = self._send(known, parts)
-        except Exception:
-            log.exception("head_start.failed")  # it is served without one
-        return self._settle
-
-    def ids_of(self, texts: list[str], served: Served) -> list[list[int]]:
-        """Those of a prompt that was encoded for its head start; else none."""
-        read = self._read
-        if read is None or read.sent is None or read.parts is None or texts != [read.parts.prompt]:
-            return []
-        return [read.sent.ids] if read.sent.known.precedent.tokenizer is served.tokenizer else []
-
-    def confirm(self, request: web.Request, caller: Caller, job: Job, served: Served) -> HeadStart | None:
-        """The usual way has made `job` of a request for one answer: a precedent from now on. Returns its head start
-        where that was right; then the job finds room, and must be dispatched before any wait.
-        """
-        read = self._read
-        if read is None or not read.is_all_of(request) or not _is_plain(caller) or self._core.traces is not None:
-            return None
-        read.connection = None  # a request that follows on it is another one
-        parts = read.parts or take_apart(read.head, read.body)
-        if parts is None or parts.prompt != job.asked.prompt:
-            return None
-        precedent = precedent_of(job, served.record, served.tokenizer, names_limit=parts.limit is not None)
-        if precedent is None:
-            return None
-        before, sent = self._precedents().get(parts.kind), read.sent
-        if before is None or (before.precedent, before.priority) != (precedent, caller.wishes.priority):
-            self._learn(parts.kind, precedent, caller.wishes.priority)
-            return None
-        if sent is None or sent.known is not before or (sent.ids, sent.limit) != (job.prompt_ids, job.sampling.max_new):
-            return None
-        full = self._core.fleet.crowd.load.get(sent.worker.launch, 0) >= sent.worker.capacity
-        return None if full or sent.transport.is_closing() or not self._has_room(before) else sent
-
-    def _precedents(self) -> dict[Kind, _Known]:
-        """They hold for as long as workers and keys stay as they are."""
-        if (now := (self._core.fleet.roster(), self.keys())) != self._known_of or len(self._heads) > KINDS:
-            self._known, self._heads, self._known_of = {}, set(), now
-        return self._known
-
-    def _learn(self, kind: Kind, precedent: Precedent, priority: Priority) -> None:
-        roster = self._core.fleet.roster()
-        able = roster.serving(precedent.model)
-        if roster.whole and not isinstance(able, NoRoute):
-            self._known[kind] = _Known(precedent, Place(precedent.model), priority, able)
-            self._heads.add(kind[0])
-            if len(self._known) > KINDS:
-                del self._known[next(iter(self._known))]
-
-    def _has_room(self, known: _Known) -> bool:
-        return not self._core.leaving and self._core.admission.at_once(known.place, known.able, known.priority, 1)
-
-    def _send(self, known: _Known, parts: Parts) -> HeadStart | None:
-        core, fleet = self._core, self._core.fleet
-        if not self._has_room(known):
-            return None
-        worker = choose(known.able, fleet.crowd.load, silent=fleet.silent, soon=fleet.crowd.soon)
-        if isinstance(worker, NoRoute) or core.tls_for(worker.url):
-            return None
-        host, port = at = address(worker.url)
-        covered = known.precedent.covers(parts.prompt, parts.limit) if core.spares.has(at) else None
-        if covered is None or (transport := core.spares.take(at)) is None:
-            return None
-        stream = core.new_stream_id()
-        body = known.precedent.body(engine_rid(stream, FIRST, core.incarnation), *covered)
-        transport.write(request_head(f"{host}:{port}", "/generate", fleet.api_key(worker.launch), len(body)) + body)
-        return HeadStart(stream, worker, transport, *covered, known)
-
-    def _settle(self) -> None:
-        read, self._read = self._read, None
-        if read is None or read.parts is None or (sent := read.sent) is None:
-            return
-        core = self._core
-        core.counters["head_starts_taken" if sent.taken else "head_starts_recalled"] += 1
-        if not sent.taken:
-            self._known.pop(read.parts.kind, None)
-            sent.transport.abort()
-            core.engines.abort(sent.worker.launch, engine_rid(sent.stream, FIRST, core.incarnation), lambda: None)
+def head_start(core: Core, order: Order) -> HeadStart | None:
+    """For what a precedent has ordered, where its worker has an idle connection."""
+    if core.spares.empty or core.leaving or core.traces is not None:
+        return None
+    fleet, (job,) = core.fleet, order.jobs
+    roster = fleet.roster()
+    able = roster.serving(job.asked.model)
+    if not roster.whole or isinstance(able, NoRoute):
+        return None
+    if not core.admission.at_once(Place(job.asked.model), able, order.caller.wishes.priority, 1):
+        return None
+    worker = choose(able, fleet.crowd.load, silent=fleet.silent, soon=fleet.crowd.soon)
+    if isinstance(worker, NoRoute) or core.tls_for(worker.url):
+        return None
+    host, port = at = address(worker.url)
+    if (transport := core.spares.take(at)) is None:
+        return None
+    sent, sampling = HeadStart(core.new_stream_id(), worker, transport), job.sampling
+    rid = engine_rid(sent.stream, FIRST, core.incarnation)
+    plan = Continue(sampling.max_new, sampling.min_new, sampling.logit_bias)
+    body = request_body(rid, job.prompt_ids, job.asked.sampling, plan, job.asked.extra)
+    transport.write(request_head(f"{host}:{port}", "/generate", fleet.api_key(worker.launch), len(body)) + body)
+    core.after(_settle, core, sent, rid)
+    return sent
 
 
-def _is_plain(caller: Caller) -> bool:
-    """Nothing is to be asked of the store or taken from a limit before a worker hears of it, and any worker will do."""
-    wishes, limits = caller.wishes, caller.allowance.limits
-    limited = limits.requests_per_minute or limits.tokens_per_minute or limits.concurrent
-    return not (limited or wishes.key or wishes.deadline or caller.pin or caller.trace)
+def _settle(core: Core, sent: HeadStart, rid: str) -> None:
+    core.counters["head_starts_taken" if sent.taken else "head_starts_recalled"] += 1
+    if not sent.taken:
+        sent.transport.abort()
+        core.engines.abort(sent.worker.launch, rid, lambda: None)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 import msgspec
 import structlog
 from aiohttp import web
+from aiohttp.http import RawRequestMessage
 
 from infctl.domain import request_events as ev
 from infctl.domain.request_events import ErrorType
@@ -18,15 +20,17 @@ from infctl_daemon.gateway.body_chat import read_chat
 from infctl_daemon.gateway.body_completion import read_completion
 from infctl_daemon.gateway.body_generate import read_generate
 from infctl_daemon.gateway.catalogue import RETURNS
+from infctl_daemon.gateway.connections import Handler, Shortcut
 from infctl_daemon.gateway.core import Core
 from infctl_daemon.gateway.errors import A_BUG, STATUS, ClientError, error_body, invalid
-from infctl_daemon.gateway.forms import SurfaceName
 from infctl_daemon.gateway.gate import Gate
+from infctl_daemon.gateway.head_start import HeadStart, head_start
+from infctl_daemon.gateway.order import Order, Served, SurfaceName
 from infctl_daemon.gateway.principal import principal_of
 from infctl_daemon.gateway.readiness import readiness
 from infctl_daemon.gateway.render import render
 from infctl_daemon.gateway.respond import come_back, view_of
-from infctl_daemon.gateway.serve import Served, model_of, serve
+from infctl_daemon.gateway.serve import carry_out, model_of, serve
 
 log = structlog.get_logger()
 MAX_BODY = 8 * 1024 * 1024
@@ -216,4 +220,25 @@ def client_app(core: Core, gate: Gate, max_body: int, keep_alive: float) -> web.
     return app
 
 
-__all__ = ["STATUS", "client_app"]
+def shortcut(core: Core, gate: Gate, keep_alive: float) -> Shortcut:
+    """Past the parser, the gate and the routes of `client_app`, for requests that have a precedent (ADR 11)."""
+
+    def follow(order: Order, sent: HeadStart | None, request: web.Request) -> Awaitable[web.StreamResponse]:
+        gate.door.heard(request.protocol)
+        return carry_out(request, core, order, keep_alive, sent)
+
+    def find(data: bytes) -> tuple[RawRequestMessage, Handler] | None:
+        try:
+            if (found := core.precedents.find(data)) is None:
+                return None
+            head, order = found
+            sent = head_start(core, order)
+        except Exception:
+            log.exception("precedent.failed")  # it is served the usual way
+            return None
+        return head, partial(typed_errors, handler=partial(follow, order, sent))
+
+    return find
+
+
+__all__ = ["STATUS", "client_app", "shortcut"]

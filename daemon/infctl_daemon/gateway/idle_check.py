@@ -76,11 +76,11 @@ class IdleCheck:
                     if requests > claimed:
                         claimed += await self._others(launch)
                     if fresh(stamps, written) and requests <= claimed:
-                        now = core.now()
+                        now, step = core.now(), core.tempo.step(launch)
                         for since in self._since[launch][:timed]:
                             self.times.add(now - since)
                             core.chronicle.book.add(CANCEL_TO_IDLE, now - since)
-                            if step := core.tempo.step(launch):
+                            if step:
                                 core.chronicle.book.count(WASTED, by=int((now - since) / step))
                         del self._since[launch][:timed]
                         stamps = ()

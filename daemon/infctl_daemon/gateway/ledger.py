@@ -13,7 +13,7 @@ belongs to an answer that has ended goes after the resume window (or with its le
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
@@ -78,7 +78,7 @@ class Ledger:
         self._keys = keys
         self._lease = lease
         self._books: dict[str, _Book] = {}
-        self._open: Counter[str] = Counter()  # answers that run, by request
+        self._open: dict[str, int] = defaultdict(int)  # answers that run, by request
         self._ended: dict[str, list[Fence]] = {}  # of requests that run: their answers that do not
         self._over: deque[tuple[float, str, list[Fence]]] = deque()
         self._history: deque[tuple[float, int]] = deque(maxlen=round(HISTORY / LOOK_EVERY) + 1)

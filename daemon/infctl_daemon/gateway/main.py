@@ -44,7 +44,7 @@ from infctl_daemon.gateway.core import Core
 from infctl_daemon.gateway.damage import ANEW, KEPT
 from infctl_daemon.gateway.fleet import Fleet
 from infctl_daemon.gateway.gate import Gate
-from infctl_daemon.gateway.http import client_app
+from infctl_daemon.gateway.http import client_app, shortcut
 from infctl_daemon.gateway.idle_check import IdleCheck
 from infctl_daemon.gateway.intents import Intents
 from infctl_daemon.gateway.joining import Joining
@@ -199,9 +199,9 @@ async def _run(
             lingering_time=LINGER,
         )
         gate.door.on_knock = core.rounds.give_way
-        core.head_starts.keys = gate.keyring.edition
-        ahead = core.head_starts.give if max_body >= LARGEST else None
-        clients = runner(client_app(core, gate, max_body, keep_alive), hurry=core.rounds.hurry, ahead=ahead)
+        core.precedents.keys = gate.keyring.edition
+        known = shortcut(core, gate, keep_alive) if max_body >= LARGEST else None
+        clients = runner(client_app(core, gate, max_body, keep_alive), hurry=core.rounds.hurry, shortcut=known)
         idle = IdleCheck(core, store, keys)
         intents = Intents(core, store, keys, Moves(core), idle)
         core.elsewhere = Elsewhere(core, store, keys)

@@ -24,9 +24,10 @@ from infctl_daemon.gateway.calls import Call
 from infctl_daemon.gateway.core import Core
 from infctl_daemon.gateway.forms import form_maker
 from infctl_daemon.gateway.kept import KeptAnswer
+from infctl_daemon.gateway.order import Served
 from infctl_daemon.gateway.principal import Principal
 from infctl_daemon.gateway.script import Unreadable, read_back
-from infctl_daemon.gateway.serve import Served, detokenizer_of, model_of, recovery_header
+from infctl_daemon.gateway.serve import detokenizer_of, model_of, recovery_header
 from infctl_daemon.gateway.stream import Stream
 from infctl_daemon.gateway.wishes import JournalMode, Wishes
 

@@ -18,7 +18,7 @@ from infctl.store.stream_records import Prompt, PromptRecord
 from infctl_daemon.gateway.asked import Asked, Bundle, Job, multiply
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.fit import fit
-from infctl_daemon.gateway.forms import SurfaceName
+from infctl_daemon.gateway.order import SurfaceName
 
 MOST_ANSWERS = 100  # their records change hands in one transaction
 MOST_IDS = 64 * 1024  # of all prompts: half a megabyte in the store

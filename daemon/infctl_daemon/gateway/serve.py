@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Container
-from dataclasses import dataclass
 from functools import partial
 
 from aiohttp import web
-from tokenizers import Tokenizer
 
 from infctl.domain import request_events as ev
 from infctl.domain.model import Contract
@@ -18,26 +16,20 @@ from infctl_daemon.gateway.admission import Place
 from infctl_daemon.gateway.asked import Bundle, Job
 from infctl_daemon.gateway.caller import caller_of
 from infctl_daemon.gateway.calls import Call
-from infctl_daemon.gateway.core import Core, Promise
+from infctl_daemon.gateway.core import Core
 from infctl_daemon.gateway.detok import Detokenizer
 from infctl_daemon.gateway.encode import encode
 from infctl_daemon.gateway.errors import A_BUG, ClientError, invalid
 from infctl_daemon.gateway.fit import fit
-from infctl_daemon.gateway.forms import SurfaceName, form_maker
+from infctl_daemon.gateway.forms import form_maker
+from infctl_daemon.gateway.head_start import HeadStart
 from infctl_daemon.gateway.joining import Bound
+from infctl_daemon.gateway.order import Order, Promise, Served, SurfaceName
 from infctl_daemon.gateway.respond import respond
 from infctl_daemon.gateway.script import hindrance, script_of
-from infctl_daemon.gateway.wishes import JournalMode, Wishes
+from infctl_daemon.gateway.wishes import JournalMode
 
 _PROMISES = (Contract.EXACT, Contract.CONTINUABLE, Contract.RESTART_ONLY, Contract.NONE)
-
-
-@dataclass(slots=True)
-class Served:
-    """A model as its groups serve it."""
-
-    record: EndpointRecord
-    tokenizer: Tokenizer
 
 
 def model_of(core: Core, model: str, tokenizer_digest: str = "") -> Served:
@@ -54,11 +46,11 @@ def model_of(core: Core, model: str, tokenizer_digest: str = "") -> Served:
     return Served(record, tokenizer)
 
 
-async def _jobs(core: Core, bundle: Bundle, served: Served) -> list[Job]:
+async def _jobs(bundle: Bundle, served: Served) -> list[Job]:
     """Raises ClientError with the field at fault."""
     record, tokenizer = served.record, served.tokenizer
     texts = [asked.prompt for asked in bundle.answers[:: bundle.per_prompt] if isinstance(asked.prompt, str)]
-    encoded = iter(core.head_starts.ids_of(texts, served) or await encode(tokenizer, texts, record.context_length))
+    encoded = iter(await encode(tokenizer, texts, record.context_length))
     jobs: list[Job] = []
     ids: list[int] = []
     for number, asked in enumerate(bundle.answers):
@@ -81,19 +73,26 @@ async def _jobs(core: Core, bundle: Bundle, served: Served) -> list[Job]:
 async def serve(
     request: web.Request, core: Core, bundle: Bundle, served: Served, surface: SurfaceName, keep_alive: float
 ) -> web.StreamResponse:
-    """Run every answer of the bundle. Raises ClientError before the response has begun."""
+    """Examine the bundle, and run every answer of it. Raises ClientError before the response has begun."""
     caller, came_at = caller_of(request, bundle.recovery), core.now()
-    jobs = await _jobs(core, bundle, served)
+    jobs = await _jobs(bundle, served)
     promises = [core.promise(job) for job in jobs]
     if caller.wishes.recovery_required:
         _require(promises)
-    mode, why_not = caller.wishes.journal or JournalMode.OFF, ""
-    if caller.wishes.resume and caller.wishes.journal is None:
-        mode = core.ledger.settings.mode
-    if first := mode is JournalMode.SYNC:
-        mode, why_not = _journalled(core, mode, caller.wishes, bundle, jobs, promises)
-    alone = len(jobs) == 1 and not first
-    sent = core.head_starts.confirm(request, caller, jobs[0], served) if alone else None
+    mode = caller.wishes.journal or (core.ledger.settings.mode if caller.wishes.resume else JournalMode.OFF)
+    why_not = "journal-off" if mode is JournalMode.OFF else hindrance(bundle, jobs, _weakest(promises)[0])
+    order = Order(caller, surface, served, bundle, jobs, promises, mode, why_not, came_at)
+    core.precedents.learn(request, order)
+    return await carry_out(request, core, order, keep_alive)
+
+
+async def carry_out(
+    request: web.Request, core: Core, order: Order, keep_alive: float, sent: HeadStart | None = None
+) -> web.StreamResponse:
+    """`sent`: what a worker has of it already. Raises ClientError before the response has begun."""
+    caller, surface, served, bundle, jobs = order.caller, order.surface, order.served, order.bundle, order.jobs
+    mode, why_not = _journalled(core, order)
+    first = mode is JournalMode.SYNC
     parent = core.new_stream_id() if sent is None else sent.stream
     if core.leaving:
         raise ClientError(ErrorType.UNAVAILABLE, "this gateway stops")
@@ -105,8 +104,8 @@ async def serve(
         bound = shown
     # no stream is written before: one that never gets a worker costs the store nothing
     tokens = sum(len(job.prompt_ids) for job in jobs[:: bundle.per_prompt])
-    adapter = jobs[0].adapter if len({job.adapter for job in jobs}) == 1 else ""
-    if adapter and not core.fleet.has_adapter(bundle.model, adapter):
+    adapter = jobs[0].adapter
+    if adapter and not (all(job.adapter == adapter for job in jobs) and core.fleet.has_adapter(bundle.model, adapter)):
         adapter = ""
     place = Place(bundle.model, caller.pin, adapter)
     let_in = False
@@ -128,14 +127,14 @@ async def serve(
             detokenizer_of(job, served),
             promise,
             caller,
-            came_at,
+            order.came_at,
         )
-        for number, (job, promise) in enumerate(zip(jobs, promises, strict=True))
+        for number, (job, promise) in enumerate(zip(jobs, order.promises, strict=True))
     ]
     created, resume = int(time.time()), caller.wishes.resume
 
     def journal(sync: bool = False) -> None:
-        if mode is not JournalMode.OFF and not all(stream.ended.is_set() for stream in streams):
+        if not all(stream.ended.is_set() for stream in streams):
             script = partial(script_of, parent, surface, created, bundle, jobs, resume=resume, trace=caller.trace)
             core.ledger.open(streams, partial(script, sync=sync), sync=sync)
 
@@ -147,15 +146,13 @@ async def serve(
             core.tell.record(stream)
     if first:
         journal(sync=True)
-    else:
+    elif mode is not JournalMode.OFF:
         core.after(journal)  # before the end of one that finds no worker, which comes the same way
     for stream in streams:
         stream.feed(ev.Started())
     # their workers have the request: what follows need not be waited for
     try:
-        if not first:
-            mode, why_not = _journalled(core, mode, caller.wishes, bundle, jobs, promises)
-        headers = {"x-infctl-request-id": parent, "x-infctl-recovery": recovery_header(promises)}
+        headers = {"x-infctl-request-id": parent, "x-infctl-recovery": recovery_header(order.promises)}
         if resume and why_not:
             headers["x-infctl-recovery"] += f"; no-takeover={why_not}"
         form = form_maker(core, surface, bundle, created, served.tokenizer, served.record.revision, parent)
@@ -163,7 +160,6 @@ async def serve(
         call = Call(parent, caller.who, bundle, form, headers, streams, kept=kept)
         core.calls.add(call)
         for stream in streams:
-            stream.journal = mode
             if stream.attempt is None and stream.error is None:  # else it was told, or its end is in a moment
                 core.tell.record(stream)
     except Exception:
@@ -173,22 +169,18 @@ async def serve(
     return await respond(request, call, keep_alive, stream=bundle.stream)
 
 
-def _journalled(
-    core: Core, mode: JournalMode, wishes: Wishes, bundle: Bundle, jobs: list[Job], promises: list[Promise]
-) -> tuple[JournalMode, str]:
-    """How the request is journalled, where `mode` is wanted, and why another gateway could not go on with it.
+def _journalled(core: Core, order: Order) -> tuple[JournalMode, str]:
+    """How the request is journalled, and why another gateway could not go on with it.
 
     Raises ClientError for one that must not run without.
     """
-    if mode is JournalMode.OFF:
-        return mode, "journal-off"
-    why_not = hindrance(bundle, jobs, _weakest(promises)[0]) or ("store-full" if core.ledger.full else "")
-    if why_not and wishes.journal is JournalMode.SYNC:
+    why_not = order.hindrance or ("store-full" if core.ledger.full else "")
+    if why_not and order.caller.wishes.journal is JournalMode.SYNC:
         message = f"this request cannot be journalled: {why_not}"
         if why_not == "store-full":
             raise ClientError(ErrorType.UNAVAILABLE, message)
         raise invalid(message, "x-infctl-journal", code="journal_impossible")
-    return (JournalMode.OFF if why_not else mode), why_not
+    return (JournalMode.OFF if why_not else order.journal), why_not
 
 
 def detokenizer_of(job: Job, served: Served) -> Detokenizer:
