@@ -7,7 +7,7 @@ One simulated engine stands behind all of them; `direct` is a client that asks i
 take turns, A B C B C A, in one run: on a machine that others use, too, only what ran side by side can be compared,
 and from one turn to the next it may be a third slower. So ours is held against theirs turn by turn, and the median of
 that counts. Added times are those of a router less those of `direct` in the same turn.
-`infctl_unlike` is ours with requests of which no two are alike, so that none gets a head start (ADR 11).
+`infctl_unlike` is ours with requests of which no two are alike, so that none has a precedent (ADR 11).
 `--against` adds the gateways of other checkouts of this repository, by the names of their folders.
 """
 
