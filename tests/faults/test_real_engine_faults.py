@@ -68,6 +68,7 @@ async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clus
         "maxRunning": engine.max_running,
         "maxQueued": engine.max_queued,
         "env": {**engine.env, "PYTHONPATH": str(quiet)},
+        "drain": {"handOverSeconds": 0.1},  # while the stream still runs, on a fast machine as well
     }
     # it loads for a minute before it binds its port: not one of those that other daemons here choose meanwhile
     a, b, *_ = (port for port in range(9600, 12000, 300) if ports.is_free(port))
@@ -115,10 +116,12 @@ async def uninterrupted(cluster: Cluster, group: str, prompt: str, first: Sequen
 
 @contextlib.asynccontextmanager
 async def hurt(
-    cluster: Cluster, group: str, other: str, prompt: str, *, moves: bool = True
+    cluster: Cluster, group: str, other: str, prompt: str, *, planned: bool = False
 ) -> AsyncIterator[tuple[Footprint, Seen]]:
-    """A stream that runs on `group` while the block does it harm, and goes on exactly where it was: on `other`, if it
-    `moves`; else it may end where it began, if a busy machine is quick enough."""
+    """A stream that runs on `group` while the block does it harm, and goes on exactly where it was, on `other`.
+
+    A `planned` move spends no migration, and the stream may have ended before it is asked for.
+    """
     expected = await uninterrupted(cluster, other, prompt)
     before = cluster.footprint(group)
     seen = Seen()
@@ -137,8 +140,10 @@ async def hurt(
         return record if record is not None and record.state == "COMPLETED" else None
 
     record = await until(recorded, 20, "the record of its end")
-    assert (record.group, record.migrations) in [(other, 1), *([] if moves else [(group, 0)])]
-    if record.migrations and seen.ids != expected:
+    assert record.migrations == (0 if planned else 1)
+    moved = record.attempt > 1
+    assert record.group == (other if moved else group)
+    if moved and seen.ids != expected:
         base = record.replayed_tokens
         assert base >= AT
         expected = await uninterrupted(cluster, other, prompt, expected[:base])
@@ -243,7 +248,7 @@ async def test_a_real_engine_that_will_not_die(cluster: Cluster, freezer: Freeze
     """
     rank = await cluster.rank("a", 1)
     async with (
-        hurt(cluster, "a", "b", "The group will not die and the stream", moves=False) as (before, _seen),
+        hurt(cluster, "a", "b", "The group will not die and the stream", planned=True) as (before, _seen),
         await engine_of(cluster, "a") as http,
     ):
         past = asyncio.create_task(http.post("/generate", json=generation([7, 8, 9], 3900)))
