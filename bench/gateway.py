@@ -16,13 +16,14 @@ from __future__ import annotations
 import statistics
 import sys
 import tempfile
+import time
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from bench import peers, verdict
+from bench import calm, peers, verdict
 from bench.envelope import envelope
 from bench.frame_load import Load, measure
 from bench.patient import patient, patient_gateway
@@ -44,7 +45,9 @@ spec:
     --max-total-tokens=1000000000, --chunked-prefill-size=1000000]}}
 """
 JOURNAL = {"x-infctl-journal": "interval"}
-APART = 5  # turns of completions and of Dynamo, between which there is no close race
+TURNS = 45  # the close race is about tenths of a millisecond: of fifteen turns its verdicts were a matter of luck
+APART = 5  # turns of those that are not in it
+PATIENCE = 20.0  # seconds for each turn that is asked for: so long are disturbed ones repeated
 RUST = ("sglang_router", "smg")
 ADDED = ("ttft_p50_ms", "ttft_read_p50_ms", "opening_ttft_p50_ms", "itl_p99_ms")
 
@@ -63,7 +66,8 @@ class Contestant:
 async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
     streams = int(_given(args, "--streams", "20" if quick else "100"))
     seconds, probing = (float(_given(args, name, "0.5" if quick else "2")) for name in ("--seconds", "--probing"))
-    turns = int(_given(args, "--turns", "1" if quick else "15"))
+    turns = int(_given(args, "--turns", "1" if quick else str(TURNS)))
+    host = calm.Calm(0.0 if quick else turns * PATIENCE)
     running: list[peers.Peer] = []
     missing: dict[str, str] = {}
     with tempfile.TemporaryDirectory(prefix="infctl-bench-") as folder:
@@ -86,12 +90,13 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
                     contestants.append(_peer(running[-1], place, contestants[0].pids))
                 if wanted:
                     contestants = [one for one in contestants if one.name in wanted | {"direct"}]
-                turned = await _turns(contestants, streams, seconds, probing, turns)
+                turned = await _turns(contestants, streams, seconds, probing, turns, host)
             finally:
                 for peer in running:
                     peer.stop()
     results = {name: _summary(of, turned["direct"]) for name, of in turned.items()}
     report = envelope(results, [one.name for one in contestants], ratios(turned, results))
+    report["machine"]["host"] = host.told()
     report["verdicts"] = verdicts(turned, streams)
     report["versions"] |= {peer.name: peer.version for peer in running} | missing
     return report
@@ -154,20 +159,34 @@ def _completion(port: int, streams: int, seconds: float, counted: Any, headers: 
     return Load(port, "/v1/completions", body, {"max_tokens": 1}, "prompt", headers or {}, streams, seconds, counted)
 
 
-async def _turns(contestants: list[Contestant], streams: int, seconds: float, probing: float, turns: int) -> Turns:
+async def _turns(
+    contestants: list[Contestant], streams: int, seconds: float, probing: float, turns: int, host: calm.Calm
+) -> Turns:
     """The first turn warms up, and is not counted. Each begins with another one: later ones find a slower machine."""
     found: Turns = {one.name: [] for one in contestants}
-    step = _step(streams)
-    for turn in range(turns + 1):
+    await _turn(contestants, streams, 0.5, 0.5, "warming up")
+    while (turn := len(host.counted) + 1) <= turns:
         if turn > APART:
-            contestants = [one for one in contestants if not one.name.endswith(("completions", "dynamo"))]
+            contestants = [one for one in contestants if not one.name.endswith(("completions", "dynamo", "unlike"))]
         first = turn % len(contestants)
-        for one in contestants[first:] + contestants[:first]:
-            load = one.load(streams, max(seconds if turn else 0.5, 3 * step), one.pids)
-            measured = await measure(replace(load, step=step, probing=probing if turn else 0.5))
-            if turn:
-                found[one.name].append(measured)
-                sys.stderr.write(f"{turn}/{turns} {one.name}: {_brief(measured)}\n")
+        before, began = calm.ticks(), time.monotonic()
+        measured = await _turn(contestants[first:] + contestants[:first], streams, seconds, probing, f"{turn}/{turns}")
+        if host.counts(before, calm.ticks(), time.monotonic() - began):
+            for name, one in measured.items():
+                found[name].append(one)
+        else:
+            sys.stderr.write(f"{turn}/{turns} once more: the host gave the cores to others\n")
+    return found
+
+
+async def _turn(
+    contestants: list[Contestant], streams: int, seconds: float, probing: float, label: str
+) -> dict[str, dict[str, Any]]:
+    step, found = _step(streams), {}
+    for one in contestants:
+        load = one.load(streams, max(seconds, 3 * step), one.pids)
+        found[one.name] = await measure(replace(load, step=step, probing=probing))
+        sys.stderr.write(f"{label} {one.name}: {_brief(found[one.name])}\n")
     return found
 
 
@@ -256,7 +275,7 @@ def table(report: dict[str, Any]) -> str:
         shares = found["share_of_a_core"]
         busy = [f"{shares[part]:.0%}" if part in shares else "" for part in ("client", "engine")]
         lines.append(columns.format(name, report["versions"].get(name, ""), cpu, *added, found["frames_per_s"], *busy))
-    return "\n".join([*lines, "", *verdict.lines(report)])
+    return "\n".join([*lines, "", *verdict.lines(report), calm.line(report["machine"]["host"])])
 
 
 def _given(args: list[str], name: str, otherwise: str) -> str:

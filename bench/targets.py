@@ -1,6 +1,6 @@
 """Every figure that the gateway is held to beside other routers (`make peers`), in one table: what `make bench` runs.
 
-`python -m bench.run targets [--quick] [--json] [--turns N]`; half an hour on a machine that does nothing else.
+`python -m bench.run targets [--quick] [--json] [--turns N]`; half an hour, up to fifty minutes on a busy host.
 Its parts are `gateway` with 100 and with 1,000 streams, `recovery --only beside` and `frames`.
 """
 
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from bench import frames, gateway, recovery_beside, verdict
+from bench import calm, frames, gateway, recovery_beside, verdict
 
 MANY = ["--streams", "1000", "--only", "infctl,sglang_router,smg", "--turns", "15", "--seconds", "4", "--probing", "0"]
 
@@ -19,6 +19,7 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
     if not quick:
         many = await gateway.run(MANY, quick=False)
         results["gateway_1000"] = many["results"]
+        report["machine"]["host_1000"] = many["machine"]["host"]
         report["ratios"] |= {f"{key}.1000": ratio for key, ratio in many["ratios"].items() if "cpu" in key}
         report["verdicts"] += [one for one in many["verdicts"] if one["what"].startswith("CPU")]
     results["recovery"], gaps, _ = await recovery_beside.run(quick=quick)
@@ -53,4 +54,4 @@ def of_recovery(results: dict[str, Any], ratios: dict[str, float]) -> list[dict[
 
 def table(report: dict[str, Any]) -> str:
     there = (f"{name} {version}" for name, version in report["versions"].items() if not version.startswith("absent"))
-    return "\n".join([*verdict.lines(report), ", ".join(there)])
+    return "\n".join([*verdict.lines(report), calm.line(report["machine"]["host"]), ", ".join(there)])

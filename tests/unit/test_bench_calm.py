@@ -1,0 +1,34 @@
+"""A turn during which the host took the cores away is repeated, within a budget, and the report says so."""
+
+import os
+import time
+
+from bench.calm import Calm, Ticks, line, ticks
+
+BEFORE = Ticks(stolen=500, all=10_000)
+QUIET, BUSY = Ticks(510, 11_000), Ticks(700, 11_000)
+
+
+def test_a_disturbed_turn_is_repeated_and_a_quiet_one_counts():
+    host = Calm(patience=60)
+    assert [host.counts(BEFORE, after, 20) for after in (QUIET, BUSY, QUIET)] == [True, False, True]
+    assert host.told() == {"turns": 2, "repeated": 1, "disturbed": 0, "stolen": 0.01}
+    assert line(host.told()) == "the host took 1.0% of the cores in 2 turns, 1 were repeated"
+
+
+def test_a_host_that_stays_busy_is_waited_for_so_long_and_then_named():
+    host = Calm(patience=45)
+    assert [host.counts(BEFORE, BUSY, 20) for _ in range(4)] == [False, False, True, True]
+    assert host.told() == {"turns": 2, "repeated": 2, "disturbed": 2, "stolen": 0.2}
+    assert line(host.told()).endswith("; 2 count although it took more than 2% of them")
+
+
+def test_a_turn_shorter_than_a_tick_counts():
+    assert Calm(patience=60).counts(BEFORE, BEFORE, 0.001)
+
+
+def test_the_kernels_ticks_go_on():
+    before = ticks()
+    time.sleep(10 / os.sysconf("SC_CLK_TCK"))
+    after = ticks()
+    assert before.stolen <= after.stolen < after.all and before.all < after.all
