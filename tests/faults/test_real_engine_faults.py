@@ -176,7 +176,10 @@ async def test_a_rank_of_the_real_engine_exits_with_code_0(cluster: Cluster) -> 
         rank.send_signal(signal.SIGUSR2)
         notice = await told(cluster, before, 5.0)
         assert notice.reason == "process-exited" and notice.at_ms - at_ms < 1000.0 * QUICKLY
-        assert "scheduler_TP1" in notice.evidence and "which nobody asked for" in notice.evidence
+        assert "scheduler_TP1" in notice.evidence
+        # the first sign of an end is told, and code 0 can be read only once the process is a zombie
+        without_code = notice.evidence.endswith(f"(pid {rank.pid}) ended")
+        assert without_code or "exit code 0, which nobody asked for" in notice.evidence
         await cluster.nothing_left(before, SWEPT_S)
     assert seen.gap_over(moment) < QUICKLY
 
