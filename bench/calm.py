@@ -8,23 +8,23 @@ from __future__ import annotations
 
 import statistics
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any, NamedTuple
+
+import psutil
 
 MOST_STOLEN = 0.02  # of the time of all cores
 
 
 class Ticks(NamedTuple):
-    """Of all cores since the machine began."""
+    """Seconds of all cores since the machine began."""
 
-    stolen: int
-    all: int
+    stolen: float
+    all: float
 
 
 def ticks() -> Ticks:
-    """Steal is the eighth figure; those behind it are in the first ones already (proc_stat(5))."""
-    figures = [int(word) for word in Path("/proc/stat").read_text().split(maxsplit=9)[1:9]]
-    return Ticks(figures[-1], sum(figures))
+    times = psutil.cpu_times()
+    return Ticks(times.steal, sum(times) - times.guest - times.guest_nice)  # those two are in `user` and `nice`, too
 
 
 @dataclass
@@ -37,7 +37,7 @@ class Calm:
 
     def counts(self, before: Ticks, after: Ticks, seconds: float) -> bool:
         """Of a turn that took so long. False: it is to be repeated."""
-        share = (after.stolen - before.stolen) / max(1, after.all - before.all)
+        share = (after.stolen - before.stolen) / (after.all - before.all or 1.0)
         if share > MOST_STOLEN and seconds <= self.patience:
             self.patience -= seconds
             self.repeated += 1

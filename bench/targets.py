@@ -54,4 +54,5 @@ def of_recovery(results: dict[str, Any], ratios: dict[str, float]) -> list[dict[
 
 def table(report: dict[str, Any]) -> str:
     there = (f"{name} {version}" for name, version in report["versions"].items() if not version.startswith("absent"))
-    return "\n".join([*verdict.lines(report), calm.line(report["machine"]["host"]), ", ".join(there)])
+    hosts = (calm.line(told) for key, told in report["machine"].items() if key.startswith("host"))
+    return "\n".join([*verdict.lines(report), *hosts, ", ".join(there)])
