@@ -8,6 +8,7 @@ import pytest
 
 from infctl_daemon.gateway import lull as module
 from infctl_daemon.gateway.lull import Lull
+from tests.support.alike import post, scene_in
 from tests.support.witness import until
 
 COUNTLESS = 10**9
@@ -51,6 +52,32 @@ async def test_work_begins_at_once_when_each_stream_had_its_frame_of_this_step(c
     assert not done, "the first ones were of another step"
     lull.frames(1.0, 40, 100)
     assert done == [1]
+
+
+async def test_work_lets_a_first_token_go_first_and_does_not_wait_for_a_long_prefill(clock):
+    lull, done = Lull(), []
+    lull.frames(0.0, 100, 100)
+    lull.then(lambda: done.append(1))
+    lull.awaited += 1
+    lull.frames(0.0, 100, 100)
+    await asyncio.sleep(0.02)
+    assert not done
+    clock.now = 1.0
+    await until(lambda: done == [1], 20, "the engine is silent")
+
+
+async def test_a_first_token_is_awaited_until_it_comes_or_its_client_goes(tmp_path):
+    async with scene_in(tmp_path) as scene:
+        lull = scene.core._lull
+        scene.speaks.clear()
+        goes, stays = await scene.connect(), await scene.connect()
+        for _, writer in (goes, stays):
+            writer.write(post())
+        await until(lambda: len(scene.heard) == lull.awaited == 2, 20, "both are awaited")
+        goes[1].close()
+        await until(lambda: lull.awaited == 1, 20, "one has gone")
+        scene.speaks.set()
+        assert (await scene.ask(b"", stays))[0] == 200 and lull.awaited == 0
 
 
 async def test_frames_without_an_end_hold_nothing_up_for_ever():

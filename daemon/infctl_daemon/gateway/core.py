@@ -134,6 +134,7 @@ class Core:
         self.heard = Heard(self.now)
         self.pulse = PulseWatch(limits, self.heartbeat, self._frozen, self.prefills.step, self.heard.last)
         self.http = http
+        self._lull = journal.lull
         self.rounds = Rounds(self.heard, journal.lull)
         self.spares = Spares()
         self.precedents = Precedents(fleet.roster, self.now)
@@ -363,6 +364,7 @@ class Core:
 
     def attempt_started(self, attempt: Attempt) -> None:
         self.fleet.silent[attempt.launch] += 1
+        self._lull.awaited += 1
         self.chronicle.sent()
         self.joins(attempt.launch, attempt)
 
@@ -392,6 +394,7 @@ class Core:
         if attempt.silent:
             attempt.silent = False
             self.fleet.silent[attempt.launch] -= 1
+            self._lull.awaited -= 1
 
     def _count(self, launch: str, count: int) -> None:
         self.fleet.carries(launch, count)

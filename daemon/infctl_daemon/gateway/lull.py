@@ -19,6 +19,7 @@ class Lull:
     """Of one event loop."""
 
     def __init__(self) -> None:
+        self.awaited = 0  # first tokens: an engine prefills between two steps, so they come right behind the frames
         self._heard = -math.inf
         self._count = 0  # frames of this step
         self._waiting: list[Callable[[], None]] = []
@@ -42,11 +43,11 @@ class Lull:
 
     def frames(self, began: float, count: int, streams: int) -> None:
         """So many were dealt with since `began` (`time.monotonic`). Once there was one for each of the `streams` the
-        step is through: to wait for silence would waste much of the lull.
+        step is through, unless a first token is awaited: to wait for silence would waste much of the lull.
         """
         self._count = count if began - self._heard >= QUIET else self._count + count
         self._heard = time.monotonic()
-        if self._count >= streams:
+        if self._count >= streams and not self.awaited:
             self._count = 0
             if self._waiting:
                 self._begin()
