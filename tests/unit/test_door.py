@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+import time
 
 import pytest
 import uvloop
@@ -47,6 +48,35 @@ async def test_one_address_does_not_take_every_place() -> None:
         assert six[0] == b"hello\n" and door.refused == 2
         for _, writer in (two, three, four, five, six):
             writer.close()
+
+
+async def test_each_who_asks_nothing_is_ended_after_its_own_time_and_who_has_asked_stays() -> None:
+    patience = 0.4
+    door, protocols = Door(9, patience), []
+
+    def let_in() -> Echo:
+        protocols.append(Echo())
+        return protocols[-1]
+
+    async def stay(after: float) -> float:
+        await asyncio.sleep(after)
+        began = time.monotonic()
+        reader, writer = await asyncio.open_connection(*at)
+        with contextlib.closing(writer), contextlib.suppress(ConnectionResetError):
+            await asyncio.wait_for(reader.read(), 20)
+        return time.monotonic() - began
+
+    async with await asyncio.get_running_loop().create_server(door.opened(let_in), "127.0.0.1", 0) as server:
+        at = server.sockets[0].getsockname()
+        reader, writer = await asyncio.open_connection(*at)
+        with contextlib.closing(writer):
+            while not protocols:  # noqa: ASYNC110
+                await asyncio.sleep(0)
+            door.heard(protocols[0])
+            assert min(await asyncio.gather(stay(0.1), stay(0.3))) >= patience
+            assert await stay(0.1) >= patience, "also after a time in which nobody was silent"
+            writer.write(b"hello\n")
+            assert await asyncio.wait_for(reader.readline(), 20) == b"hello\n"
 
 
 def test_several_who_wait_come_in_together_and_nobody_once_the_listener_is_stopped() -> None:

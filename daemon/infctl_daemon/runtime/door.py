@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections import Counter
+import time
 from collections.abc import Callable
+from itertools import takewhile
 from typing import Any, cast
 
 from infctl_daemon.runtime.server_tls import ServerTls
 
 _FULL = b"HTTP/1.1 503 Service Unavailable\r\nretry-after: 1\r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
+GRAIN = 0.05  # seconds that who asks nothing may stay too long
 
 
 class Door:
@@ -34,8 +36,9 @@ class Door:
         self._tls = tls
         self._slow_client = slow_client
         self._most_per_address = most_per_address
-        self._of: Counter[str] = Counter()
-        self._silent: dict[asyncio.Protocol, asyncio.TimerHandle] = {}
+        self._of: dict[str, int] = {}
+        self._silent: dict[asyncio.Protocol, tuple[float, asyncio.Transport]] = {}  # until when; the oldest first
+        self._looks = False  # one timer is for all of them: most ask at once, and would wait for the making of theirs
         self.open = 0
         self.refused = 0
         self.on_knock: Callable[[], None] = lambda: None  # a turn of the loop before the connection is made
@@ -60,21 +63,34 @@ class Door:
 
     def heard(self, protocol: Any) -> None:
         """The connection of this protocol has asked something."""
-        if (timer := self._silent.pop(protocol, None)) is not None:
-            timer.cancel()
+        self._silent.pop(protocol, None)
 
-    def enter(self, address: str) -> bool:
-        """Count a connection; False where it is one too many."""
-        if self.open >= self._most or 0 < self._most_per_address <= self._of[address]:
+    def enter(self, transport: asyncio.Transport) -> str | None:
+        """Count a connection; the address that it is counted under, or None where it is one too many."""
+        peer = transport.get_extra_info("peername") if self._most_per_address else None
+        address = str(peer[0]) if peer else ""
+        count = self._of.get(address, 0)
+        if self.open >= self._most or 0 < self._most_per_address <= count:
             self.refused += 1
-            return False
+            return None
         self.open += 1
-        self._of[address] += 1
-        return True
+        self._of[address] = count + 1
+        return address
 
     def await_word(self, protocol: asyncio.Protocol, transport: asyncio.Transport) -> None:
-        loop = asyncio.get_running_loop()
-        self._silent[protocol] = loop.call_later(self._first_word, transport.abort)
+        self._silent[protocol] = time.monotonic() + self._first_word, transport
+        if not self._looks:
+            self._look()
+
+    def _look(self) -> None:
+        """End those whose time is over, and come back when the next one's is."""
+        now, silent = time.monotonic(), self._silent
+        for protocol in list(takewhile(lambda one: silent[one][0] <= now, silent)):
+            silent.pop(protocol)[1].abort()
+        self._looks = bool(silent)
+        if silent:
+            until, _ = next(iter(silent.values()))
+            asyncio.get_running_loop().call_later(max(until - now, GRAIN), self._look)
 
     def leave(self, protocol: asyncio.Protocol, address: str) -> None:
         self.heard(protocol)
@@ -97,13 +113,11 @@ class _Visit(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport = cast("asyncio.Transport", transport)  # uvloop's are none by name
-        peer = transport.get_extra_info("peername")
-        self._address = str(peer[0]) if peer else ""
-        if not self._door.enter(self._address):
+        if (address := self._door.enter(transport)) is None:
             transport.write(_FULL)
             transport.close()
             return
-        self._inner = self._make()
+        self._address, self._inner = address, self._make()
         self._door.await_word(self._inner, transport)
         self._inner.connection_made(transport)
 
