@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import json
+import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -14,6 +15,7 @@ from aiohttp import web
 
 from infctl.config.access import Access
 from infctl.domain.api_key import ApiKey
+from infctl.ports.tls import TlsFiles
 from infctl_daemon.gateway.connections import ClientRunner
 from infctl_daemon.gateway.core import Core
 from infctl_daemon.gateway.engine_request import address
@@ -67,9 +69,9 @@ class Scene:
         self.aborted.append((await request.json())["rid"])
         return web.Response()
 
-    async def connect(self) -> Connection:
+    async def connect(self, tls: ssl.SSLContext | None = None) -> Connection:
         """One that is closed with the scene."""
-        self.connections.append(await asyncio.open_connection(*self.at))
+        self.connections.append(await asyncio.open_connection(*self.at, ssl=tls))
         return self.connections[-1]
 
     async def ask(self, data: bytes, connection: Connection | None = None) -> tuple[int, Any]:
@@ -99,18 +101,18 @@ class Scene:
 
 
 @asynccontextmanager
-async def scene_in(folder: Path, **options: Any) -> AsyncIterator[Scene]:
+async def scene_in(folder: Path, tls: TlsFiles | None = None, **options: Any) -> AsyncIterator[Scene]:
     """`options` are aiohttp's, for the connections of clients."""
     scene, engine, keys = Scene(), web.Application(), folder / "keys.yaml"
     engine.add_routes([web.post("/generate", scene.generate), web.post("/abort_request", scene.abort)])
     keys.write_text(f"keys: [{{name: amy, sha256: {KEY.digest.hex()}}}]")
     async with one_core(engine, endpoint("a"), TOKENIZER) as core:
-        gate = CountingGate(Access(keys_file=keys), log.get("test"), core.counters)
+        gate = CountingGate(Access(keys_file=keys, tls=tls), log.get("test"), core.counters)
         core.precedents.keys = gate.keyring.edition
         app, known = client_app(core, gate, 1 << 20, 15.0), shortcut(core, gate, 15.0)
         runner = ClientRunner(app, shortcut=known, handler_cancellation=True, shutdown_timeout=0.2, **options)
         scene.core, scene.gate, scene.runner = core, gate, runner
-        scene.at = address(await open_port(runner, ("127.0.0.1", 0), "--listen", gate.door, None))
+        scene.at = address(await open_port(runner, ("127.0.0.1", 0), "--listen", gate.door, gate.tls))
         try:
             yield scene
         finally:

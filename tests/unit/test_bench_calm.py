@@ -2,7 +2,10 @@
 
 import os
 import time
+from itertools import count
+from types import SimpleNamespace
 
+from bench import gateway
 from bench.calm import Calm, Ticks, line, ticks
 
 BEFORE = Ticks(stolen=500, all=10_000)
@@ -21,6 +24,19 @@ def test_a_host_that_stays_busy_is_waited_for_so_long_and_then_named():
     assert [host.counts(BEFORE, BUSY, 20) for _ in range(4)] == [False, False, True, True]
     assert host.told() == {"turns": 2, "repeated": 2, "disturbed": 2, "stolen": 0.2}
     assert line(host.told()).endswith("; 2 count although it took more than 2% of them")
+
+
+async def test_neither_the_warming_up_nor_a_repeated_turn_is_in_the_results_of_anybody(monkeypatch):
+    numbers, host_ticks = count(), iter([BEFORE, QUIET, BEFORE, BUSY, BEFORE, QUIET])
+
+    async def turn(contestants, *_):
+        number = next(numbers)
+        return {one.name: number for one in contestants}
+
+    monkeypatch.setattr(gateway, "_turn", turn)
+    monkeypatch.setattr(gateway.calm, "ticks", host_ticks.__next__)
+    both = [SimpleNamespace(name=name) for name in ("ours", "theirs")]
+    assert await gateway._turns(both, 1, 1.0, 1.0, 2, Calm(patience=60)) == {"ours": [1, 3], "theirs": [1, 3]}
 
 
 def test_a_turn_shorter_than_a_tick_counts():

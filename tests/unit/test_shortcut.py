@@ -3,11 +3,13 @@
 import asyncio
 import gc
 import json
+import ssl
 import weakref
 
 import pytest
 
 from tests.support.alike import SHOWN, post, scene_in
+from tests.support.certs import HAVE_OPENSSL, Authority
 from tests.support.witness import until
 
 HEALTH = b"GET /health HTTP/1.1\r\nhost: h\r\n\r\n"
@@ -141,3 +143,21 @@ async def test_a_gateway_that_stops_ends_idle_connections_and_those_that_wait(sc
         await scene.runner.server.shutdown(0.1)
         assert [await reader.read() for reader, _ in (idle, waiting)] == [b"", b""]
     await until(lambda: not scene.core.streams, 20, "its stream is over")
+
+
+@pytest.mark.skipif(not HAVE_OPENSSL, reason="openssl is not installed")
+async def test_who_shows_a_certificate_neither_sets_a_precedent_nor_follows_one(tmp_path):
+    authority = Authority(tmp_path / "ca")
+    authority.issue("gateway")
+    without, bob = (ssl.create_default_context(cafile=authority.folder / "ca.pem") for _ in range(2))
+    bob.load_cert_chain(authority.issue("bob"), authority.folder / "bob.key")
+    async with scene_in(tmp_path, authority.files("gateway")) as scene:
+
+        async def ask(data, tls):
+            return (await scene.ask(data, await scene.connect(tls)))[0]
+
+        keyless = post(headers="")
+        assert [await ask(keyless, tls) for tls in (bob, bob, bob, without)] == [200, 200, 200, 401]
+        assert [await ask(post(), without) for _ in range(3)] == [200] * 3
+        assert scene.gate.examined == 4 + 2, "a key is in the bytes"
+        assert await ask(post(), bob) == 200 and scene.gate.examined == 4 + 2 + 1
