@@ -70,8 +70,7 @@ async def test_each_who_asks_nothing_is_ended_after_its_own_time_and_who_has_ask
         at = server.sockets[0].getsockname()
         reader, writer = await asyncio.open_connection(*at)
         with contextlib.closing(writer):
-            while not protocols:  # noqa: ASYNC110
-                await asyncio.sleep(0)
+            await until(lambda: protocols, 20, "it is let in", every=0)
             door.heard(protocols[0])
             assert min(await asyncio.gather(stay(0.1), stay(0.3))) >= patience
             assert await stay(0.1) >= patience, "also after a time in which nobody was silent"
