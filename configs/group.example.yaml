@@ -36,3 +36,6 @@ spec:
     handOverSeconds: 120            # from here on streams are handed to other groups
     deadlineSeconds: 900            # SIGKILL, if anything is left then
     killGraceSeconds: 30            # SIGTERM comes this long before
+  health:
+    hangSeconds: 300                # a stall with no other evidence ends the launch after this long
+    warmup: true                    # run what compiles on first use before the endpoint is published

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from infctl.store.gpu_records import DrillPolicy, GpuResetPolicy, Policy, XidRule
 from infctl.store.keys import Keys
-from infctl.store.records import Drain, GroupSpec, Host, PoolSpec, Restart
+from infctl.store.records import Drain, GroupSpec, Health, Host, PoolSpec, Restart
 from infctl.store.slo_records import ObjectiveRecord, SloPolicy
 
 if TYPE_CHECKING:
@@ -130,4 +130,5 @@ def group_spec(document: GroupDocument) -> GroupSpec:
             deadline=drain.deadline_seconds,
             kill_grace=drain.kill_grace_seconds,
         ),
+        health=Health(hang=spec.health.hang_seconds, warmup=spec.health.warmup),
     )

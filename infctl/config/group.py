@@ -48,6 +48,13 @@ class DrainPart(Part):
     kill_grace_seconds: SomeSeconds = 30.0
 
 
+class HealthPart(Part):
+    """`hangSeconds`: how long a stall alone may last before the launch is ended."""
+
+    hang_seconds: SomeSeconds = 300.0
+    warmup: bool = True
+
+
 class GroupPart(Part):
     """One worker group. `node` is the short form of `hosts` for one host whose GPUs are not named."""
 
@@ -73,6 +80,7 @@ class GroupPart(Part):
     env: dict[str, PlainText] = Field(default_factory=dict)
     restart: RestartPart = Field(default_factory=RestartPart)
     drain: DrainPart = Field(default_factory=DrainPart)
+    health: HealthPart = Field(default_factory=HealthPart)
 
 
 class GroupDocument(Part):

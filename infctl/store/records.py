@@ -120,6 +120,14 @@ class Drain(msgspec.Struct, frozen=True, kw_only=True):
         return self.deadline - self.kill_grace
 
 
+class Health(msgspec.Struct, frozen=True, kw_only=True):
+    """`hang`: how long a stall alone may last before the launch is ended. `warmup`: whether the code paths that
+    compile on first use run before the endpoint is published."""
+
+    hang: float = 300.0
+    warmup: bool = True
+
+
 class Host(msgspec.Struct, frozen=True, kw_only=True):
     """One host's part of a group: its GPUs by UUID or by index, in the order of its ranks; none named: not pinned."""
 
@@ -156,6 +164,7 @@ class GroupSpec(Record, frozen=True, kw_only=True):
     env: dict[str, str] = msgspec.field(default_factory=dict)
     restart: Restart = msgspec.field(default_factory=Restart)
     drain: Drain = msgspec.field(default_factory=Drain)
+    health: Health = msgspec.field(default_factory=Health)
 
     @property
     def ranks(self) -> int:
@@ -271,7 +280,8 @@ class GroupStatus(Record, frozen=True, kw_only=True):
 class EndpointRecord(Record, frozen=True, kw_only=True):
     """`endpoints/<g>`, leased and written by the owner only. `read_api` is the URL of its daemon's read-only API.
 
-    `adapters` are the names of the LoRA adapters that the engine was started with.
+    `adapters` are the names of the LoRA adapters that the engine was started with. `context_length` is the most tokens,
+    prompt and output together, that the running engine accepts for one request.
     """
 
     group: str
@@ -303,6 +313,11 @@ class EndpointRecord(Record, frozen=True, kw_only=True):
     published_at: str = ""
     # while it drains: since when its gateways are to move running streams to other groups; "": they stay
     hand_over_at: str = ""
+    hang_seconds: float = 300.0  # `spec.health.hangSeconds` of the launch
+    # sent with every request, so that KV in shared storage belongs to one model identity; "": no shared storage
+    cache_salt: str = ""
+    # the revision that format version 1 computes for the same files; "": the record was written by that version
+    legacy_revision: str = ""
 
 
 class Secret(Record, frozen=True, kw_only=True):

@@ -55,6 +55,13 @@ class DrainView(View, frozen=True, kw_only=True):
     kill_grace_seconds: float
 
 
+class HealthView(View, frozen=True, kw_only=True):
+    """How long a stall alone may last before the launch is ended, and whether a new launch is warmed up."""
+
+    hang_seconds: float
+    warmup: bool
+
+
 class HostView(View, frozen=True, kw_only=True):
     """One host's part of a group; `gpus` is empty where they are not named."""
 
@@ -87,6 +94,7 @@ class GroupSpecView(View, frozen=True, kw_only=True):
     env: dict[str, str]
     restart: RestartView
     drain: DrainView
+    health: HealthView
 
 
 class XidRuleView(View, frozen=True, kw_only=True):
@@ -222,4 +230,5 @@ def group_spec(spec: GroupSpec) -> GroupSpecView:
             deadline_seconds=drain.deadline,
             kill_grace_seconds=drain.kill_grace,
         ),
+        health=HealthView(hang_seconds=spec.health.hang, warmup=spec.health.warmup),
     )

@@ -52,6 +52,7 @@ def record(context: Context, launch: Launch, generation: int, state: str) -> End
         tool_call_parser=launch.parsers.calls if launch.parsers else "",
         read_api=context.read_api,
         published_at=now_text(),
+        hang_seconds=spec.health.hang,
     )
 
 

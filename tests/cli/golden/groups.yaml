@@ -43,6 +43,9 @@ items:
       handOverSeconds: 120.0
       deadlineSeconds: 900.0
       killGraceSeconds: 30.0
+    health:
+      hangSeconds: 300.0
+      warmup: true
   status:
     phase: Ready
     reason: null
@@ -113,6 +116,9 @@ items:
       handOverSeconds: 120.0
       deadlineSeconds: 900.0
       killGraceSeconds: 30.0
+    health:
+      hangSeconds: 300.0
+      warmup: true
   status:
     phase: null
     reason: null
