@@ -11,21 +11,26 @@ set -euo pipefail
 
 here="$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)"
 cache="${XDG_CACHE_HOME:-$HOME/.cache}/infctl"
-venv="${INFCTL_SGLANG_ENV:-$cache/sglang}"
+sglang_version="${SGLANG:-1.0.1}"
+venv="${INFCTL_SGLANG_ENV:-$cache/sglang-$sglang_version}"
 model="$cache/models/tiny-llama"
 model_script="$here/../tests/support/tiny_model.py"
 python="${INFCTL_SGLANG_PYTHON:-python3}"
-sglang_version=0.5.23
 
 requirements=(
-  torch==2.14.1 torchvision==0.29.1 transformers==5.19.0 tokenizers==0.23.2 xgrammar==0.2.7 outlines==0.1.11
+  torch==2.14.1 torchvision==0.29.1 transformers==5.19.0 tokenizers==0.23.2 outlines==0.1.11
   blobfile==3.0.0 compressed-tensors==0.18.0 openai==2.8.0 openai-harmony==0.0.4 sentencepiece==0.2.1
-  soundfile==0.13.1 timm==1.0.25 'mistral_common>=1.11.5' 'pyzmq>=25.1.2' 'uvicorn>=0.51'
+  soundfile==0.13.1 timm==1.0.25 'mistral_common>=1.13.0' 'pyzmq>=25.1.2' 'uvicorn>=0.51'
   aiohttp anthropic datasets distro einops fastapi gguf interegular IPython llguidance msgspec ninja numpy
   nvidia-ml-py orjson packaging partial_json_parser pillow prometheus-client psutil pybase64 pydantic
   python-multipart regex requests scipy setproctitle smg-grpc-servicer tiktoken tqdm uvloop watchfiles xxhash
   zstandard
 )
+case "$sglang_version" in
+  1.0.1) requirements+=(xgrammar==0.2.9 'meteorjson>=3.13,<4' blake3) ;;
+  0.5.23) requirements+=(xgrammar==0.2.7) ;;
+  *) echo "sglang environment: SGLANG must be 1.0.1 or 0.5.23, not $sglang_version" >&2; exit 2 ;;
+esac
 
 # SGLang imports names from its CUDA kernels when it starts; on this path nothing calls them.
 stub='"""Stand-in for the CUDA kernels: names resolve, calls fail."""
