@@ -20,6 +20,7 @@ from pathlib import Path
 import httpx
 
 from infctl.adapters.free_port import free_port
+from infctl.client.local.plan import sglang_python
 from infctl_daemon.proc import kill, procfs
 
 API_KEY = "key-of-the-pool"
@@ -32,7 +33,7 @@ MAX_QUEUED = 6
 START_SECONDS = {"sim": 45.0, "sglang": 360.0}
 
 _CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "infctl"
-SGLANG_PYTHON = Path(os.environ.get("INFCTL_SGLANG_ENV") or _CACHE / "sglang") / "bin" / "python"
+SGLANG_PYTHON = sglang_python()
 SGLANG_MODEL = _CACHE / "models" / "tiny-llama"
 
 DIAGNOSTICS = ("SGLANG_PYSPY_DUMP_BEFORE_CRASH", "SGLANG_CUDA_COREDUMP_BEFORE_CRASH")

@@ -21,6 +21,7 @@ NODE = "local"
 GATEWAY = "local"
 GROUPS = ("a", "b")
 RANKS = 2
+SGLANG_VERSION = "1.0.1"
 
 # the real engine without a GPU; --sleep-on-idle: two idle groups would burn both cores of a small machine
 _CPU_ARGS = (
@@ -92,6 +93,12 @@ class Profile:
     max_queued: int = 128
 
 
+def sglang_python() -> Path:
+    """Return the interpreter that `make sglang` installs; the variable SGLANG selects the version."""
+    built = cache_home() / f"sglang-{os.environ.get('SGLANG') or SGLANG_VERSION}"
+    return Path(os.environ.get("INFCTL_SGLANG_ENV") or built) / "bin" / "python"
+
+
 def profile(engine: Engine, layout: Layout, *, streams: int = 1) -> Profile:
     """The profile of an engine. Raises ConfigError when the real one is not installed."""
     if engine is Engine.SIM:
@@ -102,7 +109,7 @@ def profile(engine: Engine, layout: Layout, *, streams: int = 1) -> Profile:
             # a survivor carries its own streams and those of the dead group
             max_running=max(64, 2 * streams + 16),
         )
-    python = Path(os.environ.get("INFCTL_SGLANG_ENV") or cache_home() / "sglang") / "bin" / "python"
+    python = sglang_python()
     model = cache_home() / "models" / "tiny-llama"
     missing = [str(p) for p in (python, model / "config.json") if not p.exists()]
     if missing:
