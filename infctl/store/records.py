@@ -274,6 +274,7 @@ class GroupStatus(Record, frozen=True, kw_only=True):
     hint: str = ""
     conditions: list[Condition] = msgspec.field(default_factory=list)
     spec_revision: int = 0
+    kill_at: str = ""  # when a stalled launch will be ended; "" if it is not stalled
     updated_at: str = ""
 
 

@@ -29,13 +29,15 @@ ALONE = {"bootstrap_host": "2.2.2.2", "bootstrap_room": 0}
 @dataclass(frozen=True, slots=True)
 class Loads:
     """The schedulers' own time stamps, one for each DP rank (they move while it works), the requests they hold, and the
-    time that they have spent in prefill. `unplaced`: prompt tokens that a decode worker has no room for."""
+    time that they have spent in prefill. `unplaced`: prompt tokens that a decode worker has no room for.
+    `work` is prefilled tokens plus decode steps of all ranks: it rises whenever the engine prefills or decodes."""
 
     stamps: tuple[float, ...]
     running: int
     waiting: int
     prefill_seconds: float
     unplaced: int = 0
+    work: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,6 +160,7 @@ class Engine:
             sum(int(one.get("num_waiting_reqs") or 0) for one in ranks),
             sum(float(one.get("total_prefill_busy_us") or 0) for one in ranks) / 1e6,
             sum(int(one.get("num_prealloc_ready_tokens") or 0) for one in ranks),
+            sum(map(_work, ranks)),
         )
 
     async def version(self, timeout: float = 0.5) -> str:
@@ -203,6 +206,12 @@ class Engine:
         if not isinstance(ids, list) or not ids:
             raise Rejected("/generate: no output_ids")
         return Answer(tuple(int(i) for i in ids), str(data.get("text", "")), str(meta.get("weight_version", "")))
+
+
+def _work(rank: dict[str, Any]) -> float:
+    """Add one rank's prefilled tokens and decode steps. `decode_moments` is null before the first decode step."""
+    steps = (rank.get("decode_moments") or [0])[0]
+    return float(rank.get("total_prefill_uncached_tokens") or 0) + float(steps)
 
 
 def _requests(rank: dict[str, Any]) -> int:

@@ -292,6 +292,11 @@ class Executor:
         serving = self._health is not None and self.launch is not None and self.launch.name == name
         return self._health.findings if serving and self._health is not None else None
 
+    def kill_at(self, name: str) -> str:
+        """Return when the launch will be ended for a stall (RFC 3339), or "" if it is not stalled."""
+        serving = self.launch is not None and self.launch.name == name
+        return self._health.kill_at if serving and self._health is not None else ""
+
     @property
     def _withdrawn(self) -> bool:
         """It is being drained: the drain says so, or the hold, where an earlier life began it and none goes on yet."""

@@ -41,6 +41,7 @@ class HealthWatch:
         self._waits: dict[Layer, asyncio.TimerHandle] = {}
         self._asked: set[asyncio.Task[None]] = set()
         self._held = False
+        self.kill_at = ""
 
     async def run(self) -> None:
         """Until cancelled."""
