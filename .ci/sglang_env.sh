@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
 # Builds the environment of the real engine (SGLang on plain CPUs) and the tiny model it serves.
 #
-# What stays true: a second run with the same recipe does nothing; two runs at once wait for each other; the stamp
-# is written last, so that an interrupted run is repeated and never taken for a finished one. pip's own settings
-# say where packages come from.
+# SGLANG selects the version; each has its own folder, and two versions can be built at once. A second run with the
+# same recipe does nothing. The stamp is written last, so an interrupted build is repeated. pip's own settings decide
+# where packages come from.
 #
 #   .ci/sglang_env.sh            build what is missing, print the interpreter and the model folder
 #   .ci/sglang_env.sh --check    exit 1 when something is missing, build nothing
@@ -32,21 +32,7 @@ case "$sglang_version" in
   *) echo "sglang environment: SGLANG must be 1.0.1 or 0.5.23, not $sglang_version" >&2; exit 2 ;;
 esac
 
-# SGLang imports names from its CUDA kernels when it starts; on this path nothing calls them.
-stub='"""Stand-in for the CUDA kernels: names resolve, calls fail."""
-
-
-def __getattr__(name):
-    if name.startswith("__"):
-        raise AttributeError(name)
-
-    def missing(*args, **kwargs):
-        raise NotImplementedError(f"sgl_kernel.{name} needs a GPU build")
-
-    return missing
-'
-
-recipe() { printf '%s\n' "$sglang_version" "${requirements[@]}" "$stub"; }
+recipe() { printf '%s\n' "$sglang_version" "${requirements[@]}"; cat "$here/sgl_kernel.py"; }
 hash_of() { sha256sum | cut -c1-16; }
 env_stamp="$venv/.infctl-recipe"
 model_stamp="$model/.infctl-recipe"
@@ -69,13 +55,17 @@ if [[ "${1:-}" == "--check" ]]; then
   exit 1
 fi
 
-mkdir -p "$cache" "$(dirname "$venv")"
-exec 9>"$cache/sglang.lock"
-if ! flock -w 1800 9; then
-  echo "sglang environment: another build has held $cache/sglang.lock for 30 minutes" >&2
-  exit 1
-fi
+mkdir -p "$(dirname "$model")" "$(dirname "$venv")"
+# Takes the lock of one folder and releases the previous one.
+lock() {
+  exec 9>"$1.lock"
+  if ! flock -w 1800 9; then
+    echo "sglang environment: another build has held $1.lock for 30 minutes" >&2
+    exit 1
+  fi
+}
 
+lock "$venv"
 if ! env_done; then
   echo "sglang environment: building in $venv (minutes, 7 GB)" >&2
   rm -f "$env_stamp"
@@ -84,13 +74,13 @@ if ! env_done; then
   "$venv/bin/python" -m pip install --quiet --no-deps "sglang==$sglang_version"
   site="$("$venv/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')"
   mkdir -p "$site/sgl_kernel"
-  printf '%s' "$stub" >"$site/sgl_kernel/__init__.py"
+  cp "$here/sgl_kernel.py" "$site/sgl_kernel/__init__.py"
   "$venv/bin/python" -c "import torch, transformers, sgl_kernel; from importlib.metadata import version; assert version('sglang') == '$sglang_version'"
   printf '%s\n' "$env_hash" >"$env_stamp"
 fi
 
+lock "$model"
 if ! model_done; then
-  mkdir -p "$(dirname "$model")"
   fresh="$(mktemp -d "$(dirname "$model")/.tiny-llama.XXXXXX")"
   trap 'rm -rf "$fresh"' EXIT
   HF_HUB_OFFLINE=1 TOKENIZERS_PARALLELISM=false "$venv/bin/python" "$model_script" "$fresh" >&2
