@@ -26,7 +26,7 @@ async def test_memory_that_is_full_retracts_and_nothing_is_lost(start_sim: Start
 
 def test_prompt_longer_than_the_memory_is_refused(start_sim: Start):
     sim = start_sim("--max-total-tokens", "100")
-    for length, expected in ((93, 200), (94, 400)):
+    for length, expected in ((94, 200), (95, 400)):
         body = {"input_ids": [300] * length, "sampling_params": {**GREEDY, "max_new_tokens": 2}}
         answer = httpx.post(sim.url + "/generate", json=body, timeout=20)
         assert answer.status_code == expected, length

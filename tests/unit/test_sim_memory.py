@@ -12,7 +12,7 @@ from infctl_daemon.engine.sim.tokens import Vocabulary
 PARAMS: dict[str, Any] = {
     "max_new": 50, "min_new": 0, "stop_ids": [], "stops": [], "ignore_eos": True, "no_stop_trim": False,
     "skip_special": True, "every": 1, "salt": 0, "taste": (0.0, 0.0, 1.0, {}), "logs": None, "space": 0,
-    "adapter": None,
+    "adapter": None, "features": [],
 }  # fmt: skip
 
 

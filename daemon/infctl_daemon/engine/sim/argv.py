@@ -42,6 +42,10 @@ class Options:
     max_queued_requests: int | None = None
     max_total_tokens: int = 200_000
     chunked_prefill_size: int = 8192
+    speculative_algorithm: str | None = None
+    speculative_num_steps: int = 3
+    speculative_eagle_topk: int = 1
+    speculative_num_draft_tokens: int = 4
     stream_interval: int = 1
     watchdog_timeout: float = 300.0
     deterministic: bool = False
@@ -58,6 +62,7 @@ class Options:
     decode_seconds: float = 0.05
     decode_seconds_each: float = 0.0
     first_token_seconds: float = 0.02
+    first_use_seconds: float = 0.0
     steps_per_turn: int = 1
     eos_every: int = 0
     recite: bool = False
@@ -77,6 +82,13 @@ class Options:
     def watchdog_seconds(self) -> float:
         """When the watchdog acts: SGLang's does between once and one and a half times its limit."""
         return self.watchdog_timeout * 1.25
+
+    @property
+    def reserved_tokens(self) -> int:
+        """Return the tokens that EAGLE's drafts take from the length of every request."""
+        if self.speculative_algorithm not in ("EAGLE", "EAGLE3", "FROZEN_KV_MTP"):
+            return 0
+        return max(self.speculative_eagle_topk * self.speculative_num_steps, self.speculative_num_draft_tokens)
 
     @property
     def ranks(self) -> range:
@@ -114,6 +126,10 @@ def _parser() -> argparse.ArgumentParser:
     engine.add_argument("--max-queued-requests", type=int)
     engine.add_argument("--max-total-tokens", type=int, default=200_000)
     engine.add_argument("--chunked-prefill-size", type=int, default=8192)
+    engine.add_argument("--speculative-algorithm", help="affects only the length limits and seeds")
+    engine.add_argument("--speculative-num-steps", type=int, default=3)
+    engine.add_argument("--speculative-eagle-topk", type=int, default=1)
+    engine.add_argument("--speculative-num-draft-tokens", type=int, default=4)
     engine.add_argument("--stream-interval", type=int, default=1)
     engine.add_argument("--watchdog-timeout", type=float, default=300.0)
     engine.add_argument("--sleep-on-idle", action="store_true")
@@ -132,6 +148,12 @@ def _parser() -> argparse.ArgumentParser:
     sim.add_argument("--sim-decode-seconds", type=float, default=0.05, help="one decode step of the batch")
     sim.add_argument("--sim-decode-seconds-each", type=float, default=0.0, help="more of it for each running request")
     sim.add_argument("--sim-first-token-seconds", type=float, default=0.02, help="fixed cost of a prefill")
+    sim.add_argument(
+        "--sim-first-use-seconds",
+        type=float,
+        default=0.0,
+        help="stall at the first use of each of: sampling, a seed, a penalty, a grammar, log probabilities",
+    )
     sim.add_argument("--sim-steps-per-turn", type=int, default=1, help="tokens of each request that leave in one write")
     sim.add_argument("--sim-seed", type=int, help="same as --random-seed, and wins over it")
     sim.add_argument("--sim-eos-every", type=int, default=0, help="end about every N tokens; 0: never")
@@ -220,6 +242,10 @@ def parse(argv: Sequence[str]) -> Options:
         max_queued_requests=args.max_queued_requests,
         max_total_tokens=args.max_total_tokens,
         chunked_prefill_size=args.chunked_prefill_size,
+        speculative_algorithm="EAGLE" if args.speculative_algorithm == "NEXTN" else args.speculative_algorithm,
+        speculative_num_steps=args.speculative_num_steps,
+        speculative_eagle_topk=args.speculative_eagle_topk,
+        speculative_num_draft_tokens=args.speculative_num_draft_tokens,
         stream_interval=max(1, args.stream_interval),
         watchdog_timeout=args.watchdog_timeout,
         deterministic=args.enable_deterministic_inference,
@@ -236,6 +262,7 @@ def parse(argv: Sequence[str]) -> Options:
         decode_seconds=args.sim_decode_seconds,
         decode_seconds_each=args.sim_decode_seconds_each,
         first_token_seconds=args.sim_first_token_seconds,
+        first_use_seconds=args.sim_first_use_seconds,
         steps_per_turn=max(1, args.sim_steps_per_turn),
         eos_every=args.sim_eos_every,
         recite=args.sim_recite,

@@ -13,6 +13,7 @@ from typing import Any
 from infctl_daemon.engine.sim.intake import Generate, Limits, Refused, admit
 
 _LISTS = ("return_logprob", "logprob_start_len", "top_logprobs_num", "lora_path")
+_SEED_STRIDE = 0x9E3779B97F4A7C15
 
 
 class Crashed(Exception):
@@ -61,7 +62,9 @@ def plan(body: dict[str, Any], limits: Limits) -> Plan:
         if samples > 1:
             prime = {**one, "sampling_params": {**params, "max_new_tokens": 0, "min_new_tokens": 0}}
             first.append(admit({**prime, "stream": False, "return_logprob": False}, limits))
-        for _ in range(samples):
+        for sample in range(samples):
+            if sample and params.get("sampling_seed") is not None:  # each sample has a seed of its own
+                one["sampling_params"] = {**params, "sampling_seed": params["sampling_seed"] + sample * _SEED_STRIDE}
             own = {"rid": rids[number] if rids else None, "index": len(requests) if body["stream"] else None}
             requests.append(admit({**one, **own}, limits))
     return Plan(requests, False, first)

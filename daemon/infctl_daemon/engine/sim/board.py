@@ -11,13 +11,13 @@ import mmap
 import os
 import secrets
 import struct
-import time
 from pathlib import Path
 from typing import NamedTuple
 
 _SHM = Path("/dev/shm")
 
-_FORMAT = struct.Struct("=d6q")
+_FORMAT = struct.Struct("=d8q")
+_IN_STEP = _FORMAT.size
 
 
 class Loads(NamedTuple):
@@ -27,9 +27,11 @@ class Loads(NamedTuple):
     running: int
     waiting: int
     used_tokens: int
+    pending_tokens: int
     steps: int
-    generated: int
+    prefill_steps: int
     prefilled: int
+    received: int
 
 
 class Board:
@@ -58,8 +60,16 @@ class Board:
                 for path in _SHM.glob(f"sgl_shm_*_{pid}_0"):
                     path.unlink(missing_ok=True)
 
-    def publish(self, running: int, waiting: int, used: int, steps: int, generated: int, prefilled: int) -> None:
-        self._page[: _FORMAT.size] = _FORMAT.pack(time.time(), running, waiting, used, steps, generated, prefilled)
+    def publish(self, loads: Loads) -> None:
+        self._page[: _IN_STEP + 1] = _FORMAT.pack(*loads) + b"\0"
+
+    def begin_step(self) -> None:
+        self._page[_IN_STEP] = 1
+
+    @property
+    def in_step(self) -> bool:
+        """Tell whether a step has begun since the last snapshot. Only the watchdog may know."""
+        return bool(self._page[_IN_STEP])
 
     def read(self) -> Loads:
         return Loads._make(_FORMAT.unpack(self._page[: _FORMAT.size]))

@@ -58,6 +58,7 @@ class Engine:
         self._writer: asyncio.StreamWriter | None = None
         self._asked: dict[int, asyncio.Future[Any]] = {}
         self._number = 0
+        self.sent = 0  # requests handed to the scheduler since the start
         self.last_output = 0.0
         self.ready = asyncio.Event()
 
@@ -164,6 +165,7 @@ class Engine:
         for live in lives:
             live.dispatched = True
         if fits:
+            self.sent += len(fits)
             self.send(*(("add", live.request.rid, live.request.ids, live.request.params) for live in fits))
         for live in lives:
             if live.request.too_long is not None:

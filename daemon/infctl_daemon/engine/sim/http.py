@@ -103,6 +103,8 @@ class Surface:
             stream_interval=options.stream_interval,
             adapters=self._adapters,
             memory=options.max_total_tokens,
+            reserved=options.reserved_tokens,
+            speculative=options.speculative_algorithm is not None,
         )
         self._gate = Gate()
         self._control = Control(engine, self._gate, self._adapters)
@@ -202,14 +204,14 @@ class Surface:
 
     async def loads(self, _: web.Request) -> web.Response:
         queues = self._half.queues() if self._half is not None else ()
-        return json_reply(frames.encode(info.loads(self._options, self._board.read(), *queues)))
+        return json_reply(frames.encode(info.loads(self._options, self._board.read(), self._engine.sent, *queues)))
 
     async def model_info(self, _: web.Request) -> web.Response:
         return json_reply(frames.encode(info.model_info(self._options, self._name, self._vocab, self._engine.version)))
 
     async def server_info(self, _: web.Request) -> web.Response:
         state = await self._engine.ask("info")
-        body = info.server_info(self._options, self._name, self._limits.longest_prompt, state)
+        body = info.server_info(self._options, self._name, self._limits, state)
         return json_reply(frames.encode(body))
 
     async def models(self, _: web.Request) -> web.Response:

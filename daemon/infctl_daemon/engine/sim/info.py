@@ -11,15 +11,19 @@ from typing import Any
 
 from infctl_daemon.engine.sim.argv import Options
 from infctl_daemon.engine.sim.board import Loads
+from infctl_daemon.engine.sim.intake import Limits
 from infctl_daemon.engine.sim.tokens import Vocabulary
 
-VERSION = "0.5.23"
+VERSION = "1.0.1"
 """The SGLang whose answers these are."""
 
 
-def loads(options: Options, now: Loads, before: int = 0, after: int = 0, unplaced: int = 0) -> dict[str, Any]:
+def loads(
+    options: Options, now: Loads, sent: int, before: int = 0, after: int = 0, unplaced: int = 0
+) -> dict[str, Any]:
     """GET /v1/loads. The outer time is that of the call, the inner one that of the scheduler's last turn.
 
+    `sent` requests were handed to the scheduler since the start.
     `before` requests of a pair have not reached the scheduler, `after` wait for their other half to fetch them, and
     `unplaced` tokens of prompts find no memory.
     """
@@ -30,10 +34,11 @@ def loads(options: Options, now: Loads, before: int = 0, after: int = 0, unplace
         "dp_rank": 0,
         "num_running_reqs": now.running,
         "num_waiting_reqs": now.waiting + before,
-        "num_waiting_uncached_tokens": 0,
+        "num_waiting_uncached_tokens": 0 if decode else now.pending_tokens,
+        "num_unreceived_reqs": max(0, sent - now.received),
         "num_used_tokens": now.used_tokens,
-        "num_total_tokens": now.used_tokens,
-        "num_active_tokens": now.used_tokens,
+        "num_total_tokens": now.used_tokens + now.pending_tokens,
+        "num_active_tokens": now.used_tokens + now.pending_tokens,
         "num_prealloc_ready_tokens": unplaced,
         "max_total_num_tokens": total,
         "max_running_requests": options.max_running_requests,
@@ -43,7 +48,9 @@ def loads(options: Options, now: Loads, before: int = 0, after: int = 0, unplace
         "utilization": 0.0,
         "total_prefill_uncached_tokens": now.prefilled,
         "total_prefill_busy_us": int(now.prefilled / options.prefill_rate * 1e6),
-        "decode_moments": [float(now.steps)] * 6,
+        "total_received_reqs": now.received,
+        "total_prefill_steps": now.prefill_steps,
+        "decode_moments": [float(now.steps - now.prefill_steps)] * 6,
         "memory": {"weight_gb": 0.0, "kv_cache_gb": 0.0, "graph_gb": 0.0, "token_capacity": total},
         "disaggregation": {
             "mode": options.mode,
@@ -91,7 +98,7 @@ def _found(parser: str | None, suggested: str) -> str | None:
     return suggested if parser == "auto" else parser
 
 
-def server_info(options: Options, name: str, longest_prompt: int, state: dict[str, Any]) -> dict[str, Any]:
+def server_info(options: Options, name: str, limits: Limits, state: dict[str, Any]) -> dict[str, Any]:
     """GET /server_info; `state` came from the scheduler. The weight version stays the one of the start."""
     running = options.max_running_requests
     return {
@@ -114,10 +121,15 @@ def server_info(options: Options, name: str, longest_prompt: int, state: dict[st
         "watchdog_timeout": options.watchdog_timeout,
         "enable_deterministic_inference": options.deterministic,
         "incremental_streaming_output": False,
-        "scheduler_info": {
-            "max_total_num_tokens": options.max_total_tokens,
-            "max_req_input_len": longest_prompt,
-        },
+        "chunked_prefill_size": options.chunked_prefill_size,
+        "page_size": 1,
+        "speculative_algorithm": options.speculative_algorithm,
+        "speculative_num_steps": options.speculative_num_steps if limits.speculative else None,
+        "speculative_eagle_topk": options.speculative_eagle_topk if limits.speculative else None,
+        "speculative_num_draft_tokens": options.speculative_num_draft_tokens if limits.speculative else None,
+        "max_total_num_tokens": options.max_total_tokens,
+        "max_req_len": limits.room,
+        "max_req_input_len": limits.longest_prompt,
         "internal_states": [{"effective_max_running_requests_per_dp": running, "last_gen_throughput": 0.0} | state],
         "version": VERSION,
         "frontend": "sim",

@@ -37,6 +37,8 @@ class Limits:
     stream_interval: int
     adapters: Adapters
     memory: int
+    reserved: int = 0  # tokens that speculative decoding sets aside in every request
+    speculative: bool = False
 
     @property
     def room(self) -> int:
@@ -45,8 +47,8 @@ class Limits:
 
     @property
     def longest_prompt(self) -> int:
-        """A prompt of this many tokens is already refused by the scheduler."""
-        return self.room - 6
+        """Return the length of the longest prompt that is accepted."""
+        return self.room - 6 - self.reserved
 
 
 @dataclass(frozen=True)
@@ -76,6 +78,7 @@ def one_token(rid: str) -> Generate:
         "salt": 0,
         "taste": (0.0, 0.0, 1.0, {}),
         "logs": None,
+        "features": [],
         "space": 0,
         "adapter": None,
     }
@@ -131,7 +134,7 @@ def _value(params: dict[str, Any], name: str, default: Any) -> Any:
 def _admit(
     rid: str, stream: bool, ids: list[int], params: dict[str, Any], limits: Limits, logs: Wanted | None
 ) -> Generate:
-    longest = limits.room - 2 - len(ids)
+    longest = min(limits.room, limits.memory - 2) - len(ids)
     max_new = params.get("max_new_tokens", 128)
     min_new = _value(params, "min_new_tokens", 0)
     temperature = _value(params, "temperature", 1.0)
@@ -150,29 +153,15 @@ def _admit(
         raise Refused(f"max_new_tokens must be at least 0, got {max_new}.")
     if min_new < 0 or (max_new is not None and min_new > max_new):
         raise Refused(f"min_new_tokens must be in [0, max_new_tokens({max_new})], got {min_new}.")
-    if len(ids) >= limits.context:
-        raise Refused(
-            f"The input ({len(ids)} tokens) is longer than the model's context length ({limits.context} tokens)."
-        )
-    if max_new is not None and len(ids) + max_new > limits.context:
-        raise Refused(
-            f"Requested token count exceeds the model's maximum context length of {limits.context} tokens. "
-            f"You requested a total of {len(ids) + max_new} tokens: {len(ids)} tokens from the input messages and "
-            f"{max_new} tokens for the completion. Please reduce the number of tokens in the input messages or the "
-            "completion to fit within the limit."
-        )
+    _check_length(len(ids), max_new, limits)
     too_long = None
-    if len(ids) >= limits.longest_prompt:
-        too_long = (
-            f"Input length ({len(ids)} tokens) exceeds the maximum allowed length ({limits.longest_prompt} tokens). "
-            "Use a shorter input or enable --allow-auto-truncate."
-        )
-    elif logs is not None and logs.start > len(ids):
+    if logs is not None and logs.start > len(ids):
         too_long = (
             f"req.logprob_start_len={logs.start} is higher than the number of input tokens "
             f"len(req.origin_input_ids)={len(ids)}. Please use a smaller logprob_start_len."
         )
     stop = _value(params, "stop", [])
+    taste = _taste(params, limits)
     every = _value(params, "stream_interval", limits.stream_interval) if stream else 50
     return Generate(
         rid=rid,
@@ -189,11 +178,24 @@ def _admit(
             "no_stop_trim": _value(params, "no_stop_trim", False),
             "skip_special": _value(params, "skip_special_tokens", True),
             "every": max(1, every),
-            "salt": _salt(temperature, top_k, params.get("sampling_seed"), limits.deterministic),
-            "taste": _taste(params, limits),
+            "salt": _salt(temperature, top_k, params.get("sampling_seed"), limits),
+            "taste": taste,
+            "features": _features(params, temperature > 0 and top_k != 1, taste[:3] != (0, 0, 1), logs is not None),
             "logs": None if logs is None else (logs.start, logs.top, logs.ids),
         },
     )
+
+
+def _features(params: dict[str, Any], sampled: bool, penalised: bool, logprobs: bool) -> list[str]:
+    """List the code paths of a request that SGLang compiles at their first use."""
+    used = {
+        "sampled": sampled,
+        "seeded": sampled and params.get("sampling_seed") is not None,
+        "penalised": penalised,
+        "grammar": any(params.get(name) for name in ("json_schema", "regex", "ebnf", "structural_tag")),
+        "logprobs": logprobs,
+    }
+    return [name for name, on in used.items() if on]
 
 
 def _taste(params: dict[str, Any], limits: Limits) -> tuple[float, float, float, dict[int, float]]:
@@ -218,10 +220,28 @@ def _taste(params: dict[str, Any], limits: Limits) -> tuple[float, float, float,
     return frequency, presence, repetition, bias
 
 
-def _salt(temperature: float, top_k: int, seed: int | None, deterministic: bool) -> int:
-    """0 for greedy; else the seed counts in deterministic mode only, as in SGLang."""
+def _check_length(prompt: int, max_new: int | None, limits: Limits) -> None:
+    """Refuse a request that does not fit the context or the KV pool, in SGLang's words."""
+    maximum = "This model's maximum context length is {} tokens on this server."
+    if prompt > limits.longest_prompt:
+        raise Refused(
+            f"Input length ({prompt} tokens) exceeds the maximum allowed length ({limits.longest_prompt} tokens). "
+            f"{maximum.format(limits.longest_prompt)} Use a shorter input or enable --allow-auto-truncate."
+        )
+    prompt += limits.reserved
+    if max_new is not None and prompt + max_new > limits.room:
+        raise Refused(
+            f"Requested token count exceeds the model's maximum context length. {maximum.format(limits.room)} "
+            f"You requested a total of {prompt + max_new} tokens: {prompt} tokens from the input messages and "
+            f"{max_new} tokens for the completion. Please reduce the number of tokens in the input messages or the "
+            "completion to fit within the limit."
+        )
+
+
+def _salt(temperature: float, top_k: int, seed: int | None, limits: Limits) -> int:
+    """Return 0 for greedy decoding, else a number derived from the seed, or a random one where no seed applies."""
     if temperature == 0 or top_k == 1:
         return 0
-    if deterministic:
-        return (42 if seed is None else seed) * 2 + 1
+    if limits.deterministic or (seed is not None and not limits.speculative):
+        return ((42 if seed is None else seed) * 2 + 1) % 2**64
     return random.getrandbits(62) | 1

@@ -67,7 +67,7 @@ class Memory:
         if not self._keep:
             return
         state, kept, space = self.start(request), self._kept, request.space
-        for token in (*request.ids, *request.out):
+        for token in (*request.ids, *request.out)[: request.held_tokens - request.to_prefill]:
             state = fold(state, token)
             kept[state ^ space] = None
             kept.move_to_end(state ^ space)

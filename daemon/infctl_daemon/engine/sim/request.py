@@ -23,8 +23,8 @@ class Request:
     __slots__ = (
         "_banned", "_decode", "_eos_every", "_hold", "_ignore_eos", "_longest", "_max_new", "_min_new", "_missing",
         "_salt", "_stop_ids", "_stops", "_taste", "_vocab", "_words", "aborted", "adapter", "asked", "cached", "every",
-        "ids", "input_logs", "opened", "out", "out_of_memory", "output_logs", "plain", "retractions", "rid", "sent",
-        "space", "state", "trim",
+        "features", "ids", "input_logs", "opened", "out", "out_of_memory", "output_logs", "plain", "retractions", "rid",
+        "sent", "space", "state", "to_prefill", "trim",
     )  # fmt: skip
 
     def __init__(
@@ -42,6 +42,8 @@ class Request:
         self.out: list[int] = []
         self.sent = 0
         self.cached = 0
+        self.to_prefill = 0
+        self.features: list[str] = params["features"]
         self.state = 0
         self.aborted = False
         self.out_of_memory = False

@@ -11,12 +11,11 @@ from typing import Any
 from infctl_daemon.engine.sim.request import Finish, Request
 
 
-def say(batch: list[Request], steps: int, wrong: bool) -> tuple[list[tuple[Any, ...]], list[Request], int]:
-    """`steps` tokens of each: the updates in order, the requests that have ended, how many tokens were said."""
+def say(batch: list[Request], steps: int, wrong: bool) -> tuple[list[tuple[Any, ...]], list[Request]]:
+    """Generate `steps` tokens for each request; return the updates in order and the requests that finished."""
     updates: list[tuple[Any, ...]] = []
     done: list[Request] = []
     gone: set[int] = set()
-    said = 0
     for _ in range(steps):
         live = [r for r in batch if id(r) not in gone] if gone else batch
         for request in live:
@@ -27,8 +26,7 @@ def say(batch: list[Request], steps: int, wrong: bool) -> tuple[list[tuple[Any, 
                 updates.append(_update(request, finish))
             elif request.due():
                 updates.append(_update(request, None))
-        said += len(live)
-    return updates, done, said
+    return updates, done
 
 
 def _update(request: Request, finish: Finish | None) -> tuple[Any, ...]:

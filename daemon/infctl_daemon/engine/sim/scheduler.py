@@ -1,19 +1,20 @@
 """Rank 0: the queue, the batch, and the steps that all ranks take together.
 
-What stays true: a step of the whole batch is one message to each peer and one to the detokenizer; prefill goes before
-decode, as in SGLang; the load snapshot is rewritten at the end of a turn and only then, so that it stands still when
-any rank does, busy or idle.
+A step of the whole batch is one message to each peer and one to the detokenizer. As in SGLang, prefill goes before
+decode, one chunk a step, and the load snapshot is written between steps only: during a long step, or while any rank
+is frozen, it shows the state from before.
 """
 
 from __future__ import annotations
 
+import math
 import time
 from collections import deque
 from pathlib import Path
 from typing import Any
 
 from infctl_daemon.engine.sim.argv import Options
-from infctl_daemon.engine.sim.board import Board
+from infctl_daemon.engine.sim.board import Board, Loads
 from infctl_daemon.engine.sim.kv import Memory, to_retract
 from infctl_daemon.engine.sim.rank import Collective
 from infctl_daemon.engine.sim.recite import recital
@@ -45,11 +46,15 @@ class Scheduler:
         self._memory = Memory(options.max_total_tokens, start, keep=options.radix_cache)
         self._waiting: deque[Request] = deque()
         self._running: list[Request] = []
+        self._chunked: Request | None = None  # between two chunks of its prefill: neither waiting nor running
+        self._compiled: set[str] = set()
+        self._deferred: list[tuple[Any, ...]] = []
         self._slow = 1.0
         self._wrong = False
         self._steps = 0
-        self._generated = 0
+        self._prefill_steps = 0
         self._prefilled = 0
+        self._received = 0
         self._next_step = 0.0
         self._leaving = False
         self._paused = False
@@ -63,22 +68,32 @@ class Scheduler:
             if self._paused:
                 self._stand_still()
                 continue
-            if not self._waiting and not self._running:
+            if self._busy:
+                self._board.begin_step()
+                if not self._prefill():
+                    self._decode_step()
+                self._publish()
+            else:
                 self._idle()
-            elif not (self._has_place and self._prefill()):
-                self._decode_step()
-            self._publish()
+            while self._deferred:
+                self._handle(self._deferred.pop(0))
         self._collective.leave()
 
     @property
-    def _has_place(self) -> bool:
-        return bool(self._waiting) and len(self._running) < self._options.max_running_requests
+    def _busy(self) -> bool:
+        return bool(self._waiting or self._running or self._chunked)
 
     def _publish(self) -> None:
         self._output.flush()
         used = self._memory.used(self._running)
+        pending = sum(request.held_tokens for request in self._waiting)
+        if self._chunked is not None:
+            used += self._chunked.held_tokens - self._chunked.to_prefill
+            pending += self._chunked.to_prefill
         self._memory.trim(used)
-        self._board.publish(len(self._running), len(self._waiting), used, self._steps, self._generated, self._prefilled)
+        queues = len(self._running), len(self._waiting), used, pending
+        counters = self._steps, self._prefill_steps, self._prefilled, self._received
+        self._board.publish(Loads(time.time(), *queues, *counters))
 
     # -- messages -------------------------------------------------------------------------------------------
 
@@ -101,15 +116,18 @@ class Scheduler:
             self._handle(message)
         self._next_step = 0.0
 
-    def _listen(self, began: float, seconds: float) -> None:
-        """Takes messages until the step is over; new requests wait for the next turn, a slowness is felt at once."""
+    def _listen(self, began: float, seconds: float, *, defer: bool = False) -> None:
+        """Take messages until the step is over. With `defer`, only a change of speed is handled before its end."""
         while True:
             left = began + seconds * self._slow - time.monotonic()
             message = self._control.poll(left)
-            if message is not None:
+            if message is None:
+                if left <= 0:
+                    return
+            elif defer and message[0] != "slow":
+                self._deferred.append(message)
+            else:
                 self._handle(message)
-            elif left <= 0:
-                return
 
     def _handle(self, message: tuple[Any, ...]) -> None:
         match message:
@@ -120,7 +138,7 @@ class Scheduler:
             case ("info", number):
                 self._control.send(("info", number, self._info()))
             case ("flush", number):
-                idle = not self._running and not self._waiting
+                idle = not self._busy
                 if idle:
                     self._memory.clear()
                 self._control.send(("flush", number, idle))
@@ -144,7 +162,8 @@ class Scheduler:
         return {"steps": self._steps, "running": len(self._running), "waiting": len(self._waiting)}
 
     def _add(self, rid: str, ids: list[int], params: dict[str, Any]) -> None:
-        if rid.startswith(HEALTH_PREFIX) and (self._running or self._waiting):
+        self._received += 1
+        if rid.startswith(HEALTH_PREFIX) and self._busy:
             self._probed = True  # answered after the next step, past the detokenizer: it may hang unnoticed
             return
         limit = self._options.max_queued_requests if self._options.mode == "null" else None
@@ -166,6 +185,11 @@ class Scheduler:
             else:
                 kept.append(sequence)
         self._waiting = kept
+        if self._chunked is not None and self._chunked.rid.startswith(prefix):
+            self._memory.remember(self._chunked)
+            finish = {"type": "abort", "message": "Abort in waiting queue"}
+            gone.append((self._chunked.rid, [], finish, (0, 0, 0), None, None))
+            self._chunked = None
         if gone:
             self._output.send(gone)
         for sequence in self._running:
@@ -186,39 +210,54 @@ class Scheduler:
     # -- steps ----------------------------------------------------------------------------------------------
 
     def _prefill(self) -> bool:
-        """Takes waiting requests into the batch, as many as there is room for; whether there was for any."""
-        room = self._options.max_running_requests - len(self._running)
-        batch: list[Request] = []
-        fresh = 0
-        used = self._memory.used(self._running)
-        while self._waiting and len(batch) < room:
-            sequence = self._waiting[0]
-            self._check(sequence)
-            cost = self._memory.enter(sequence)
-            if self._options.mode == "decode":
-                cost = 0  # its partner has computed it
-            if batch and fresh + cost > self._options.chunked_prefill_size:
-                break
-            wanted = sequence.held_tokens + int(_RESERVE * sequence.left)
-            if (batch or self._running) and not self._memory.fits(used + wanted):
-                break
-            used += wanted
-            fresh += cost
-            sequence.log_input(self._memory.start(sequence))
-            batch.append(self._waiting.popleft())
+        """Run one prefill step of at most `--chunked-prefill-size` tokens; return False if there is none to run."""
+        size = self._options.chunked_prefill_size
+        batch = self._admit(size if size > 0 else math.inf)
         if not batch:
             return False
-        seconds = self._options.first_token_seconds + fresh / self._options.prefill_rate
+        fresh = sum(request.to_prefill for request in batch)
+        excess = max(0, fresh - size) if size > 0 else 0
+        fresh -= excess
+        self._chunked = batch.pop() if excess else None
+        if self._chunked is not None:
+            self._chunked.to_prefill = excess
         self._running += batch
-        self._listen(time.monotonic(), seconds)
-        self._collective.begin(len(batch))  # not before: a rank that dies or freezes meanwhile is to be missed
+        seconds = self._options.first_token_seconds + fresh / self._options.prefill_rate + self._compile(batch)
+        self._listen(time.monotonic(), seconds, defer=True)
+        self._collective.begin(len(batch) or 1)  # not before: a rank that dies or freezes meanwhile must be noticed
         self._collective.complete()
+        self._prefill_steps += 1
         self._prefilled += fresh
         self._next_step = time.monotonic()
-        for sequence in batch:
-            self._memory.remember(sequence)
+        for request in batch:
+            request.to_prefill = 0
+            self._memory.remember(request)
         self._emit(batch)
         return True
+
+    def _admit(self, budget: float) -> list[Request]:
+        """Return the requests of the next prefill step. Only the last one may exceed `budget` tokens."""
+        batch = [self._chunked] if self._chunked else []
+        budget -= sum(request.to_prefill for request in batch)
+        used = self._memory.used(self._running + batch)
+        while self._waiting and budget > 0 and len(batch) + len(self._running) < self._options.max_running_requests:
+            request = self._waiting[0]
+            self._check(request)
+            used += request.held_tokens + int(_RESERVE * request.left)
+            if (batch or self._running) and not self._memory.fits(used):
+                break
+            uncached = self._memory.enter(request)
+            request.to_prefill = 0 if self._options.mode == "decode" else uncached  # its partner has computed it
+            budget -= request.to_prefill
+            request.log_input(self._memory.start(request))
+            batch.append(self._waiting.popleft())
+        return batch
+
+    def _compile(self, batch: list[Request]) -> float:
+        """Return the seconds that `batch` stalls the scheduler for features that this launch has not used yet."""
+        new = {feature for request in batch for feature in request.features} - self._compiled
+        self._compiled |= new
+        return len(new) * self._options.first_use_seconds
 
     def _check(self, sequence: Request) -> None:
         """What ends the real engine ends this one."""
@@ -263,8 +302,7 @@ class Scheduler:
     def _emit(self, batch: list[Request], steps: int = 1) -> None:
         """Says `steps` tokens of each of `batch`; all of them leave in one message."""
         self._steps += 1
-        out, done, said = say(batch, steps, self._wrong)
-        self._generated += said
+        out, done = say(batch, steps, self._wrong)
         if out:
             self._output.send(out)
         if self._probed:

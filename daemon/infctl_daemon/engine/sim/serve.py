@@ -136,7 +136,7 @@ class Main:
         while True:
             await asyncio.sleep(min(1.0, limit / 4))
             loads = self.tree.board.read()
-            if loads.steps != last or (not loads.running and not loads.waiting):
+            if loads.steps != last or not (self.tree.board.in_step or loads.running or loads.waiting):
                 last, since = loads.steps, loop.time()
             elif loop.time() - since > limit:
                 self._crash("watchdog: no progress")

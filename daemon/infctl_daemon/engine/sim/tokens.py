@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 from collections.abc import Container, Iterable, Sequence
 from pathlib import Path
+from typing import Any
 
 from infctl_daemon.engine.sim.model import BYTE_CHARS
 
@@ -38,6 +39,24 @@ def origin(seed: int, revision: str) -> int:
     return state
 
 
+def _text_config(config: dict[str, Any]) -> dict[str, Any]:
+    """Return the part of config.json that describes the language model."""
+    for key in ("thinker_config", "llm_config", "language_config", "text_config"):
+        if isinstance(config.get(key), dict):
+            return _text_config(config[key])
+    return config
+
+
+def _context_length(config: dict[str, Any]) -> int:
+    """Derive the context length as SGLang does: the first key present, stretched by RoPE scaling, else 2048."""
+    rope = config.get("rope_scaling") or {}
+    stretched = "original_max_position_embeddings" not in rope and rope.get("rope_type") != "llama3"
+    for key in ("max_sequence_length", "seq_length", "max_seq_len", "model_max_length", "max_position_embeddings"):
+        if config.get(key) is not None:
+            return int(config[key] * (rope.get("factor", 1) if stretched else 1))
+    return 2048
+
+
 class Vocabulary:
     """Which token ids the model uses: words, other printable entries, and single bytes of longer characters."""
 
@@ -62,8 +81,9 @@ class Vocabulary:
                 whole = len(raw) > 2 and raw[:1] == b" " and raw[1:].isalpha() and text not in left
                 (words if whole else other).append(token)
         self._byte_level = (tokenizer.get("decoder") or {}).get("type") == "ByteLevel"
-        self.size = int(config.get("vocab_size") or len(self._bytes) + len(special))
-        self.context = int(config.get("max_position_embeddings") or 4096)
+        text_config = _text_config(config)
+        self.size = int(text_config.get("vocab_size") or config.get("vocab_size") or len(self._bytes) + len(special))
+        self.context = _context_length(text_config)
         eos = config.get("eos_token_id")
         self.eos: frozenset[int] = frozenset(eos if isinstance(eos, list) else [] if eos is None else [eos])
         self.architectures: list[str] = config.get("architectures") or []

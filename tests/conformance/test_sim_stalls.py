@@ -1,0 +1,67 @@
+"""Healthy stalls of the simulated engine: the first use of a feature, and long prefills."""
+
+import asyncio
+import time
+
+from tests.conformance.sims import Start
+from tests.conformance.streams import body, call, loads, standing, stream, until
+
+LONG = list(range(100, 1100))
+
+
+async def test_the_first_use_of_a_feature_stops_the_scheduler_but_not_http(start_sim: Start):
+    sim = start_sim("--sim-first-use-seconds", "1000")
+    assert (await call(sim, body(stream=False, sampling_seed=1))).status_code == 200
+    penalised = asyncio.create_task(call(sim, body(stream=False, repetition_penalty=1.05)))
+    load = await standing(sim, 0.6)
+    assert (load["num_running_reqs"], load["num_waiting_reqs"], load["num_unreceived_reqs"]) == (0, 0, 1)
+    assert not penalised.done()
+    penalised.cancel()
+
+
+async def test_each_feature_stalls_once(start_sim: Start):
+    sim = start_sim("--sim-first-use-seconds", "0.2")
+    request = body(stream=False, temperature=1, sampling_seed=1, presence_penalty=1, regex="a") | {"rid": None}
+    began = time.monotonic()
+    assert (await call(sim, request | {"return_logprob": True})).status_code == 200
+    assert time.monotonic() - began >= 5 * 0.2
+    sim.fault(kind="slow", factor=30)  # a second round of stalls would outlast the deadline below
+    await asyncio.wait_for(call(sim, request), 20)
+
+
+async def test_a_long_prefill_advances_by_chunks_while_running_streams_wait(start_sim: Start):
+    sim = start_sim("--chunked-prefill-size", "100", "--sim-prefill-rate", "1000")
+    running = asyncio.create_task(stream(sim, body(max_new=4000)))
+
+    async def decoding() -> bool:
+        return (await loads(sim))["num_running_reqs"] == 1
+
+    await until(decoding, 10, "the stream runs")
+    before = await loads(sim)
+    long = asyncio.create_task(call(sim, body(ids=LONG, max_new=1, stream=False)))
+    seen = []
+    while not long.done():
+        seen.append(await loads(sim))
+    after = await loads(sim)
+    running.cancel()
+    during = [load for load in seen if load["num_waiting_uncached_tokens"]]
+    assert len({load["total_prefill_uncached_tokens"] for load in during}) > 1
+    assert len({load["decode_moments"][0] for load in during}) == 1
+    assert {(load["num_running_reqs"], load["num_waiting_reqs"]) for load in during} == {(1, 0)}
+    assert after["total_prefill_steps"] - before["total_prefill_steps"] == 10
+
+
+async def test_an_abort_ends_a_prefill_after_its_chunk_and_leaves_the_chunks_cached(start_sim: Start):
+    sim = start_sim("--chunked-prefill-size", "100", "--sim-prefill-rate", "300")
+    long = asyncio.create_task(stream(sim, body("long", ids=LONG)))
+
+    async def begun() -> bool:
+        return (await loads(sim))["num_waiting_uncached_tokens"] > 0
+
+    await until(begun, 10, "the first chunk is done")
+    async with sim.client() as client:
+        await client.post("/abort_request", json={"rid": "long"})
+    aborted = await long
+    assert (aborted.finish["type"], aborted.ids) == ("abort", [])
+    sim.fault(kind="slow", factor=0.01)
+    assert (await stream(sim, body(ids=LONG))).last["meta_info"]["cached_tokens"] in range(100, 1000, 100)
