@@ -9,6 +9,7 @@ Only cheap questions: `/ready` and `/model_info` are answered by the HTTP proces
 from __future__ import annotations
 
 import ssl
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 from urllib.parse import urlsplit
@@ -185,14 +186,25 @@ class Engine:
         """End a request by its whole name; the engine ends every one that begins with it. Raises NotReady."""
         await self._ask("POST", "/abort_request", timeout, {"rid": rid})
 
-    async def generate(self, input_ids: list[int], tokens: int, rid: str, timeout: float) -> Answer:
-        """`tokens` greedy tokens after `input_ids`. Raises NotReady (no answer) or Rejected (the answer is no)."""
+    async def generate(
+        self,
+        input_ids: list[int],
+        tokens: int,
+        rid: str,
+        timeout: float,
+        *,
+        sampling: Mapping[str, Any] | None = None,
+        fields: Mapping[str, Any] | None = None,
+    ) -> Answer:
+        """Generate `tokens` tokens after `input_ids`, greedily unless `sampling` says otherwise. `fields` go into the
+        top level of the request. Raises NotReady (no response) or Rejected (the engine refused)."""
         body = {
             **self._alone,
+            **(fields or {}),
             "rid": rid,
             "input_ids": input_ids,
             "stream": False,
-            "sampling_params": {"temperature": 0, "max_new_tokens": tokens, "ignore_eos": True},
+            "sampling_params": {"temperature": 0, "max_new_tokens": tokens, "ignore_eos": True, **(sampling or {})},
         }
         status, data = await self._ask("POST", "/generate", timeout, body)
         if status != 200 or not isinstance(data, dict):

@@ -18,6 +18,7 @@ from infctl.domain.health import Finding
 from infctl.store.codec import BadRecord
 from infctl.store.records import FaultNotice
 from infctl_daemon.engine import roles
+from infctl_daemon.engine.warmup import Warmup
 from infctl_daemon.node import endings, hosts
 from infctl_daemon.node import launch as launches
 from infctl_daemon.node.adopt import Lost, adopt
@@ -32,6 +33,7 @@ from infctl_daemon.runtime.log import Logger
 
 STUCK = "stuck"
 READY_POLL = 0.2
+WARMUP_MARGIN = 3.0  # warm-up gives up this many seconds before the load deadline would end the launch
 _STORE_EFFECTS = (ev.ClaimLaunch, ev.ClaimGeneration, ev.PublishEndpoint, ev.WriteFault)
 
 
@@ -47,10 +49,11 @@ class Executor:
         self._registrar = Registrar(context, group)
         self._side: set[asyncio.Task[None]] = set()
         self._health: HealthWatch | None = None
+        self._warmup = Warmup()
         self.launch: Launch | None = None
         self.on_health: Callable[[], None] = lambda: None
         self.stuck = ""  # evidence about processes that do not die
-        self.waits = ""  # what a launch over several hosts waits for
+        self.waits = ""  # what a launch that is not ready yet is doing or waiting for
         self.on_stuck: Callable[[], None] = lambda: None
         self.draining = False  # the endpoint then says so, whatever its health is
         self.fit = "ready"  # what the endpoint says of its health
@@ -97,6 +100,7 @@ class Executor:
                     self.launch.tree.kill()  # now, not when the task gets its turn
                 self._spawn(effect, self._end(launch, 0.0, why))
             case ev.StopLaunch(launch, deadline):
+                self._warmup.acquit()
                 self._end_watches()
                 self._spawn(effect, self._end(launch, deadline))
 
@@ -222,7 +226,7 @@ class Executor:
             task.cancel()
 
     async def _await_load(self, name: str) -> None:
-        """Until the engine is ready, serves the right weights and every rank is seen; the load timer ends it."""
+        """Wait until the engine serves the right weights with every rank, then warm it up. The load timer ends it."""
         launch = self._current(name)
         assert launch.engine is not None and launch.tree is not None and launch.model is not None
         while not launch.ending:
@@ -242,12 +246,28 @@ class Executor:
                 if version and seen >= launch.spec.ranks_per_host:
                     hosts.say(self._context, launch, hosts.LOADED)
                     if not hosts.waiting(self._context, launch):
-                        self._wait("")
                         launch.tree.loading = False
                         await launches.record(self._context, launch)
+                        await self._warm_up(launch)
+                        self._wait("")
                         self._post(ev.EngineLoaded(name, launch.spec.ranks))
                         return
             await asyncio.sleep(READY_POLL)
+
+    async def _warm_up(self, launch: Launch) -> None:
+        if not launch.spec.health.warmup or launch.ending:
+            return
+        assert launch.engine is not None
+        if skipped := self._warmup.plan(launch.spec):
+            names = ", ".join(step.name for step in skipped)
+            self._warn(launch, "warmup.skipped", f"an earlier launch failed during warm-up; skipping {names}")
+        left = self._timers["load"].when() - asyncio.get_running_loop().time() - WARMUP_MARGIN
+        if why := await self._warmup.run(launch.engine, launch.spec, left, self._wait):
+            self._warn(launch, "warmup.incomplete", f"{self.waits or 'warm-up'} did not finish: {why}")
+
+    def _warn(self, launch: Launch, kind: str, message: str) -> None:
+        self._log(launch.name).warning(kind, message=message)
+        self._context.events.say(kind, f"group/{self._group}", message=message, launch=launch.name)
 
     async def _run_canary(self, name: str) -> None:
         launch = self._current(name)
@@ -262,6 +282,7 @@ class Executor:
                 await asyncio.sleep(0.5)  # the canary timer ends this
         if launch.ending:
             return
+        self._warmup.acquit()
         if wrong is not None:
             self._post(ev.CanaryFailed(name, wrong.why))
             return

@@ -1,0 +1,117 @@
+"""Runs the engine's code paths that compile on first use, before any client has to wait for them.
+
+Warm-up must not cost a group that would serve without it. A refused request is ignored, running out of time is no
+failure, and if a launch fails during warm-up the group's next launch stops before the step that failed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+from infctl.domain.errors import NotReady, Rejected
+from infctl.domain.model import Role
+from infctl.store.records import GroupSpec
+from infctl_daemon.engine.probe import Engine
+
+PROMPT = list(range(20, 28))  # ordinary ids in any vocabulary, and no prefix of the canary's prompt
+# (requests at once, tokens each). torch.compile has one variant for a batch of one and another for all larger ones.
+ROUNDS = ((1, 2), (3, 4))
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """One code path. `sampling` goes into the request's sampling parameters, `fields` into its top level."""
+
+    name: str
+    sampling: dict[str, Any]
+    fields: dict[str, Any] = field(default_factory=dict)
+
+
+_FILTERS = {"temperature": 0.7, "top_k": 20, "top_p": 0.9}
+_PENALTIES = {"repetition_penalty": 1.05, "frequency_penalty": 0.1, "presence_penalty": 0.1, "min_new_tokens": 1}
+# The steps most likely to crash an engine come last. There is no min_p: it ends an engine in deterministic mode.
+STEPS = (
+    Step("penalties", _PENALTIES),
+    Step("sampling", {"temperature": 0.7}),
+    Step("top-k and top-p", _FILTERS),
+    Step("logprobs", {}, {"return_logprob": True, "top_logprobs_num": 2}),
+    Step("grammar", {"regex": "[a-z]{400}", "ignore_eos": False}),
+    Step("seeded sampling", {"temperature": 0.7, "sampling_seed": 1}),
+    Step("seeded top-k and top-p", {**_FILTERS, "sampling_seed": 1}),
+)
+
+
+class Warmup:
+    """Warms up the launches of one group and remembers which steps are safe under its current specification."""
+
+    def __init__(self) -> None:
+        self._spec: GroupSpec | None = None
+        self._safe = len(STEPS)  # how many steps to run
+        self._fallback: int | None = None  # the next value of `_safe`, unless this launch answers its canary
+
+    def plan(self, spec: GroupSpec) -> tuple[Step, ...]:
+        """Begin a launch and return the steps that it skips because an earlier launch failed."""
+        if spec != self._spec:
+            self._spec, self._safe = spec, len(STEPS)
+        elif self._fallback is not None:
+            self._safe = self._fallback
+        self._fallback = None
+        return STEPS[self._safe :]
+
+    def acquit(self) -> None:
+        """Record that warm-up did this launch no harm: it answered its canary, or it is stopped on purpose."""
+        self._fallback = None
+
+    async def run(self, engine: Engine, spec: GroupSpec, seconds: float, report: Callable[[str], None]) -> str:
+        """Run the planned steps on every replica for at most `seconds`. Return why it stopped early, or ""."""
+        prefix = f"warmup-{os.urandom(8).hex()}"  # the engine aborts by prefix
+        steps, failed = STEPS[: self._safe], False
+        self._fallback = 0
+        try:
+            async with asyncio.timeout(seconds):
+                replicas = max(spec.dp, len((await engine.loads(seconds)).stamps))  # --attn-dp-size adds some
+                for number, step in enumerate(steps):
+                    report(f"warming up: {step.name} ({number + 1} of {len(steps)})")
+                    if not failed:
+                        self._fallback = number
+                    # An engine that is crashing may still send a refusal, so the first refused step is the suspect.
+                    failed |= not await _run_step(engine, spec, step, replicas, f"{prefix}-{number}", seconds)
+        except (TimeoutError, NotReady) as error:
+            with contextlib.suppress(NotReady):
+                await engine.abort(prefix)
+            return str(error) or "the load deadline is near"
+        if not failed:
+            self._fallback = 0  # if the launch fails now, no single step can be blamed
+        return ""
+
+
+async def _run_step(engine: Engine, spec: GroupSpec, step: Step, replicas: int, rid: str, timeout: float) -> bool:
+    """Send one step alone, then as a batch. Return whether the engine answered every request. Raises NotReady."""
+    # A prefill worker returns one token however many are asked for, and does not decode.
+    prefill = spec.role == Role.PREFILL
+    room = max(1, spec.max_running // spec.dp)
+    answered = True
+    for size, tokens in ROUNDS:
+        requests = [
+            engine.generate(
+                PROMPT,
+                1 if prefill else tokens,
+                f"{rid}-{size}-{replica}-{copy}",
+                timeout,
+                sampling=step.sampling,
+                fields=step.fields | ({"routed_dp_rank": replica} if replicas > 1 else {}),
+            )
+            for replica in range(replicas)
+            for copy in range(min(size, room))
+        ]
+        for result in await asyncio.gather(*requests, return_exceptions=True):
+            if isinstance(result, Rejected):
+                answered = False
+            elif isinstance(result, BaseException):
+                raise result
+    return answered
