@@ -13,7 +13,7 @@ spec:
   role: unified                     # or prefill, decode
   engine: sglang                    # or sim
   python: /opt/sglang/bin/python    # SGLang's own environment, never infctl's
-  modelPath: /models/llama-3.1-8b
+  modelPath: /models/llama-3.1-8b   # or a Hugging Face id, owner/name[@ref]; then leave `tokenizer` out
   tokenizer: /models/llama-3.1-8b/tokenizer.json
   revision: ""                      # the beginning of its digest, or a label; empty: worked out from the files
   tensorParallel: 2

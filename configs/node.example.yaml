@@ -22,6 +22,11 @@ logLevel: info                      # debug, info, warning or error; SIGHUP take
 # stopGroupsOnExit: true            # default: engines outlive the daemon, and the next one takes them over
 # container: auto                   # what holds a launch: systemd, cgroup, session; auto: the best that works
 
+# For groups whose modelPath is a Hugging Face id. Without these, huggingface_hub's own defaults and variables apply.
+# hub:
+#   cacheDir: /data/huggingface     # under the systemd unit the default is /var/cache/infctl/huggingface/hub
+#   tokenFile: /etc/infctl/hf.token # for gated and private models; mode 0600
+
 # The read-only API: infctl logs reads engine output there, gateways ask whether a launch serves. On this host it needs no
 # token; on any other address it needs one, or client certificates.
 readApi:

@@ -6,7 +6,7 @@ keys is in `group_rules`.
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Literal
 
 from pydantic import Field
 
@@ -16,6 +16,7 @@ from infctl.config.values import (
     EngineArg,
     Gpu,
     Metadata,
+    ModelPath,
     PlainText,
     Port,
     Seconds,
@@ -64,7 +65,7 @@ class GroupPart(Part):
     role: Literal["unified", "prefill", "decode"] = "unified"
     engine: Literal["sglang", "sim"] = "sglang"
     python: AbsolutePath = ""
-    model_path: Annotated[AbsolutePath, Field(min_length=1)]
+    model_path: ModelPath
     tokenizer: AbsolutePath = ""
     revision: PlainText = ""
     tensor_parallel: Size = 1

@@ -14,10 +14,17 @@ from infctl.config.limits import LimitsPart
 from infctl.config.node_defaults import RUN_DIR, STATE_DIR, default_node_name
 from infctl.config.read_api_part import ReadApiPart
 from infctl.config.store_tls_part import EtcdTlsPart
-from infctl.config.values import LogLevel
+from infctl.config.values import AbsolutePath, LogLevel
 from infctl.domain.model import Limits
 
 HostAddress = Annotated[str, AfterValidator(host_address)]
+
+
+class HubPart(Part):
+    """For models given as a Hugging Face id. Empty values leave the choice to huggingface_hub and its variables."""
+
+    cache_dir: AbsolutePath = ""
+    token_file: AbsolutePath = ""
 
 
 class NodeConfig(Part):
@@ -42,6 +49,7 @@ class NodeConfig(Part):
     stop_groups_on_exit: bool = False
     log_level: LogLevel = "info"
     read_api: ReadApiPart = Field(default_factory=ReadApiPart)
+    hub: HubPart = Field(default_factory=HubPart)
     container: Literal["auto", "systemd", "cgroup", "session"] = "auto"
     gpu: GpuPart = Field(default_factory=GpuPart)
     limits_: LimitsPart = Field(default_factory=LimitsPart, alias="limits")

@@ -9,6 +9,7 @@ from pydantic import AfterValidator, BeforeValidator, Field
 
 from infctl.config.check import Name, Part
 from infctl.domain.engine_flags import refusal
+from infctl.domain.hub import repo_of
 
 PORT_STEP = 300  # what one engine derives from its port lies within; the next one begins after it
 
@@ -25,6 +26,12 @@ def _plain(text: str) -> str:
 def _absolute(text: str) -> str:
     if text and not text.startswith("/"):
         raise ValueError(f"must be an absolute path on the node, not {text!r}")
+    return _plain(text)
+
+
+def _model_path(text: str) -> str:
+    if not text.startswith("/") and repo_of(text) is None:
+        raise ValueError(f"must be an absolute path on the node or a Hugging Face id (owner/name[@ref]), not {text!r}")
     return _plain(text)
 
 
@@ -63,6 +70,7 @@ def is_index(gpu: str) -> bool:
 
 
 AbsolutePath = Annotated[str, AfterValidator(_absolute)]
+ModelPath = Annotated[str, Field(min_length=1), AfterValidator(_model_path)]
 LogLevel = Literal["debug", "info", "warning", "error"]
 EngineArg = Annotated[str, AfterValidator(_engine_arg)]
 PlainText = Annotated[str, AfterValidator(_plain)]

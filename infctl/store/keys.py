@@ -43,6 +43,10 @@ class Keys:
         """The canary's known answer, recorded once by compare-and-swap and compared ever after."""
         return f"{self.pools}{pool}/answer{'' if role is Role.UNIFIED else f'-{role}'}"
 
+    def pool_commit(self, pool: str, model: str) -> str:
+        """`model` is a Hugging Face id with its ref."""
+        return f"{self.pools}{pool}/commits/{model.replace('/', '%2F')}"
+
     # groups
     @property
     def groups(self) -> str:

@@ -96,6 +96,16 @@ class KnownAnswer(Record, frozen=True, kw_only=True):
     recorded_at: str = ""
 
 
+class ModelCommit(Record, frozen=True, kw_only=True):
+    """`pools/<p>/commits/<repo@ref>`, written once: the commit that a Hugging Face branch or tag means in this pool."""
+
+    repo: str
+    ref: str
+    commit: str
+    by: str = ""
+    at: str = ""
+
+
 class Restart(msgspec.Struct, frozen=True, kw_only=True):
     first_delay: float = 2.0
     max_delay: float = 60.0
@@ -224,6 +234,7 @@ class LaunchPlan(Record, frozen=True, kw_only=True):
     rendezvous: int
     url: str
     at: str = ""
+    commit: str = ""  # where the model is a Hugging Face id
 
 
 class RankPart(Record, frozen=True, kw_only=True):

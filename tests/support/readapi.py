@@ -16,6 +16,7 @@ import aiohttp
 from infctl.config.read_api import ReadApi
 from infctl.domain.group import Group, Phase
 from infctl.ports.store import Store
+from infctl.ports.tls import TlsFiles
 from infctl.store.codec import decode
 from infctl.store.keys import Keys
 from infctl.store.records import NodeLease
@@ -79,21 +80,21 @@ class Loop:
 class Daemon:
     """An API over a folder and one group, without a daemon around it."""
 
-    def __init__(self, folder: Path, api: ReadApi, loop: Loop) -> None:
+    def __init__(self, folder: Path, api: ReadApi, loop: Loop, engines: tuple[str, TlsFiles | None]) -> None:
         self.folder = folder
         self.loop = loop
         (folder / "logs").mkdir(exist_ok=True)
         self.log = folder / "logs" / f"{LAUNCH}.log"
         self.listed = True
-        self.url = ""
+        self.url = self.for_gateways = ""
         context: Any = SimpleNamespace(node="n1", state_dir=folder, world=SimpleNamespace(specs={}))
         record = NodeLease(node="n1", boot_id="b", incarnation="i")
         loops: Any = {"a": loop}
         self.facts = Facts(context, loops, {}, lambda: record, lambda: "held", lambda: self.listed)
-        self.server = ReadApiServer(api, self.facts, log.get("test"), self._reached)
+        self.server = ReadApiServer(api, self.facts, log.get("test"), self._reached, *engines)
 
-    def _reached(self, url: str) -> None:
-        self.url = url
+    def _reached(self, url: str, for_gateways: str) -> None:
+        self.url, self.for_gateways = url, for_gateways
 
     @property
     def port(self) -> int:
@@ -101,8 +102,10 @@ class Daemon:
 
 
 @contextlib.asynccontextmanager
-async def serving(folder: Path, loop: Loop | None = None, **api: Any) -> AsyncIterator[Daemon]:
-    daemon = Daemon(folder, ReadApi(port=0, **api), loop or Loop())
+async def serving(
+    folder: Path, loop: Loop | None = None, engines: tuple[str, TlsFiles | None] = ("127.0.0.1", None), **api: Any
+) -> AsyncIterator[Daemon]:
+    daemon = Daemon(folder, ReadApi(port=0, **api), loop or Loop(), engines)
     try:
         assert await daemon.server.open()
         yield daemon

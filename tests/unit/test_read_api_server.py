@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from pathlib import Path
+from types import SimpleNamespace
 
 import aiohttp
 import pytest
@@ -15,11 +16,12 @@ from infctl.domain.errors import NodeUnreachable
 from infctl.domain.group import Group, Phase
 from infctl.ports.tls import TlsFiles
 from infctl.store.records import NodeLease
+from infctl_daemon.engine.identity import file_digest
 from infctl_daemon.node import api as server_module
 from infctl_daemon.node import api_logs, api_routes
 from infctl_daemon.proc.ended import Ended
 from tests.support.certs import HAVE_OPENSSL, Authority
-from tests.support.readapi import KEY, LAUNCH, OLD, OLD_KEY, Loop, ask, ended, serving
+from tests.support.readapi import KEY, LAUNCH, OLD, OLD_KEY, Daemon, Loop, ask, ended, serving
 from tests.support.witness import until
 
 
@@ -217,3 +219,36 @@ async def test_a_daemon_that_knows_nothing_of_a_launch_yet_does_not_call_it_over
         ended(daemon)
         status, said = await ask(f"{daemon.url}/v1/groups/a/launches/{OLD}/serving", OLD_KEY)
         assert (status, said["serving"], said["over"]) == (200, False, True), "an earlier life of ours ended it"
+
+
+def give_tokenizer(daemon: Daemon) -> tuple[Path, str]:
+    """Give the daemon's launch a tokenizer; return its file and its route."""
+    file = daemon.folder / "tokenizer.json"
+    file.write_text('{"model": {}}')
+    daemon.loop.executor.launch.model = SimpleNamespace(tokenizer=str(file), tokenizer_digest=file_digest(file))
+    return file, f"/v1/tokenizers/{file_digest(file)}"
+
+
+async def test_a_tokenizer_is_sent_for_its_launchs_key_while_the_file_is_unchanged(tmp_path: Path) -> None:
+    async with serving(tmp_path) as daemon:
+        file, route = give_tokenizer(daemon)
+        assert await ask(daemon.for_gateways + route, KEY) == (200, {"model": {}})
+        assert [(await ask(daemon.url + route, key))[0] for key in ("", OLD_KEY)] == [401, 401]
+        assert (await ask(f"{daemon.url}/v1/tokenizers/{'0' * 64}", KEY))[0] == 404
+        file.write_text("{}")
+        assert (await ask(daemon.url + route, KEY))[0] == 404
+
+
+@pytest.mark.skipif(not HAVE_OPENSSL, reason="openssl is not installed")
+async def test_with_default_settings_other_hosts_reach_only_the_routes_for_gateways(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server_module, "is_loopback", lambda _: False)  # 127.0.0.2 stands for the host's address
+    authority = Authority(tmp_path / "ca")
+    authority.issue("engine", host="IP:127.0.0.2")
+    trust = ssl.create_default_context(cafile=authority.folder / "ca.pem")
+    async with serving(tmp_path, engines=("127.0.0.2", authority.files("engine"))) as daemon:
+        assert daemon.for_gateways == f"https://127.0.0.2:{daemon.port}"
+        launch = f"/v1/groups/a/launches/{LAUNCH}"
+        routes = {give_tokenizer(daemon)[1]: 200, f"{launch}/serving": 200, f"{launch}/log": 404, "/v1/status": 404}
+        assert {route: (await ask(daemon.for_gateways + route, KEY, ssl=trust))[0] for route in routes} == routes

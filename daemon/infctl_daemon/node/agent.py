@@ -39,7 +39,7 @@ from infctl_daemon.node import gpu_parts, hosts
 from infctl_daemon.node.api import ReadApiServer
 from infctl_daemon.node.api_facts import Facts
 from infctl_daemon.node.claims import Claims
-from infctl_daemon.node.context import Context
+from infctl_daemon.node.context import Context, HubSettings
 from infctl_daemon.node.events import EventWriter
 from infctl_daemon.node.gpu_parts import GpuSettings
 from infctl_daemon.node.group_loop import GroupLoop, policy, recorded_policy
@@ -83,6 +83,7 @@ class Settings:
     log_level: str = "info"
     read_api: ReadApi = ReadApi()
     gpu: GpuSettings = GpuSettings()
+    hub: HubSettings = HubSettings()
     labels: dict[str, str] = field(default_factory=dict)
 
 
@@ -140,6 +141,7 @@ class Agent:
                 log=self._log,
                 containers=containers,
                 advertise=s.advertise,
+                hub=s.hub,
                 lease=lambda: self._membership.lease,
             )
             self._context.tally.drilled_at = state.node.drilled
@@ -219,8 +221,8 @@ class Agent:
     def _read_api(self) -> ReadApiServer:
         member = self._membership
 
-        def reached(url: str) -> None:
-            self._context.read_api = url
+        def reached(url: str, for_gateways: str) -> None:
+            self._context.read_api = for_gateways
             member.reached_at(url)
 
         facts = Facts(
@@ -229,7 +231,8 @@ class Agent:
         )  # fmt: skip
         facts.gpus = self._gpus
         facts.numbers = lambda: node_numbers(self._context, self._loops, member)
-        return ReadApiServer(self._settings.read_api, facts, self._log, reached)
+        s = self._settings
+        return ReadApiServer(s.read_api, facts, self._log, reached, s.address, s.engine_tls)
 
     async def _observe(self, observer: Observer) -> None:
         revision = await observer.list()

@@ -2,6 +2,9 @@
 
 Kept true: a port that is taken costs the API and not the supervision: it is said, and tried again. At most
 `MOST_CONNECTIONS` are open; one that asks nothing is closed.
+
+Where the API is on loopback and the engines are not, a second listener at the engines' address serves the routes that
+gateways need. Those take a launch's engine key, so the listener uses the engines' certificate if they have one.
 """
 
 from __future__ import annotations
@@ -13,7 +16,9 @@ from collections.abc import Callable
 
 from aiohttp import web
 
+from infctl.config.host_address import LOOPBACK, in_url, is_loopback
 from infctl.config.read_api import ReadApi
+from infctl.ports.tls import TlsFiles
 from infctl_daemon.node.api_facts import Facts
 from infctl_daemon.node.api_routes import Routes
 from infctl_daemon.runtime.bearer import Token
@@ -27,20 +32,14 @@ KEEP_ALIVE = 15.0
 RETRY = 5.0
 
 
-class ReadApiServer:
-    """`reached(url)` is called in the loop once it listens, with the address for others."""
+class _Listener:
+    """One listening socket. `url` is "" until it listens."""
 
-    def __init__(self, api: ReadApi, facts: Facts, log: Logger, reached: Callable[[str], None]) -> None:
-        """Raises ConfigError."""
-        self._api = api
-        self._facts = facts
-        self._log = log
-        self._reached = reached
-        self._tls = ServerTls(api.tls, log, "the read API") if api.tls else None
-        self._door = Door(MOST_CONNECTIONS, FIRST_WORD, self._tls)
-        routes = Routes(facts, Token(api.token_file, log), log, self._door.heard)
+    def __init__(self, app: Callable[[Door], web.Application], tls: ServerTls | None) -> None:
+        self._tls = tls
+        self._door = Door(MOST_CONNECTIONS, FIRST_WORD, tls)
         self._runner = web.AppRunner(
-            routes.app(),
+            app(self._door),
             access_log=None,
             handler_cancellation=True,
             shutdown_timeout=0.5,
@@ -48,54 +47,23 @@ class ReadApiServer:
             lingering_time=1.0,
         )
         self._server: asyncio.Server | None = None
+        self.port = 0
+        self.url = ""
 
-    async def open(self) -> bool:
-        """Try to listen; False, and said in the log, where that cannot be."""
+    async def open(self, host: str, port: int, advertise: str = "") -> None:
+        """Raises OSError."""
         if self._runner.server is None:
             await self._runner.setup()
-        api = self._api
-        try:
-            self._server = await asyncio.get_running_loop().create_server(
-                self._door.opened(self._runner.server),
-                "127.0.0.1" if api.host == "localhost" else api.host,
-                api.port,
-                ssl=self._tls.context if self._tls else None,
-                ssl_handshake_timeout=5.0 if self._tls else None,
-                ssl_shutdown_timeout=1.0 if self._tls else None,
-            )
-        except OSError as error:
-            taken = error.errno == errno.EADDRINUSE
-            self._log.error(
-                "the read API cannot listen: supervising without it, trying again",
-                listen=f"{api.host}:{api.port}",
-                why=str(error),
-                reason="PortTaken" if taken else "ReadApiUnavailable",
-                hint="choose another readApi.listen; port 0 takes a free one",
-            )
-            return False
-        url = self._url()
-        self._log.info("the read API listens", url=url)
-        if self._tls is None and not api.loopback:
-            hint = "tokens and engine output can be read on the way: give readApi.tls"
-            self._log.warning("the read API speaks plain HTTP to other hosts", url=url, hint=hint)
-        self._reached(url)
-        return True
-
-    async def run(self) -> None:
-        """Go on trying until it listens, then until cancelled. Whatever happens here ends nothing else."""
-        while self._server is None:
-            await asyncio.sleep(RETRY)
-            try:
-                await self.open()
-            except Exception:
-                self._log.exception("the read API failed to start")
-        await asyncio.Event().wait()
-
-    def _url(self) -> str:
-        assert self._server is not None
-        host, port = self._server.sockets[0].getsockname()[:2]
-        at = self._api.advertise or (f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
-        return f"{'https' if self._tls else 'http'}://{at}"
+        self._server = await asyncio.get_running_loop().create_server(
+            self._door.opened(self._runner.server),
+            host,
+            port,
+            ssl=self._tls.context if self._tls else None,
+            ssl_handshake_timeout=5.0 if self._tls else None,
+            ssl_shutdown_timeout=1.0 if self._tls else None,
+        )
+        host, self.port = self._server.sockets[0].getsockname()[:2]
+        self.url = f"{'https' if self._tls else 'http'}://{advertise or f'{in_url(host)}:{self.port}'}"
 
     async def close(self) -> None:
         if self._server is not None:
@@ -103,4 +71,74 @@ class ReadApiServer:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(2.0):
                 await self._runner.cleanup()
+
+
+class ReadApiServer:
+    """`reached(url, url for gateways)` is called in the loop whenever a listener has opened."""
+
+    def __init__(
+        self,
+        api: ReadApi,
+        facts: Facts,
+        log: Logger,
+        reached: Callable[[str, str], None],
+        engines_at: str = LOOPBACK,
+        engine_tls: TlsFiles | None = None,
+    ) -> None:
+        """Raises ConfigError."""
+        self._api = api
+        self._facts = facts
+        self._log = log
+        self._reached = reached
+        self._engines_at = engines_at
+        token = Token(api.token_file, log)
+        tls = ServerTls(api.tls, log, "the read API") if api.tls else None
+        self._main = self._gateways = _Listener(lambda door: Routes(facts, token, log, door.heard).app(), tls)
+        if api.loopback and not api.advertise and not is_loopback(engines_at):
+            own = TlsFiles(cert=engine_tls.cert, key=engine_tls.key) if engine_tls else None
+            tls = ServerTls(own, log, "the read API for gateways") if own else None
+            self._gateways = _Listener(lambda door: Routes(facts, token, log, door.heard).gateway_app(), tls)
+
+    async def open(self) -> bool:
+        """Try to open the listeners that are not open yet. Log a failure and return False."""
+        api, main, gateways = self._api, self._main, self._gateways
+        host = "127.0.0.1" if api.host == "localhost" else api.host
+        try:
+            if not main.url:
+                await main.open(host, api.port, api.advertise)
+                self._log.info("the read API listens", url=main.url)
+                if api.tls is None and not api.loopback:
+                    hint = "tokens and engine output can be read on the way: give readApi.tls"
+                    self._log.warning("the read API speaks plain HTTP to other hosts", url=main.url, hint=hint)
+                self._reached(main.url, main.url)
+            if not gateways.url:
+                host = self._engines_at
+                await gateways.open(host, main.port)
+                self._log.info("the routes for gateways listen", url=gateways.url)
+                self._reached(main.url, gateways.url)
+        except OSError as error:
+            taken = error.errno == errno.EADDRINUSE
+            self._log.error(
+                "the read API cannot listen: supervising without it, trying again",
+                listen=f"{host}:{main.port or api.port}",
+                why=str(error),
+                reason="PortTaken" if taken else "ReadApiUnavailable",
+                hint="choose another readApi.listen; port 0 takes a free one",
+            )
+            return False
+        return True
+
+    async def run(self) -> None:
+        """Go on trying until it listens, then until cancelled. Whatever happens here ends nothing else."""
+        while not self._gateways.url:
+            await asyncio.sleep(RETRY)
+            try:
+                await self.open()
+            except Exception:
+                self._log.exception("the read API failed to start")
+        await asyncio.Event().wait()
+
+    async def close(self) -> None:
+        for listener in {self._main, self._gateways}:
+            await listener.close()
         self._facts.close()

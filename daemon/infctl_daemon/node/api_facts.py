@@ -21,6 +21,7 @@ from infctl_daemon.node.api_here import Here, of_group, of_part
 from infctl_daemon.node.context import Context
 from infctl_daemon.node.endings import digest
 from infctl_daemon.node.group_loop import GroupLoop
+from infctl_daemon.node.launch import Launch
 from infctl_daemon.node.member_loop import MemberLoop
 from infctl_daemon.proc import ended as records
 from infctl_daemon.proc.ended import Ended
@@ -148,6 +149,10 @@ class Facts:
     def alive(self, group: str, launch: str) -> bool:
         """Whether it is the launch of its group and has not been ended."""
         return any(here.launch == launch and here.alive for here in self._here(group))
+
+    def current(self) -> list[Launch]:
+        """Return the latest launch of each group that this node owns."""
+        return [loop.executor.launch for loop in self._loops.values() if loop.executor.launch is not None]
 
     async def key_digest(self, group: str, launch: str) -> str:
         """What the key of a launch is compared with; "" where the launch, or its key, is not known here.

@@ -3,23 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from infctl.domain.ids import is_launch_id
+from infctl_daemon.engine.identity import file_digest
 from infctl_daemon.node.api_errors import ApiError, json_response, not_found, unauthorized
 from infctl_daemon.node.api_facts import Facts
 from infctl_daemon.node.api_gpus import GpuLook
 from infctl_daemon.node.api_incidents import Incidents
 from infctl_daemon.node.api_logs import LogReader
+from infctl_daemon.node.endings import digest as digest_of
 from infctl_daemon.runtime.bearer import Token, bearer, same
 from infctl_daemon.runtime.exposition import metrics_response
 from infctl_daemon.runtime.log import Logger
 
 DEADLINE = 10.0
+LAUNCH = "/v1/groups/{group}/launches/{launch}"
 
 
 class Routes:
@@ -33,11 +38,18 @@ class Routes:
         self._incidents = Incidents(facts)
         self._seen = seen
 
-    def app(self) -> web.Application:
+    def gateway_app(self) -> web.Application:
+        """Build an application with only the routes that take a launch's engine key."""
         app = web.Application(middlewares=[self._guarded], client_max_size=1024)
-        launch = "/v1/groups/{group}/launches/{launch}"
-        # these say nothing that needs a token, or are asked by those who have a key instead
-        for path, handler in (("/health", self.health), ("/ready", self.ready), (f"{launch}/serving", self.serving)):
+        app.router.add_get(f"{LAUNCH}/serving", self.serving)
+        app.router.add_get("/v1/tokenizers/{digest}", self.tokenizer)
+        app.on_response_prepare.append(self._signed)
+        return app
+
+    def app(self) -> web.Application:
+        """Build an application with every route."""
+        app = self.gateway_app()
+        for path, handler in (("/health", self.health), ("/ready", self.ready)):  # these need no token
             app.router.add_get(path, handler)
         for path, closed in (
             ("/v1/status", self.status), ("/v1/groups/{group}/launches", self.launches), ("/metrics", self.metrics)
@@ -47,8 +59,7 @@ class Routes:
         told_of = (("/v1/incidents", saved.listed), (one, saved.one), (f"{one}/bundle", saved.bundle))
         for path, told in (("/v1/gpus", GpuLook(self._facts).look), *told_of):
             app.router.add_get(path, self._with_token(told))
-        app.router.add_get(f"{launch}/log", self._with_token(self.log))
-        app.on_response_prepare.append(self._signed)
+        app.router.add_get(f"{LAUNCH}/log", self._with_token(self.log))
         return app
 
     async def _signed(self, request: web.Request, response: web.StreamResponse) -> None:
@@ -129,6 +140,20 @@ class Routes:
         if not same(bearer(request.headers), digest):
             raise unauthorized("the key is not that of this launch")
         return json_response(await self._facts.serving(group, launch))
+
+    async def tokenizer(self, request: web.Request) -> web.StreamResponse:
+        """Send the tokenizer.json of the launch whose engine key is presented."""
+        key = bearer(request.headers)
+        launch = next((one for one in self._facts.current() if same(key, digest_of(one.api_key))), None)
+        if launch is None:
+            raise unauthorized("the key is not that of a launch on this node")
+        model, wanted = launch.model, request.match_info["digest"]
+        if model is None or model.tokenizer_digest != wanted:
+            raise not_found(f"launch {launch.name} has another tokenizer")
+        with contextlib.suppress(OSError):
+            if await self._facts.in_thread(file_digest, Path(model.tokenizer)) == wanted:
+                return web.FileResponse(model.tokenizer, headers={"content-type": "application/json"})
+        raise not_found(f"{model.tokenizer} was changed or removed after the launch started")
 
     @staticmethod
     def _launch_of(request: web.Request) -> tuple[str, str]:

@@ -43,6 +43,14 @@ class GpuDoubt:
     finding: str = ""
 
 
+@dataclass(frozen=True, slots=True)
+class HubSettings:
+    """`hub` of node.yaml."""
+
+    cache_dir: str = ""
+    token_file: Path | None = None
+
+
 @dataclass(slots=True)
 class Context:
     """Made once by the agent."""
@@ -74,8 +82,9 @@ class Context:
     stalled: dict[str, bool] = field(default_factory=dict)
     gpu_doubts: dict[str, GpuDoubt] = field(default_factory=dict)  # by launch
     gpus: Gpus = field(default_factory=NoGpus)
+    hub: HubSettings = HubSettings()
     advertise: str = ""  # gateways reach our engines there; "": where they listen
-    read_api: str = ""  # the URL that others reach our read-only API by; "" while it does not listen
+    read_api: str = ""  # the URL that gateways reach our read-only API by; "" while it does not listen
     _writes: set[asyncio.Task[None]] = field(default_factory=set)
 
     def record_soon(self, work: Coroutine[Any, Any, None]) -> None:

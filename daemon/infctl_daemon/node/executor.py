@@ -19,7 +19,7 @@ from infctl.store.codec import BadRecord
 from infctl.store.records import FaultNotice
 from infctl_daemon.engine import roles
 from infctl_daemon.engine.warmup import Warmup
-from infctl_daemon.node import endings, hosts
+from infctl_daemon.node import download, endings, hosts
 from infctl_daemon.node import launch as launches
 from infctl_daemon.node.adopt import Lost, adopt
 from infctl_daemon.node.context import Context
@@ -164,8 +164,11 @@ class Executor:
     async def _spawn_launch(self, name: str) -> None:
         launch = self._current(name)
         self._wait(hosts.waits_its_turn(self._context, launch))
+        timer = ev.SetTimer("load", name, launch.spec.restart.load_deadline)
         try:
-            pid = await launches.start(self._context, launch, lambda one: self._exited(launch, one))
+            pid = await download.start(
+                self._context, launch, lambda one: self._exited(launch, one), lambda: self.start(timer), self._wait
+            )
         except StartFailed as error:
             self._post(ev.SpawnFailed(name, error.message, _start_cause(error)))
             return

@@ -72,8 +72,8 @@ def left(context: Context, launch: str) -> list[str]:
     return sorted(node for node in context.world.parts.get(launch, {}) if node != context.node)
 
 
-def waiting(context: Context, launch: Launch) -> str:
-    """What of the other hosts has not loaded, as words; "" when all have."""
+def waiting(context: Context, launch: Launch, wanted: Collection[str] = (LOADED,)) -> str:
+    """Describe the hosts, other than the owner, whose part is in none of the `wanted` states; "" if there is none."""
     known = context.world.parts.get(launch.name, {})
     words = []
     for node in others(launch):
@@ -81,7 +81,7 @@ def waiting(context: Context, launch: Launch) -> str:
         if part is None:
             there = node in context.world.nodes
             words.append(f"{node} has not begun" if there else f"no daemon is registered on {node}")
-        elif part.state != LOADED:
+        elif part.state not in wanted:
             words.append(f"{node} is {part.state}" + (f" ({part.message})" if part.message else ""))
     return ", ".join(words)
 

@@ -131,6 +131,7 @@ def writable(gateway: bool, config: Path | None) -> str:
     else:
         node = load_config(NodeConfig, config) if config else NodeConfig()
         asked = {node.state_dir: "/var/lib/infctl/node", node.run_dir: "/run/infctl/node"}
+        asked[node.hub.cache_dir] = ""
     return "".join(f" {quoted(Path(path))}" for path, usual in asked.items() if path != usual)
 
 

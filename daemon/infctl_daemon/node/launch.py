@@ -13,7 +13,7 @@ import os
 import secrets
 import signal
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -67,6 +67,8 @@ class Launch:
     plan: LaunchPlan | None = None  # of a launch over several hosts; made by the owner
     lease: int = 0  # the node's, when the generation was taken
     api_key: str = field(default_factory=_new_key)
+    commit: str = ""  # where modelPath is a Hugging Face id: the pool's commit,
+    snapshot: str = ""  # and the local folder that holds it
     model: Identity | None = None
     address: str = LOOPBACK
     port: int = 0
@@ -125,12 +127,19 @@ def tree_of(context: Context, launch: Launch, main: Ident, on_exit: Callable[[Wa
     return tree
 
 
-async def start(context: Context, launch: Launch, on_exit: Callable[[Watched], None]) -> int:
+async def start(
+    context: Context,
+    launch: Launch,
+    on_exit: Callable[[Watched], None],
+    before_spawn: Callable[[], Awaitable[None]] | None = None,
+) -> int:
     """Start the processes; returns the main one's pid. Raises StartFailed, also when the launch was ended meanwhile."""
     try:
         if not await context.turns.enter(launch.spec.name, launch.name, lambda: launch.ending):
             raise StartFailed(TOO_LATE)
         command = await prepare(context, launch)
+        if before_spawn is not None:
+            await before_spawn()
         if launch.ending:
             raise StartFailed(TOO_LATE)
         env = spawn.scrubbed_env(os.environ, command.env)

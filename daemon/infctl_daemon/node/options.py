@@ -15,6 +15,7 @@ from infctl.domain.errors import ConfigError
 from infctl.domain.ids import check_name
 from infctl_daemon.node.agent import Settings
 from infctl_daemon.node.api_options import read_api
+from infctl_daemon.node.context import HubSettings
 from infctl_daemon.node.gpu_parts import GpuSettings
 from infctl_daemon.runtime.etcd_options import add_etcd_options, find_etcd
 
@@ -103,6 +104,7 @@ def find_settings(args: argparse.Namespace) -> Settings:
     return replace(
         found,
         labels=config.labels,
+        hub=HubSettings(config.hub.cache_dir, Path(config.hub.token_file) if config.hub.token_file else None),
         engine_tls=check_files(config.engine_tls.files(), "engineTls", "TLS of engines"),
         limits=config.limits,
         container=None if config.container == "auto" else config.container,

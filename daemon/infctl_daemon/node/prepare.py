@@ -12,6 +12,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import msgspec
+
 from infctl.domain.errors import StartFailed
 from infctl.domain.model import Role
 from infctl.store.records import GroupSpec, LaunchPlan
@@ -38,7 +40,7 @@ def key_path(context: Context, launch: str) -> Path:
 
 async def prepare(context: Context, launch: Launch) -> command_line.Command:
     """Everything that can be refused before a process exists. Raises StartFailed or ConfigError with the reason."""
-    spec = launch.spec
+    spec = msgspec.structs.replace(launch.spec, model_path=launch.snapshot or launch.spec.model_path)
     if why := unsupported(spec):
         raise StartFailed(why)
     if spec.python and not os.access(spec.python, os.X_OK):
@@ -119,6 +121,7 @@ def _plan(launch: Launch, rendezvous: int) -> None:
         spec=launch.spec,
         served_model=launch.pool.model,
         revision=launch.model.revision,
+        commit=launch.commit,
         leader=launch.address,
         rendezvous=rendezvous,
         url=launch.url,
