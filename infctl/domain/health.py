@@ -1,17 +1,15 @@
 """The health of a serving launch in three layers: `step(health, event, now) -> (health, effects)`.
 
-    layer      asks                               bad means                           class of evidence (R6)
-    process    /v1/loads answers                  the HTTP event loop is blocked      -
-               its stamps move                    the scheduler stands still          progress
-    model      /ready, weights, ranks             the engine says so itself           -  (never a reason to kill)
-    canary     a few tokens, compared             silent: the data path is blocked    data path
-    (told)     rank keys of the other hosts       one went: its daemon, or the host   membership
-                                                  wrong: it serves nonsense           -
+    layer      checks                          a failure means
+    process    /v1/loads answers               the HTTP event loop is blocked
+               its timestamps advance          the scheduler is stalled
+    model      /ready, weights, ranks          the engine itself reports a problem
+    canary     a few tokens, compared          no answer: output is stalled; a wrong one: it serves nonsense
 
-Kept true: one class takes the launch out of routing and kills nothing; two classes end it, after a last look at the
-heartbeat, and so does a second wrong answer; a canary that was shed is no verdict, nor is one that waits behind other
-requests; while half of four or more groups look bad, nothing is withdrawn and nothing ends (R6). Each layer asks on
-its own interval with its own timeout and thresholds, never twice at once.
+Invariants (R6, ADR 12): a failed check only changes routing. The launch ends at once on independent proof: a second
+wrong answer, a lost host together with a stall, or a rank stopped by a signal. A stall alone ends it after
+`policy.hang` seconds. A canary that was shed, or that timed out while the engine worked or was stalled, is no verdict.
+While half of four or more groups look bad, nothing is withdrawn. Each layer has at most one check in flight.
 """
 
 from __future__ import annotations
@@ -19,10 +17,10 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from infctl.domain import health_events as ev
-from infctl.domain.causes import Cause, Evidence, Kind, classify
+from infctl.domain.causes import Cause
 from infctl.domain.health_events import HealthEffect, HealthEvent, Layer, Reason
 from infctl.domain.model import Limits
-from infctl.domain.progress import Progress
+from infctl.domain.progress import STOPPED_SECONDS, Progress, Stopped
 from infctl.domain.restart import chance
 
 CONFIRMING = 2  # wrong answers that end a launch, right ones that clear the first
@@ -41,7 +39,9 @@ class LayerPolicy:
 
 @dataclass(frozen=True, slots=True)
 class HealthPolicy:
-    """`exact`: the engine promises the same tokens whatever else it serves. `room`: requests it runs at once."""
+    """`exact`: the engine promises the same tokens whatever else it serves. `room`: requests it runs at once.
+    `hang`: seconds of stall after which the launch ends.
+    """
 
     process: LayerPolicy = LayerPolicy(interval=1.0, timeout=0.5, jitter=0.0, failures=3)
     model: LayerPolicy = LayerPolicy(interval=10.0, timeout=1.0, failures=2)
@@ -49,13 +49,14 @@ class HealthPolicy:
     stall: float = 2.0
     exact: bool = False
     room: int = 1
+    hang: float = 300.0
 
     def of(self, layer: Layer) -> LayerPolicy:
         return {Layer.PROCESS: self.process, Layer.MODEL: self.model, Layer.CANARY: self.canary}[layer]
 
 
-def policy_of(limits: Limits, *, exact: bool, room: int) -> HealthPolicy:
-    """Everything in measure with the poll and the stall time of the cluster."""
+def policy_of(limits: Limits, *, exact: bool, room: int, hang: float) -> HealthPolicy:
+    """Derive intervals and timeouts from the cluster's poll interval and stall time."""
     poll, stall = limits.loads_poll, limits.stall
     default = HealthPolicy()
     return HealthPolicy(
@@ -65,6 +66,7 @@ def policy_of(limits: Limits, *, exact: bool, room: int) -> HealthPolicy:
         stall=stall,
         exact=exact,
         room=room,
+        hang=hang,
     )
 
 
@@ -95,10 +97,12 @@ class Streak:
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """One launch. `second`: the other class of evidence, while the heartbeat has the last word. `told`: the doubt that
-    was last said, None for none. `busy_at`, `full_at`: when it was last seen with other requests, with no room.
-    `answered`: suspicions after which our own question was answered rightly; they count no more. `lost`: hosts whose
-    part the store does not have."""
+    """One launch. `told`: the reason last reported to routing, None for none. `lost`: hosts whose rank key is missing.
+
+    Times: when the engine was last seen with other requests (`busy_at`), without room (`full_at`), with its `work`
+    counter rising (`worked_at`), and answering a canary (`answered_at`). `silent_since`: the first of the canary
+    timeouts in a row that counted.
+    """
 
     launch: str
     policy: HealthPolicy = HealthPolicy()
@@ -108,8 +112,11 @@ class Health:
     progress: Progress = Progress(stall=2.0)
     suspected: tuple[ev.Suspicion, ...] = ()
     lost: tuple[str, ...] = ()
-    answered: tuple[ev.Suspicion, ...] = ()
-    second: str = ""
+    stopped: Stopped = Stopped()
+    work: float = 0.0
+    worked_at: float | None = None
+    answered_at: float = 0.0
+    silent_since: float | None = None
     wrong: int = 0
     busy_at: float | None = None
     full_at: float | None = None
@@ -132,9 +139,10 @@ def step(health: Health, event: HealthEvent, now: float) -> Step:
     effects: tuple[HealthEffect, ...] = ()
     match event:
         case ev.Began():
-            return _ask(health, Layer.PROCESS, *(_wait(health, layer) for layer in (Layer.MODEL, Layer.CANARY)))
+            health, effects = _ask(health, now, Layer.PROCESS)
+            return health, (*effects, _wait(health, Layer.MODEL), _wait(health, Layer.CANARY))
         case ev.Due(layer):
-            health, effects = _ask(health, layer)
+            health, effects = _ask(health, now, layer)
         case ev.Polled():
             health, effects = _polled(health, event, now)
         case ev.ModelSeen(problem, why):
@@ -142,63 +150,76 @@ def step(health: Health, event: HealthEvent, now: float) -> Step:
             seen = health.model.failed(policy, problem, why) if problem else _pass(health, Layer.MODEL, Reason.SERVES)
             health, effects = _answered(replace(health, model=seen), Layer.MODEL)
         case ev.CanaryAnswered():
-            health, effects = _canary(health, event, now)
+            health, effects = _canary(replace(health, answered_at=now, silent_since=None), event, now)
         case ev.CanaryShed():
-            health, effects = _answered(health, Layer.CANARY)
+            health, effects = _answered(replace(health, answered_at=now, silent_since=None), Layer.CANARY)
         case ev.Unasked(layer):
             health, effects = _answered(health, layer)
         case ev.CanarySilent(why):
             health, effects = _silent(health, why, now)
         case ev.Suspected(by):
-            news = replace(health, suspected=by, answered=tuple(s for s in health.answered if s in by))
-            if not set(by) <= set(health.suspected):
-                # a gateway lost it: look at both ends of the path now
-                news, first = _ask(news, Layer.PROCESS)
-                news, then = _ask(news, Layer.CANARY)
-                effects = (*first, *then)
-            health = _confirm(news, _data_path(news), now)
+            layers = (Layer.PROCESS, Layer.CANARY) if set(by) - set(health.suspected) else ()
+            health, effects = _ask(replace(health, suspected=by), now, *layers)
         case ev.HostsSeen(lost):
-            news = replace(health, lost=lost)
-            if set(lost) - set(health.lost):
-                # is it only the host's daemon that is away, or does the engine feel it?
-                news, first = _ask(news, Layer.PROCESS)
-                news, then = _ask(news, Layer.CANARY)
-                effects = (*first, *then)
-            health = _confirm(news, _membership(news), now)
+            layers = (Layer.PROCESS, Layer.CANARY) if set(lost) - set(health.lost) else ()
+            health, effects = _ask(replace(health, lost=lost), now, *layers)
     return _judge(health, effects, now)
 
 
 def _polled(health: Health, event: ev.Polled, now: float) -> Step:
-    policy = health.policy.process
     if event.stamps is None:
-        process = health.process.failed(policy, Reason.LOOP_SILENT, event.why)
+        process = health.process.failed(health.policy.process, Reason.LOOP_SILENT, event.why)
     else:
         process = _pass(health, Layer.PROCESS, Reason.ANSWERS)
     ours = 1 if health.canary.asking else 0
     others = event.running + event.waiting - ours
     full = event.waiting > ours or others >= health.policy.room or (event.cramped and others > 0)
-    before = health.second
+    progress = health.progress.polled(event.stamps, now, event.why)
+    # the engine's counter leaves out decode steps that take seconds
+    worked = not progress.unmoved and (event.work != health.work or event.running > ours)
     health = replace(
         health,
         process=process,
-        progress=health.progress.polled(event.stamps, now, event.why, event.busy),
+        progress=progress,
+        stopped=health.stopped.seen(event.stopped, now),
+        work=event.work if worked else health.work,
+        worked_at=now if worked else health.worked_at,
         busy_at=now if others > 0 else health.busy_at,
         full_at=now if full else health.full_at,
         hold=event.hold,
     )
-    health, effects = _answered(health, Layer.PROCESS)
-    if not health.progress.suspect(now):
-        return replace(health, second=""), effects
-    if before:
-        if health.hold:
-            return health, effects
-        both = Evidence(bad=frozenset({Kind.PROGRESS, Kind.DATA_PATH}))
-        return _end(health, classify(both), f"{health.progress.evidence(now)}; {before}")
-    health = _confirm(health, _data_path(health) or _membership(health), now)
-    if health.second:
-        return health, (*effects, ev.Wait(Layer.PROCESS, 0.0))
-    health, asked = _ask(health, Layer.CANARY)
-    return health, (*effects, *asked)
+    if evidence := _hung(health, now):
+        return _end(health, Cause.HANG, evidence)
+    return _answered(health, Layer.PROCESS)
+
+
+def _hung(health: Health, now: float) -> str:
+    """Return the evidence that ends the launch after a poll, or "" if there is none."""
+    progress = health.progress
+    stall = progress.evidence(now) if progress.suspect(now) else ""
+    if stopped := health.stopped.evidence(now):
+        return "; ".join(filter(None, (stall, stopped)))
+    if stall and health.lost and not health.hold:
+        return f"{stall}; {_membership(health)}"
+    deadline = kill_deadline(health, now)
+    if deadline is None or now < deadline:
+        return ""
+    what = stall or f"no canary answer ({health.canary.why})"
+    return f"{what}; the hang deadline of {health.policy.hang:g} s has passed"
+
+
+def kill_deadline(health: Health, now: float) -> float | None:
+    """Return when the launch will be ended unless it recovers; None if it is not stalled."""
+    deadlines = [health.stopped.since + STOPPED_SECONDS] if health.stopped.ranks else []
+    if health.progress.suspect(now):
+        # if polls of many groups get no answer, the fault may be this daemon's
+        if (since := health.progress.moved_at) is not None and not (health.hold and health.process.failures):
+            if len(health.progress.stamps) <= 1:  # of several replicas, another one may have answered
+                since = max(since, health.answered_at)
+            deadlines.append(since + health.policy.hang)
+    elif health.silent_since is not None and not health.canary.good and not health.hold:
+        deadlines.append(health.silent_since + health.policy.hang)
+    return min(deadlines, default=None)
 
 
 def _canary(health: Health, event: ev.CanaryAnswered, now: float) -> Step:
@@ -210,41 +231,27 @@ def _canary(health: Health, event: ev.CanaryAnswered, now: float) -> Step:
         needed = CONFIRMING if health.wrong else health.policy.canary.successes
         canary = health.canary.passed(needed, Reason.RIGHT)
         wrong = 0 if canary.good else health.wrong
-        return _answered(replace(health, canary=canary, wrong=wrong, answered=health.suspected), Layer.CANARY)
+        return _answered(replace(health, canary=canary, wrong=wrong), Layer.CANARY)
     wrong = health.wrong + 1
     canary = replace(health.canary, good=False, reason=Reason.WRONG, why=event.why, successes=0, failures=wrong)
     health = replace(health, wrong=wrong, canary=canary)
     if wrong >= CONFIRMING and not health.hold:
-        seen = Evidence(wrong_answer=True)
-        return _end(health, classify(seen), f"{wrong} wrong answers while serving: {event.why}")
+        return _end(health, Cause.CANARY_FAILED, f"{wrong} wrong answers while serving: {event.why}")
     return _answered(health, Layer.CANARY)
 
 
 def _silent(health: Health, why: str, now: float) -> Step:
-    if health.progress.suspect(now):
-        health = _confirm(health, f"canary: {why}", now)
-        health, effects = _answered(health, Layer.CANARY)
-        health, asked = _ask(health, Layer.PROCESS)
-        return health, (*effects, *asked)
-    if health.canary.reason is not Reason.WRONG and not _lately(health, health.full_at, now):
-        canary = health.canary.failed(health.policy.canary, Reason.CANARY_SILENT, why)
-        health = replace(health, canary=canary)
-        if health.lost and not canary.good and not health.hold:
-            both = Evidence(bad=frozenset({Kind.MEMBERSHIP, Kind.DATA_PATH}))
-            return _end(health, classify(both), f"{_membership(health)}; canary: {why}")
+    """Count a canary timeout only if the scheduler is alive and has nothing else to do."""
+    recently = now - health.policy.canary.timeout / 2  # the canary's own work is done before that
+    working = health.worked_at is not None and health.worked_at > recently
+    stalled = health.progress.moved_at is None or health.progress.moved_at <= recently
+    if working or stalled or _lately(health, health.full_at, now) or health.canary.reason is Reason.WRONG:
+        return _answered(replace(health, silent_since=None), Layer.CANARY)
+    canary = health.canary.failed(health.policy.canary, Reason.CANARY_SILENT, why)
+    health = replace(health, canary=canary, silent_since=now if health.silent_since is None else health.silent_since)
+    if health.lost and not canary.good and not health.hold:
+        return _end(health, Cause.HOST_LOST, f"{_membership(health)}; canary: {why}")
     return _answered(health, Layer.CANARY)
-
-
-def _confirm(health: Health, second: str, now: float) -> Health:
-    """A second class counts only while the first stands."""
-    if not second or health.second or not health.progress.suspect(now):
-        return health
-    return replace(health, second=second)
-
-
-def _data_path(health: Health) -> str:
-    open_ones = [f"{s.gateway} saw {s.kind}" for s in health.suspected if s not in health.answered]
-    return "data path: " + ", ".join(open_ones) if open_ones else ""
 
 
 def _membership(health: Health) -> str:
@@ -273,13 +280,18 @@ def _with(health: Health, layer: Layer, streak: Streak) -> Health:
             return replace(health, canary=streak)
 
 
-def _ask(health: Health, layer: Layer, *more: HealthEffect) -> Step:
-    """Ask unless the question is on its way already."""
-    streak = _of(health, layer)
-    if streak.asking:
-        return health, more
-    asked = _with(health, layer, replace(streak, asking=True, turn=streak.turn + 1))
-    return asked, (ev.Ask(layer, health.policy.of(layer).timeout), *more)
+def _ask(health: Health, now: float, *layers: Layer) -> Step:
+    """Start a check of each layer that has none in flight."""
+    effects = []
+    for layer in layers:
+        streak, timeout = _of(health, layer), health.policy.of(layer).timeout
+        if streak.asking:
+            continue
+        if layer is Layer.CANARY and health.progress.suspect(now):
+            timeout = max(timeout, health.policy.hang)  # canaries that time out would fill the engine's queue
+        health = _with(health, layer, replace(streak, asking=True, turn=streak.turn + 1))
+        effects.append(ev.Ask(layer, timeout))
+    return health, tuple(effects)
 
 
 def _answered(health: Health, layer: Layer) -> Step:

@@ -34,8 +34,8 @@ class Reason(StrEnum):
     HOST_LOST = "HostLost"
 
 
-# it seems to stand still and may only be busy; everything else says that what it gives is no good
-MAY_BE_BUSY = frozenset({Reason.LOOP_SILENT, Reason.STANDS_STILL})
+# slowness can cause these, so the endpoint stays the pool's last resort; any other reason takes it out of routing
+MAY_BE_BUSY = frozenset({Reason.LOOP_SILENT, Reason.STANDS_STILL, Reason.CANARY_SILENT})
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,8 +54,9 @@ class Due:
 class Polled:
     """One `/v1/loads`: the schedulers' stamps, None without an answer (`why`). Requests include a canary on its way.
 
-    `hold`: at least half of four or more groups look bad at this moment (R6). `busy`: seconds that the schedulers have
-    spent in prefill since they began. `cramped`: a decode worker whose memory has no room for what waits there.
+    `hold`: at least half of four or more groups look bad at this moment (R6). `cramped`: a decode worker's memory has
+    no room for what waits there. `work`: a counter that rises with every prefill and decode step. `stopped`: title and
+    CPU time of each rank in state T.
     """
 
     stamps: tuple[float, ...] | None
@@ -63,8 +64,9 @@ class Polled:
     waiting: int = 0
     why: str = ""
     hold: bool = False
-    busy: float | None = None
     cramped: bool = False
+    work: float = 0.0
+    stopped: tuple[tuple[str, int], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +93,7 @@ class CanaryShed:
 
 @dataclass(frozen=True, slots=True)
 class Unasked:
-    """We could not even ask: nothing is known of the engine by that."""
+    """The check gave no result, which says nothing about the engine."""
 
     layer: Layer
 
@@ -149,7 +151,7 @@ class Wait:
 
 @dataclass(frozen=True, slots=True)
 class Doubt:
-    """One class of evidence: no new work."""
+    """A check fails: new requests avoid the launch."""
 
     reason: Reason
     why: str
@@ -162,7 +164,7 @@ class Trust:
 
 @dataclass(frozen=True, slots=True)
 class End:
-    """The launch is over: two classes of evidence, or two wrong answers. Said once."""
+    """End the launch: there is independent proof of a fault, or the hang deadline has passed. Emitted once."""
 
     cause: Cause
     evidence: str

@@ -1,51 +1,40 @@
-"""Judges one engine's heartbeat: moved, or unmoved for so long (class *progress* of R6). Pure.
+"""Tracks an engine's heartbeat, and its ranks that a signal has stopped (R6). Pure.
 
-The stamps are the engine's own clock, so they are only compared with each other. A poll that got no answer counts as
-unmoved. One unmoved poll proves nothing (idle engines beat about once a second, and a watcher that was frozen itself
-finds an old stamp once), so two are the least. A step that reads a chunk of long prompts may take seconds without a
-stamp: an engine that was seen to need them is given half as much again.
+The timestamps come from the engine's own clock, so they are only compared with each other. A poll without an answer
+counts as no progress. One such poll proves nothing: idle engines beat about once a second, and a daemon that was paused
+itself finds an old timestamp once.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-FORGET = 0.99  # of the longest step, with each movement: about a minute for half of it
-MOST = 15.0  # seconds that no step is waited for
+STOPPED_SECONDS = 10.0
 
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """`stall` seconds without movement, over at least two polls, make the engine suspect. `busy` is its own count of
-    seconds in prefill, `longest` the most that was added to it between two movements.
-    """
+    """`stall` seconds without progress, over at least two polls, make the engine suspect."""
 
     stall: float
     stamps: tuple[float, ...] = ()
     moved_at: float | None = None
     unmoved: int = 0
     why: str = ""
-    busy: float | None = None
-    longest: float = 0.0
 
-    def polled(
-        self, stamps: tuple[float, ...] | None, now: float, why: str = "", busy: float | None = None
-    ) -> Progress:
-        """After one poll: the stamps, or None and the reason when there was no answer. All ranks must have moved."""
+    def polled(self, stamps: tuple[float, ...] | None, now: float, why: str = "") -> Progress:
+        """Update with one poll's timestamps, or None and the reason without an answer. All ranks must have advanced."""
         if stamps and _all_moved(stamps, self.stamps):
-            step = busy - self.busy if busy is not None and self.busy is not None else 0.0
-            longest = max(step, self.longest * FORGET)
-            return replace(self, stamps=stamps, moved_at=now, unmoved=0, why="", busy=busy, longest=longest)
+            return replace(self, stamps=stamps, moved_at=now, unmoved=0, why="")
         return replace(
             self,
             moved_at=now if self.moved_at is None else self.moved_at,
             unmoved=self.unmoved + 1,
-            why=why or "/v1/loads: the scheduler's time stamp stands still",
+            why=why or "/v1/loads: the scheduler's timestamp does not advance",
         )
 
     def suspect(self, now: float) -> bool:
-        patience = max(self.stall, min(MOST, 1.5 * self.longest))
-        return self.unmoved >= 2 and self.moved_at is not None and now - self.moved_at >= patience
+        return self.unmoved >= 2 and self.moved_at is not None and now - self.moved_at >= self.stall
 
     def evidence(self, now: float) -> str:
         still = now - self.moved_at if self.moved_at is not None else 0.0
@@ -54,3 +43,22 @@ class Progress:
 
 def _all_moved(now: tuple[float, ...], before: tuple[float, ...]) -> bool:
     return len(now) != len(before) or all(a != b for a, b in zip(now, before, strict=True))
+
+
+@dataclass(frozen=True, slots=True)
+class Stopped:
+    """Ranks, as (title, CPU time), that have been in state T and have used no CPU since `since`."""
+
+    ranks: tuple[tuple[str, int], ...] = ()
+    since: float = 0.0
+
+    def seen(self, ranks: tuple[tuple[str, int], ...], now: float) -> Stopped:
+        """Update with the ranks that are stopped now. One that ran in between, as under a CPU limiter, starts over."""
+        still = tuple(rank for rank in self.ranks if rank in ranks)
+        return Stopped(still, self.since) if still else Stopped(ranks, now)
+
+    def evidence(self, now: float) -> str:
+        """Describe the stopped ranks once they prove a hang; "" before that."""
+        if not self.ranks or now - self.since < STOPPED_SECONDS:
+            return ""
+        return f"stopped by a signal for {now - self.since:.0f} s: {', '.join(title for title, _ in self.ranks)}"

@@ -124,7 +124,7 @@ class AttemptBroken:
 
 @value
 class LaunchLost:
-    """A fault notice (FAULT) or two witnesses of a hang (FROZEN) concern every stream of `launch`.
+    """A fault notice (FAULT) or a stall (FROZEN) takes the stream off `launch`.
 
     `spends`: the move counts against the request's limit; not where another request is blamed for the end (R8).
     """
@@ -137,7 +137,7 @@ class LaunchLost:
 
 @value
 class Condemned:
-    """Engines end when they run this request, and it was alone on the last one (R8)."""
+    """The request crashes engines and was alone on the last one (R8), or it outlasted the hang deadline (R6)."""
 
     why: str
 

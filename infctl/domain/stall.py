@@ -1,9 +1,8 @@
-"""Is this worker frozen? Two witnesses are needed (docs/design.md).
+"""Detects stalled workers from a gateway (R6). Pure; `stall_policy` decides what becomes of their requests.
 
-A worker is frozen when none of its streams moved for the stall time *and* its scheduler's own heartbeat
-(`loads[].timestamp`) stood still for as long, or does not answer a probe asked for at that moment. A scheduler that
-prefills moves it once for each chunk, which may take more than a second. Streams that wait for their first
-token count as quiet, never as witnesses of progress; one that has moved clears the worker at once.
+A worker is stalled when none of its streams has had a token for the stall time, and its scheduler's heartbeat
+(`loads[].timestamp`) has not advanced for as long or does not answer a probe. A stalled worker may be frozen, or busy
+with one long step such as a prefill or a compile.
 """
 
 from __future__ import annotations
@@ -22,12 +21,13 @@ class StallVerdict(StrEnum):
 class WorkerPulse:
     """What one gateway saw of one launch. Times are monotonic seconds, heartbeats the worker's own numbers.
 
-    `heartbeat_at`: when the present one was first seen; it has stood still at least since then.
+    `heartbeat_at`: when the current heartbeat was first seen. `answered_at`: when a probe was last answered.
     """
 
     last_token: float
     heartbeat: float | None = None
     heartbeat_at: float = 0.0
+    answered_at: float = 0.0
     asked_at: float | None = None
     streams: int = 0
 
@@ -44,12 +44,13 @@ class WorkerPulse:
 
     def beat(self, value: float | None, now: float, stall: float) -> tuple[WorkerPulse, StallVerdict]:
         """A probe ended: `value` is the newest `loads[].timestamp`, None when it did not answer in time."""
+        pulse = self if value is None else replace(self, answered_at=now)
         if value is not None and value != self.heartbeat:
-            return replace(self, heartbeat=value, heartbeat_at=now, asked_at=None), StallVerdict.FINE
+            return replace(pulse, heartbeat=value, heartbeat_at=now, asked_at=None), StallVerdict.FINE
         silent_since_asked = self.asked_at is not None and self.last_token <= self.asked_at
-        if self.streams and silent_since_asked and (value is None or now - self.heartbeat_at >= stall):
-            return self, StallVerdict.FROZEN
-        return replace(self, asked_at=None), StallVerdict.FINE
+        if self.streams and silent_since_asked and now - self.heartbeat_at >= stall:
+            return pulse, StallVerdict.FROZEN
+        return replace(pulse, asked_at=None), StallVerdict.FINE
 
     def check(self, now: float, stall: float) -> StallVerdict:
         """Called at any time: has every stream been quiet for `stall` seconds?"""

@@ -171,6 +171,7 @@ def _group(s: Snapshot, name: str) -> m.GroupView:
             processes=status.processes if status else None,
             restarts=status.restarts if status else None,
             hosts=[_host_part(part) for part in host_parts(s, name)],
+            kill_at=(status.kill_at or None) if status else None,
             url=endpoint.url if endpoint else None,
             observed_spec=status.spec_revision == wanted if status and wanted and status.spec_revision else None,
             last_fault=FaultView(reason=faults[-1].reason, launch=faults[-1].launch, at=faults[-1].at)

@@ -102,6 +102,7 @@ class GroupStatusView(View, frozen=True, kw_only=True):
     `ready`: an endpoint is there that takes new requests. `ownerHeard`: the owner's lease is alive; where it is not,
     `phase` is of the past. `observedSpec`: the owner knows the newest spec. `hosts`: those of the registered launch,
     the owner first; empty for a group of one host. `pid` and `processes` are those of the owner's host.
+    `killAt`: when a stalled launch will be ended unless it recovers.
     """
 
     phase: str | None
@@ -120,6 +121,7 @@ class GroupStatusView(View, frozen=True, kw_only=True):
     url: str | None
     observed_spec: bool | None
     last_fault: FaultView | None
+    kill_at: str | None
     updated_at: str | None
 
 

@@ -1,17 +1,15 @@
-"""A group that is being drained while something speaks against its health: the drain has the last word on routing, one
-class of evidence still kills nothing, and two still end the launch, which then is what the drain wanted."""
+"""A group that is drained while a health check fails: the drain decides routing, a stall kills nothing, and a stopped
+rank still ends the launch, which completes the drain."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import re
 import signal
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import aiohttp
-import psutil
 import pytest
 
 from infctl.domain.health_events import Reason
@@ -47,10 +45,6 @@ async def busy(cluster: Cluster) -> AsyncIterator[None]:
         await asyncio.gather(task, return_exceptions=True)
 
 
-async def detokenizer(cluster: Cluster) -> psutil.Process:
-    return next(p for p in await cluster.tree("a") if re.search("detokenizer", " ".join(p.cmdline())))
-
-
 async def reason_is(cluster: Cluster, reason: str) -> bool:
     return (await cluster.status("a")).reason == reason
 
@@ -67,16 +61,16 @@ async def test_a_draining_group_in_doubt_stays_draining_and_is_not_ready_when_it
         async with busy(cluster):
             draining = asyncio.create_task(cluster.cli("drain", "group/a", "--yes", timeout=120))
             await until(lambda: state_is(cluster, "draining"), 20, "it is being drained")
-            frozen = await detokenizer(cluster)
+            frozen = (await cluster.tree("a"))[0]
             frozen.send_signal(signal.SIGSTOP)
-            await until(lambda: reason_is(cluster, Reason.CANARY_SILENT), 60, "its health is in doubt")
+            await until(lambda: reason_is(cluster, Reason.STANDS_STILL), 60, "its health is in doubt")
             assert await state_is(cluster, "draining"), "no doubt takes that back"
             assert await cluster.faults() == [] and not draining.done()
 
             code, out, err = await cluster.cli("undrain", "group/a")
             assert (code, out) == (0, "group/a undrained\n"), err
             await draining
-            await until(lambda: state_is(cluster, "unfit"), 10, "undrained, and no better for it")
+            await until(lambda: state_is(cluster, "suspect"), 10, "undrained, and no better for it")
             frozen.send_signal(signal.SIGCONT)
             await until(lambda: state_is(cluster, "ready"), 40, "it answers again")
         after = await cluster.endpoint("a")

@@ -103,20 +103,20 @@ async def test_wrong_tokens_while_serving_leave_routing_at_once_and_are_confirme
     assert second.generation == first.generation + 1
 
 
-async def test_one_class_of_evidence_stops_routing_and_kills_nothing(cluster: Cluster) -> None:
+async def test_silent_canaries_make_a_group_the_last_resort_and_kill_nothing(cluster: Cluster) -> None:
     """A frozen detokenizer: the scheduler moves on, and no answer comes out."""
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
     alive = len(cluster.noded.known("a").processes)
     os.kill(cluster.noded.pid("a", "detokenizer"), signal.SIGSTOP)
 
-    unfit = await endpoint_is(cluster, "unfit", seconds=40.0)
-    assert (unfit.launch, unfit.generation) == (first.launch, first.generation)
+    suspect = await endpoint_is(cluster, "suspect", seconds=40.0)
+    assert (suspect.launch, suspect.generation) == (first.launch, first.generation)
     ready = await condition(cluster, "Ready", "False")
     assert ready.reason == Reason.CANARY_SILENT
     assert (await condition(cluster, "Live", "True")).reason == Reason.ANSWERS, "liveness is another answer"
     shown = await cluster.status(phase="ready", reason=Reason.CANARY_SILENT)
-    assert shown.launch == first.launch
+    assert shown.launch == first.launch and shown.kill_at
     await asyncio.sleep(4.0)
     assert len(cluster.noded.alive()) == alive
     assert await cluster.store.get(cluster.keys.fault("a", first.launch)) is None
@@ -125,18 +125,6 @@ async def test_one_class_of_evidence_stops_routing_and_kills_nothing(cluster: Cl
     again = await endpoint_is(cluster, "ready")
     assert (again.launch, again.generation) == (first.launch, first.generation)
     await condition(cluster, "Ready", "True")
-
-
-async def test_a_long_prefill_is_no_failure(cluster: Cluster) -> None:
-    """It stands still for twice the stall time, with a canary waiting behind it."""
-    await cluster.apply(cluster.spec(engine_args=[*FAST, "--sim-prefill-rate", "200"]))
-    first = await cluster.ready()
-    status, answer = await ask(cluster, "/generate", generation(prompt=500, tokens=4))
-    assert status == 200 and len(answer["output_ids"]) == 4
-    assert health_steps(cluster, "Doubt"), "it was noticed"
-    again = await endpoint_is(cluster, "ready")
-    assert (again.launch, again.generation) == (first.launch, first.generation)
-    assert await cluster.store.get(cluster.keys.fault("a", first.launch)) is None
 
 
 async def test_a_frozen_rank_is_found_while_health_says_200(cluster: Cluster) -> None:

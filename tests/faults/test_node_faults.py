@@ -16,7 +16,7 @@ import pytest
 
 from infctl.store.codec import decode
 from infctl.store.intent_records import Hold
-from infctl.store.records import Drain, FaultNotice, Generation, KnownAnswer, LaunchRecord, Secret, Suspicion
+from infctl.store.records import Drain, FaultNotice, Generation, Health, KnownAnswer, LaunchRecord, Secret, Suspicion
 from infctl.store.stamp import now_text
 from infctl_daemon.engine import identity
 from infctl_daemon.engine.argv import MARK
@@ -91,9 +91,14 @@ async def test_the_engine_key_is_in_the_store_and_in_a_private_file_only(cluster
     assert secret.api_key in files[0].read_text()
 
 
-@pytest.mark.parametrize("victim", ["scheduler_TP1", "main"])
-async def test_a_frozen_process_is_a_hang_once_two_classes_of_evidence_agree(cluster: Cluster, victim: str) -> None:
-    await cluster.apply(cluster.spec())
+@pytest.mark.parametrize(
+    ("victim", "hang", "seconds", "evidence"),
+    [("scheduler_TP1", 300.0, 10, "stopped by a signal"), ("main", 4.0, 3, "hang deadline of 4 s")],
+)
+async def test_a_frozen_process_is_ended_as_a_hang(
+    cluster: Cluster, victim: str, hang: float, seconds: int, evidence: str
+) -> None:
+    await cluster.apply(cluster.spec(health=Health(hang=hang, warmup=False)))
     first = await cluster.ready()
     before = cluster.footprint()
 
@@ -101,17 +106,16 @@ async def test_a_frozen_process_is_a_hang_once_two_classes_of_evidence_agree(clu
     os.kill(cluster.noded.pid("a", victim), signal.SIGSTOP)
     notice = await cluster.fault(first.launch, seconds=20.0)
 
-    # stalled for 1.2 s, then a canary of its own that must be silent twice
-    assert notice.at_ms - frozen_ms > 1200
+    assert notice.at_ms - frozen_ms > 1000 * (seconds - 1)
     assert notice.reason == "hang"
     assert "no engine progress" in notice.evidence
-    assert "canary" in notice.evidence
+    assert evidence in notice.evidence
     await cluster.nothing_left(before, SWEPT_S)
     second = await cluster.ready(not_launch=first.launch)
     assert second.generation == first.generation + 1
 
 
-async def test_a_suspicion_of_a_gateway_alone_kills_nothing_but_confirms_a_stall_at_once(cluster: Cluster) -> None:
+async def test_a_suspicion_of_a_gateway_kills_nothing(cluster: Cluster) -> None:
     await cluster.apply(cluster.spec())
     first = await cluster.ready()
     seen = Suspicion(group="a", launch=first.launch, gateway="g1", kind="silence", at=now_text())
@@ -123,12 +127,6 @@ async def test_a_suspicion_of_a_gateway_alone_kills_nothing_but_confirms_a_stall
         return still.launch if still is not None and still.state == "ready" else ""
 
     assert await until(serves, why="it is ready") == first.launch
-
-    os.kill(cluster.noded.pid("a", "scheduler_TP1"), signal.SIGSTOP)
-    again = Suspicion(group="a", launch=first.launch, gateway="g1", kind="silence", at=now_text())
-    await cluster.put(cluster.keys.suspicion("a", first.launch, "g1"), again)
-    notice = await cluster.fault(first.launch, seconds=6.0)
-    assert "g1 saw silence" in notice.evidence
 
 
 async def test_a_lease_really_lost_is_followed_by_a_new_generation_of_the_same_launch(cluster: Cluster) -> None:

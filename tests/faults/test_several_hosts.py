@@ -109,9 +109,9 @@ async def test_a_frozen_rank_of_a_member_is_a_hang_that_ends_the_launch_everywhe
     os.kill(cluster.daemons["c"].rank("g"), signal.SIGSTOP)
 
     async def told() -> bool:
-        # a rank that dies of the owner's kill may be told of first; the cause takes its place
+        # a rank that dies of the member's kill may be told of first; the cause takes its place
         notice = await cluster.fault(first.launch, "g", seconds=40.0)
-        return (notice.by, notice.reason) == ("node/a", "hang")
+        return (notice.by, notice.reason) == ("node/c", "hang")
 
     await until(told, 40.0, "the notice says why")
     await cluster.ready("g", not_launch=first.launch)

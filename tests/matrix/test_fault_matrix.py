@@ -43,7 +43,10 @@ SIM: tuple[str, ...] = (
 )
 SIM += ("--disable-radix-cache",)  # a prompt costs its time whenever it comes
 GATEWAY = (sys.executable, str(Path(sabotage.__file__)), "late-frames")
-QUICK = {"restart": {"firstDelaySeconds": 0.2, "maxDelaySeconds": 0.3, "attempts": 1000}}
+QUICK = {
+    "restart": {"firstDelaySeconds": 0.2, "maxDelaySeconds": 0.3, "attempts": 1000},
+    "health": {"hangSeconds": 30, "warmup": False},
+}
 STANDS_STILL = (Fault.FREEZE_RANK, Fault.CRAWL)
 
 

@@ -1,4 +1,4 @@
-"""Any course of an engine's troubles: what is withdrawn is doubted, what is ended had two classes of evidence.
+"""Any course of an engine's troubles: what is withdrawn is doubted, what is ended was wrong or stalled for long.
 
 The world is an engine with faults that come and go, gateways that suspect, and other groups that go bad; questions are
 on their way for as long as the world likes, and clocks only go forward. What the machine may know is what it was told,
@@ -51,19 +51,12 @@ class HealthWorld(WeightedWorld):
         # what the answers said
         self.moved_at = self.now
         self.unmoved = 0
-        self.silent_at: float | None = None
-        self.suspected: tuple[ev.Suspicion, ...] = ()
-        self.cleared: set[ev.Suspicion] = set()
+        self.answered_at = self.now
         self.wrongs = 0
-
-    @property
-    def suspects(self) -> bool:
-        """A gateway does, and no right answer has come since it said so."""
-        return bool(set(self.suspected) - self.cleared)
 
     @initialize(exact=st.booleans(), room=st.integers(1, 4))
     def it_begins(self, exact: bool, room: int) -> None:
-        self.policy = HealthPolicy(exact=exact, room=room)
+        self.policy = HealthPolicy(exact=exact, room=room, hang=40.0)
         self.health = machine.begin("a-1", self.policy)
         self.feed(ev.Began())
 
@@ -75,7 +68,7 @@ class HealthWorld(WeightedWorld):
             match effect:
                 case ev.Ask(layer, timeout):
                     assert layer not in self.asked, f"{layer} is asked twice at once"
-                    assert timeout == self.policy.of(layer).timeout
+                    assert timeout in (self.policy.of(layer).timeout, self.policy.hang)
                     self.asked[layer] = self.now
                     self.waits.pop(layer, None)
                 case ev.Wait(layer, delay):
@@ -93,18 +86,14 @@ class HealthWorld(WeightedWorld):
 
     def ended(self, event: ev.HealthEvent, end: ev.End) -> None:
         assert self.end is None, "ends twice"
-        assert not self.hold_told, "kills while it holds"
         self.end = end
         if end.cause is Cause.CANARY_FAILED:
-            assert self.wrongs >= 2
+            assert self.wrongs >= 2 and not self.hold_told
             return
         assert end.cause is Cause.HANG
         assert isinstance(event, ev.Polled), "the heartbeat has the last word"
-        assert self.unmoved >= 2 and self.now - self.moved_at >= self.policy.stall, "the scheduler moved"
-        silent = self.silent_at is not None and self.silent_at >= self.moved_at
-        assert silent or self.suspected_while_still, "one class only"
-
-    suspected_while_still = False
+        stalled = self.unmoved >= 2 and self.now - self.moved_at >= self.policy.hang
+        assert stalled or self.now - self.answered_at >= self.policy.hang, "ended before the hang deadline"
 
     @invariant()
     def every_layer_is_asked_or_waits(self) -> None:
@@ -148,15 +137,14 @@ class HealthWorld(WeightedWorld):
             self.feed(ev.CanaryShed())
         elif engine.frozen or engine.blocked or engine.mute:
             self.now = max(self.now, at + timeout)
-            self.silent_at = self.now
             self.feed(ev.CanarySilent("no answer"))
         elif engine.wrong or late:
             agreed = max(0, engine.wrong - 1) if engine.wrong else 8
             self.wrongs += agreed < 8
-            self.cleared |= set(self.suspected) if agreed == 8 else set()
+            self.answered_at = self.now
             self.feed(ev.CanaryAnswered(agreed, 8, "answered otherwise"))
         else:
-            self.cleared |= set(self.suspected)
+            self.answered_at = self.now
             self.feed(ev.CanaryAnswered(8, 8))
 
     def poll(self, now: float) -> None:
@@ -165,10 +153,9 @@ class HealthWorld(WeightedWorld):
         engine = self.engine
         if engine.blocked or engine.frozen:
             self.unmoved += 1
-            self.suspected_while_still |= self.suspects
         else:
             self.stamp += 1.0
-            self.unmoved, self.moved_at, self.suspected_while_still = 0, self.now, False
+            self.unmoved, self.moved_at = 0, self.now
         running = self.policy.room if engine.full else 0
         if engine.blocked:
             self.feed(ev.Polled(None, why="no answer", hold=self.hold))
@@ -189,10 +176,7 @@ class HealthWorld(WeightedWorld):
 
     @action(1, lambda self: not self.end, by=st.lists(st.sampled_from(SUSPICIONS), max_size=2, unique=True))
     def gateways_tell(self, by: list[ev.Suspicion]) -> None:
-        self.suspected = tuple(by)
-        self.cleared &= set(by)
-        self.suspected_while_still |= self.suspects and self.unmoved > 0
-        self.feed(ev.Suspected(self.suspected))
+        self.feed(ev.Suspected(tuple(by)))
 
     @action(1)
     def other_groups_go_bad_or_well(self) -> None:
@@ -225,10 +209,12 @@ class HealthWorld(WeightedWorld):
         self.engine, self.hold = Engine(), False
         self.gateways_tell([])
         self.run(60.0)
-        assert self.end is None and self.doubted is None
+        if self.end:  # the deadline had passed before the first canary could show that it healed
+            return
+        assert self.doubted is None
         assert all(f.holds for f in machine.findings(self.health, self.now))
         self.engine = Engine(frozen=True)
-        self.run(self.policy.stall + self.policy.canary.timeout * 2 + 5.0)
+        self.run(self.policy.hang + 10.0)
         assert self.end is not None and self.end.cause is Cause.HANG
 
 

@@ -146,6 +146,7 @@ class Cluster:
                 body["hosts"] = [{"node": body.pop("node"), "gpus": list(gpus[name])}]
             if body["engine"] == "sim":
                 body["engineArgs"], body["env"] = [*arguments, "--sim-named-memory"], ENGINE_ENV
+                body.setdefault("health", {"warmup": False})  # it would add two seconds to every launch
             if name in self.ports:
                 body["port"] = self.ports[name]
             documents.append({**head, "kind": "Group", "metadata": {"name": name}, "spec": body})

@@ -20,7 +20,7 @@ from infctl.adapters.etcd import EtcdStore
 from infctl.ports.store import Delete, Put
 from infctl.store.codec import decode, encode
 from infctl.store.keys import Keys
-from infctl.store.records import EndpointRecord, FaultNotice, GroupSpec, GroupStatus, PoolSpec, Restart
+from infctl.store.records import EndpointRecord, FaultNotice, GroupSpec, GroupStatus, Health, PoolSpec, Restart
 from infctl_daemon.proc import procfs
 from infctl_daemon.proc.state_file import GroupState, Process, StateFile
 from tests.support.code import ENGINE_ENV
@@ -161,6 +161,7 @@ class Cluster:
             max_queued=4,
             engine_args=["--sim-load-seconds", "0.1", "--sim-decode-seconds", "0.01"],
             restart=QUICK,
+            health=Health(warmup=False),  # it would add two seconds to every launch
         )
         spec = msgspec.structs.replace(base, **other)
         # what is killed leaves names in /dev/shm, as SGLang's processes do

@@ -138,7 +138,7 @@ def test_a_doubted_group_says_what_becomes_of_requests_and_why() -> None:
     found = page(s, Kind.GROUP, "a")
     assert (found.state, found.tone) == ("Unfit", Tone.WARN)
     assert "it gets no new ones; WrongAnswer: 7 for 9" in found.why
-    assert "kills nothing" in told(found)
+    assert "keeps checking" in told(found)
     endpoint = page(s, Kind.ENDPOINT, "a")
     assert (endpoint.state, endpoint.tone) == ("Unfit", Tone.WARN)
     assert endpoint.why.startswith("takes no new requests")

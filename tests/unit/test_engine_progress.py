@@ -55,20 +55,3 @@ def test_an_engine_that_never_published_is_suspect_after_the_stall_time() -> Non
 def test_the_engines_clock_may_jump_backwards() -> None:
     made = beat((1.0, (1000.0,)), (2.0, (5.0,)), (3.0, (6.0,)))
     assert not made.suspect(3.0)
-
-
-def test_an_engine_that_needs_seconds_for_a_step_of_prefill_is_given_them() -> None:
-    """Prompts of 8,000 tokens one after another on a slow engine: a stamp each 3.2 s."""
-    made = Progress(stall=2.0).polled((5.0,), 0.0, busy=40.0)
-    for second in range(1, 40):
-        steps = int(second / 3.2)
-        made = made.polled((5.0 + steps,), float(second), busy=40.0 + 3.2 * steps)
-        assert not made.suspect(float(second)) or second <= 3, "the first one cannot be told from a hang"
-
-
-def test_a_long_prefill_excuses_no_hang() -> None:
-    made = Progress(stall=2.0).polled((5.0,), 0.0, busy=0.0).polled((6.0,), 4.0, busy=3.2)
-    made = made.polled((6.0,), 6.0, busy=3.2).polled((6.0,), 8.0, busy=3.2).polled((6.0,), 9.0, busy=3.2)
-    assert made.suspect(9.0)
-    slow = Progress(stall=2.0).polled((5.0,), 0.0, busy=0.0).polled((6.0,), 600.0, busy=600.0)
-    assert slow.polled((6.0,), 610.0).polled((6.0,), 616.0).suspect(616.0)

@@ -361,20 +361,20 @@ async def test_quarantine_holds_until_release_and_falls_with_the_launch(world):
         assert world.routable() == ["a-1"]
 
 
-async def test_half_of_the_groups_silent_at_once_stay_as_the_last_resort(world):
+async def test_stalled_groups_stay_as_the_last_resort(world):
     launches = [f"{group}-1" for group in "abcd"]
     for launch in launches:
         group = launch[0]
         world.fleet.put_secret(group, Secret(launch=launch, api_key="k"))
         world.fleet.put_endpoint(world.endpoint(launch, group=group))
     await world.fleet._load_tokenizer(world.endpoint())
-    assert world.fleet.quarantine("a-1", "silent", silent=True) and world.routable() == launches[1:]
+    assert world.fleet.quarantine("a-1", "silent", silent=True)
     world.fleet.quarantine("b-1", "silent", silent=True)
     world.fleet.quarantine("c-1", "refused")
     held = {e.launch: e.state for e in world.fleet.endpoints()}
     assert held == {"a-1": "suspect", "b-1": "suspect", "d-1": "ready"}, "what is broken is gone all the same"
     world.fleet.release("a-1")
-    assert world.routable() == ["a-1", "d-1"]
+    assert [e.launch for e in world.fleet.endpoints() if e.state == "ready"] == ["a-1", "d-1"]
 
 
 async def test_a_launch_that_rests_is_the_last_resort(world):

@@ -36,9 +36,9 @@ class World:
         )
         self.core: Any = SimpleNamespace(
             now=lambda: self.time, limits=Limits(), fleet=self.fleet, counters=defaultdict(int),
-            pulse=SimpleNamespace(last={"a-1": 0.0}), prefills=SimpleNamespace(step=lambda launch: 0.0),
+            pulse=SimpleNamespace(last={"a-1": 0.0}),
         )  # fmt: skip
-        self.muted = Muted(self.core, lambda launch, why: self.left.append(why))
+        self.muted = Muted(self.core, lambda launch, why, seconds, unreachable: self.left.append(why))
         self.attempts = [self.attempt(n) for n in range(3)]
 
     def attempt(self, number: int) -> Any:
@@ -78,7 +78,7 @@ async def test_a_worker_that_decodes_and_says_nothing_is_left_by_all_and_one_tha
     assert prefills.left == []
     for _ in range(4):
         mute.second()
-    assert len(mute.left) == 1 and mute.moved == []
+    assert mute.left and mute.moved == []
 
 
 async def test_silence_and_a_daemon_without_an_answer_are_two_witnesses() -> None:
@@ -123,10 +123,10 @@ async def test_the_end_of_a_mute_workers_rest_does_not_let_it_in_where_something
     world.core.fleet = table = Table(Vocabularies())
     if before:
         table.quarantine("a-1", "eof")
-    world.muted._leave("a-1", "no token for 3.0 s, and its scheduler goes on")
+    world.muted._muted("a-1", "no token for 3.0 s, and its scheduler goes on", 3.0)
     if not before:
         table.release("a-1")
         table.quarantine("a-1", "eof")
-    world.muted._leave("b-1", "no token for 3.0 s, and its scheduler goes on")
+    world.muted._muted("b-1", "no token for 3.0 s, and its scheduler goes on", 3.0)
     await until(lambda: "b-1" not in table.quarantined(), 20, "a rest ends by itself")
     assert table.quarantined() == {"a-1": "eof"}

@@ -39,9 +39,9 @@ def quick(monkeypatch):
 
 
 @contextlib.asynccontextmanager
-async def watching(worker, streams=1, busy=0.0):
+async def watching(worker, streams=1):
     frozen: list[str] = []
-    watch = PulseWatch(LIMITS, worker.probe, lambda launch, why: frozen.append(why), lambda launch: busy, {})
+    watch = PulseWatch(LIMITS, worker.probe, lambda launch, why, seconds, unreachable: frozen.append(why), {})
     watch.streams("a-1", streams)
     task = asyncio.create_task(watch.run())
     try:
@@ -76,16 +76,6 @@ async def test_a_heartbeat_that_moves_seldom_is_fine():
             worker.beats += 1
             await asyncio.sleep(0.2)
         assert frozen == []
-
-
-async def test_one_long_step_of_a_prefill_is_waited_for_and_not_for_ever():
-    worker = Worker()
-    async with watching(worker, busy=3.0) as (_, frozen):
-        await asyncio.sleep(0.1)
-        worker.moving = False
-        await asyncio.sleep(0.9)
-        assert frozen == []
-        await until(lambda: frozen, 20, "frozen")
 
 
 async def test_how_long_a_heartbeat_stands_still_is_counted_from_the_beginning_of_the_silence():

@@ -488,7 +488,7 @@ def test_a_doubt_takes_the_endpoint_out_of_routing_and_ends_nothing(state: Group
 
 @pytest.mark.parametrize(
     ("reason", "state"),
-    [("SchedulerStandsStill", "suspect"), ("EventLoopSilent", "suspect"), ("CanarySilent", "unfit"),
+    [("SchedulerStandsStill", "suspect"), ("EventLoopSilent", "suspect"), ("CanarySilent", "suspect"),
      ("EngineNotReady", "unfit"), ("WrongWeights", "unfit"), ("a later word", "unfit")],
 )  # fmt: skip
 def test_what_may_only_be_busy_is_suspect_and_everything_else_unfit(reason: str, state: str) -> None:
@@ -510,7 +510,7 @@ def test_a_doubt_that_changed_its_mind_while_it_was_written_is_written_again() -
 
 
 def test_a_doubt_before_the_endpoint_is_written_is_in_it_in_the_end() -> None:
-    early = after(PUBLISHING, ev.HealthDoubted("a-1", "CanarySilent", "no answer"))
+    early = after(PUBLISHING, ev.HealthDoubted("a-1", "WrongAnswer", "7 for 9"))
     assert early.phase is Phase.PUBLISHING
     ready, effects = step(early, ev.EndpointPublished("a-1", 4), 2.0)
     assert ready.phase is Phase.READY

@@ -9,7 +9,7 @@ import pytest
 
 from infctl.domain import health_events as ev
 from infctl.domain.causes import Cause
-from infctl.domain.health import Health, HealthPolicy, begin, doubt, findings, policy_of, step
+from infctl.domain.health import Health, HealthPolicy, begin, doubt, findings, kill_deadline, policy_of, step
 from infctl.domain.health_events import HealthEffect, HealthEvent, Layer, Reason
 from infctl.domain.model import Limits
 
@@ -73,10 +73,10 @@ def test_a_lost_host_alone_takes_out_of_routing_and_kills_nothing_however_long_i
     assert course.reasons == ["HostLost", "Trust"]
 
 
-def test_a_lost_host_and_a_scheduler_that_stands_still_end_it_after_a_last_look() -> None:
+def test_a_lost_host_and_a_scheduler_that_stalls_end_it() -> None:
     course = Course()
     course.feed(ev.HostsSeen(("b",)))
-    course.polls(2, moves=False, running=2)
+    course.polls(1, moves=False, running=2)
     assert not course.health.over
     course.polls(1, moves=False, running=2)
     end = course.said[-1]
@@ -101,22 +101,53 @@ def test_nothing_ends_for_a_lost_host_while_half_of_the_groups_look_bad() -> Non
 
 
 # busy or stuck
-def test_a_scheduler_that_stands_still_leaves_routing_at_the_stall_time_and_the_canary_is_asked() -> None:
+def test_a_stall_changes_routing_at_once_and_ends_the_launch_only_at_the_hang_deadline() -> None:
+    """A gateway's suspicion and a silent canary are the same observation as the stalled heartbeat."""
     course = Course()
+    began = course.now
     course.polls(2, moves=False, running=2)
     assert course.reasons == ["SchedulerStandsStill"]
-    assert course.asks(Layer.CANARY)
-
-
-def test_a_frozen_scheduler_ends_when_the_canary_is_silent_too_and_the_heartbeat_has_had_the_last_word() -> None:
-    course = Course()
-    course.polls(2, moves=False)
-    course.feed(ev.CanarySilent("no answer within 4 s"))
-    assert not course.health.over and course.asks(Layer.PROCESS)
+    course.feed(ev.Suspected((ev.Suspicion("g1", "frozen"),)))
+    for _ in range(297):
+        course.polls(1, moves=False)
+        course.feed(ev.Due(Layer.CANARY), ev.CanarySilent("no answer within 4 s"))
+    assert course.reasons == ["SchedulerStandsStill"] and kill_deadline(course.health, course.now) == began + 300
     course.polls(1, moves=False)
     end = course.said[-1]
     assert isinstance(end, ev.End) and end.cause is Cause.HANG
-    assert "no engine progress for 3.0 s" in end.evidence and "canary: no answer" in end.evidence
+    assert "no engine progress for 300.0 s" in end.evidence and "hang deadline of 300 s" in end.evidence
+
+
+def test_a_stalled_engine_gets_one_canary_that_waits() -> None:
+    course = Course()
+    course.polls(2, moves=False)
+    course.feed(ev.Due(Layer.CANARY))
+    assert ev.Ask(Layer.CANARY, POLICY.hang) in course.last
+
+
+@pytest.mark.parametrize("hold", [False, True])
+def test_a_rank_stopped_by_a_signal_ends_the_launch_after_ten_seconds(hold: bool) -> None:
+    course = Course()
+    course.polls(10, moves=False, hold=hold, stopped=(("TP1", 70),))
+    assert not course.health.over and kill_deadline(course.health, course.now) == course.now + 1
+    course.polls(1, moves=False, hold=hold, stopped=(("TP1", 70),))
+    end = course.said[-1]
+    assert isinstance(end, ev.End) and end.cause is Cause.HANG and "stopped by a signal for 10 s: TP1" in end.evidence
+
+
+def test_a_rank_that_runs_between_its_stops_is_not_ended() -> None:
+    course = Course()
+    for ticks in range(60):
+        course.polls(1, stopped=(("TP1", ticks),))
+    assert course.said == []
+
+
+def test_a_canary_is_no_verdict_while_the_engine_works() -> None:
+    course = Course()
+    for chunk in range(1, 400):
+        course.polls(1, work=512.0 * chunk)
+        course.feed(ev.Due(Layer.CANARY), ev.CanarySilent("no answer within 4 s"))
+    assert course.said == []
 
 
 def test_a_long_prefill_that_ends_while_the_canary_waits_is_no_failure() -> None:
@@ -125,26 +156,29 @@ def test_a_long_prefill_that_ends_while_the_canary_waits_is_no_failure() -> None
     course.feed(ev.CanarySilent("no answer within 4 s"))
     course.polls(1)
     assert course.reasons == ["SchedulerStandsStill", "Trust"]
-    assert not course.health.over and course.health.second == ""
+    assert kill_deadline(course.health, course.now) is None
 
 
-def test_one_class_stays_one_class_however_long_it_lasts() -> None:
+def test_an_engine_that_answers_canaries_is_not_ended_for_its_heartbeat() -> None:
     """The heartbeat stands still and every canary is right: whatever it is, it serves."""
     course = Course()
-    for _ in range(300):
+    for _ in range(400):
         course.polls(1, moves=False)
         course.feed(ev.CanaryAnswered(8, 8))
     assert course.reasons == ["SchedulerStandsStill"]
 
 
-def test_a_silent_canary_alone_takes_out_of_routing_and_kills_nothing() -> None:
+@pytest.mark.parametrize("recovers", [True, False])
+def test_silent_canaries_of_an_idle_scheduler_are_a_stall(recovers: bool) -> None:
     course = Course()
-    for _ in range(100):
-        course.feed(ev.Due(Layer.CANARY), ev.CanarySilent("no answer within 4 s"))
+    for _ in range(59):
         course.polls(5)
+        course.feed(ev.Due(Layer.CANARY), ev.CanarySilent("no answer within 4 s"))
     assert course.reasons == ["CanarySilent"]
-    course.canary()
-    assert course.reasons == ["CanarySilent", "Trust"]
+    if recovers:
+        course.canary()
+    course.polls(10)
+    assert course.reasons == ["CanarySilent", "Trust" if recovers else "End"]
 
 
 def test_one_silent_canary_is_not_enough() -> None:
@@ -162,25 +196,6 @@ def test_a_suspicion_alone_is_looked_into_and_changes_nothing() -> None:
     assert course.said == []
 
 
-def test_a_suspicion_confirms_a_stall_without_waiting_for_the_canary() -> None:
-    course = Course()
-    course.feed(ev.Suspected((ev.Suspicion("g1", "silence"),)))
-    course.polls(3, moves=False)
-    end = course.said[-1]
-    assert isinstance(end, ev.End) and "g1 saw silence" in end.evidence
-
-
-def test_a_suspicion_that_our_own_question_has_answered_counts_no_more_until_it_is_told_anew() -> None:
-    course = Course()
-    course.feed(ev.Suspected((ev.Suspicion("g1", "silence", "10:00"),)))
-    course.feed(ev.CanaryAnswered(8, 8))
-    course.polls(4, moves=False)
-    assert not course.health.over, "an old suspicion makes no hang of a stall"
-    course.feed(ev.Suspected((ev.Suspicion("g1", "silence", "10:09"),)))
-    course.polls(1, moves=False)
-    assert isinstance(course.said[-1], ev.End)
-
-
 def test_an_event_loop_that_does_not_answer_counts_as_no_progress() -> None:
     course = Course()
     for _ in range(2):
@@ -189,7 +204,7 @@ def test_an_event_loop_that_does_not_answer_counts_as_no_progress() -> None:
     course.feed(ev.CanarySilent("no answer"))
     course.now += 1.0
     course.feed(ev.Polled(None, why="/v1/loads: no answer within 0.5 s"))
-    assert isinstance(course.said[-1], ev.End)
+    assert course.reasons == ["SchedulerStandsStill"]
     live = next(f for f in findings(course.health, course.now) if f.type == "Live")
     assert live.holds is False and live.reason == Reason.LOOP_SILENT
 
@@ -329,13 +344,13 @@ def test_what_was_withdrawn_before_the_others_went_bad_comes_back_while_holding(
     assert course.reasons == ["SchedulerStandsStill", "Trust"]
 
 
-def test_a_hang_that_was_held_ends_once_the_others_are_well() -> None:
+@pytest.mark.parametrize(("stamps", "ended"), [((2.0,), True), (None, False)])
+def test_holding_suspends_the_hang_deadline_only_while_polls_get_no_answer(stamps, ended) -> None:
     course = Course()
-    course.polls(3, moves=False, hold=True)
-    course.feed(ev.CanarySilent("no answer"))
-    course.polls(3, moves=False, hold=True)
-    course.polls(1, moves=False)
-    assert isinstance(course.said[-1], ev.End)
+    for _ in range(400):
+        course.now += 1.0
+        course.feed(ev.Polled(stamps, hold=True))
+    assert course.health.over is ended
 
 
 def test_holding_does_not_ask_faster_than_the_interval() -> None:
@@ -367,10 +382,12 @@ def test_the_intervals_are_spread_by_the_launch_and_stay_within_their_share() ->
 
 
 def test_the_policy_follows_the_timers_of_the_cluster() -> None:
-    made = policy_of(Limits(loads_poll=0.4, stall=1.2, probe=0.3), exact=True, room=7)
+    made = policy_of(Limits(loads_poll=0.4, stall=1.2, probe=0.3), exact=True, room=7, hang=30.0)
     assert (made.process.interval, made.process.timeout) == (0.4, 0.3)
     assert (made.canary.timeout, made.stall, made.exact, made.room) == (2.4, 1.2, True, 7)
-    assert policy_of(Limits(), exact=False, room=1) == HealthPolicy(), "the defaults are those of the cluster"
+    assert policy_of(Limits(), exact=False, room=1, hang=300.0) == HealthPolicy(), (
+        "the defaults are those of the cluster"
+    )
 
 
 def test_a_launch_that_is_over_is_asked_nothing_and_said_once() -> None:

@@ -25,6 +25,7 @@ async def answered(role: Role) -> HealthEvent:
 async def test_a_decode_worker_that_was_silent_is_trusted_again_when_it_speaks() -> None:
     health = begin("d-1", HealthPolicy())
     for now in (1.0, 2.0):
+        health, _ = step(health, ev.Polled((now,)), now)
         health, _ = step(health, ev.CanarySilent("no answer"), now)
     assert (found := doubt(health, 2.0)) and found[0] is Reason.CANARY_SILENT
     health, effects = step(health, await answered(Role.DECODE), 3.0)

@@ -59,6 +59,7 @@ from infctl_daemon.gateway.pulse import PulseWatch
 from infctl_daemon.gateway.recovery import Recovery
 from infctl_daemon.gateway.rounds import Rounds
 from infctl_daemon.gateway.spares import Spares
+from infctl_daemon.gateway.stalls import Stalls
 from infctl_daemon.gateway.stream import Stream
 from infctl_daemon.gateway.suspects import Suspects
 from infctl_daemon.gateway.tell import Tell
@@ -129,10 +130,11 @@ class Core:
         self.tempo = Tempo()
         self.suspects = Suspects(self)
         self.prefills = Prefills(self._unanswered)
-        self.muted = Muted(self, lambda launch, why: self._lost(launch, Break.FROZEN, why))
+        self.stalls = Stalls(self, lambda launch: self._by_launch.get(launch, ()))
+        self.muted = Muted(self, self.stalls.handle)
         fleet.resting = self.breakers.resting
         self.heard = Heard(self.now)
-        self.pulse = PulseWatch(limits, self.heartbeat, self._frozen, self.prefills.step, self.heard.last)
+        self.pulse = PulseWatch(limits, self.heartbeat, self._stalled, self.heard.last)
         self.http = http
         self._lull = journal.lull
         self.rounds = Rounds(self.heard, journal.lull)
@@ -302,14 +304,11 @@ class Core:
         retry: bool,
         about_prompt: bool,
     ) -> Route | NoRoute:
-        job, wanted = stream.job, self.like(stream)
+        wanted = self.like(stream)
         if epoch.attempt > 1 or epoch.term > 1:
-            wanted = replace(
-                wanted,
-                context_length=len(job.prompt_ids) + job.sampling.max_new if recovering else 0,
-                exclude_launches=frozenset((*exclude, *self.recovery.barred(stream))),
-                avoid_node=stream.node if recovering and not retry else "",
-            )
+            wanted = self._wanted_again(stream, exclude, recovering=recovering, retry=retry)
+        # a stream that lost its worker waits for a ready group first, but a slow one is better than an error
+        overdue = recovering and self.now() - stream.state.searching_since >= stream.state.patience / 2
         pin = stream.bound_for if recovering else stream.caller.pin
         workers = self.fleet.roster()
         return (workers.undivided(wanted.model) if about_prompt and not pin else workers).route(
@@ -317,10 +316,26 @@ class Core:
             self.fleet.crowd.load,
             pin=pin,
             ignore_caps=recovering and not retry,
-            last_resort=not recovering,
+            last_resort=not recovering or overdue,
             silent=self.fleet.silent,
             soon=self.fleet.crowd.soon,
         )
+
+    def _wanted_again(self, stream: Stream, exclude: tuple[str, ...], *, recovering: bool, retry: bool) -> Wanted:
+        """Return what the worker of a later attempt must be."""
+        job = stream.job
+        return replace(
+            self.like(stream),
+            context_length=len(job.prompt_ids) + job.sampling.max_new if recovering else 0,
+            exclude_launches=frozenset((*exclude, *self.recovery.barred(stream))),
+            avoid_node=stream.node if recovering and not retry else "",
+        )
+
+    def alternative(self, stream: Stream, exclude: tuple[str, ...], *, urgent: bool) -> Route | None:
+        """Return the ready workers that the stream could move to now; full ones count only if it is `urgent`."""
+        wanted = self._wanted_again(stream, exclude, recovering=True, retry=False)
+        route = self.fleet.roster().route(wanted, self.fleet.crowd.load, ignore_caps=urgent)
+        return None if isinstance(route, NoRoute) else route
 
     def tls_for(self, url: str) -> ssl.SSLContext | None:
         """What a connection to an engine at `url` is made with."""
@@ -468,13 +483,9 @@ class Core:
         self.breakers.worked(notice.launch)
         log.info("fault.seen", **{**about(record), **about(notice)}, why=notice.evidence, streams=len(aboard))
 
-    def _frozen(self, launch: str, why: str) -> None:
+    def _stalled(self, launch: str, why: str, seconds: float, unreachable: float) -> None:
         self.suspects.frozen(launch, why)
-        self._lost(launch, Break.FROZEN, why)
-
-    def _lost(self, launch: str, kind: Break, why: str) -> None:
-        for stream in self.recovery.in_order(attempt.stream for attempt in self._by_launch.get(launch, ())):
-            stream.feed(ev.LaunchLost(launch, kind, why))
+        self.stalls.handle(launch, why, seconds, unreachable)
 
     def aborted(self, stream: Stream, event: ev.AttemptBroken) -> None:
         """An engine ended an attempt, and we did not ask for it: somebody else may own the stream (R3)."""

@@ -1,8 +1,7 @@
-"""Finds silence that a heartbeat does not show: of a worker whose scheduler goes on, of one stream among many.
+"""Finds stalls that a heartbeat does not show: output that is lost behind a live scheduler, or one stalled stream.
 
-Kept true: silence is never enough. The second witness is the engine's own count of decode steps, or its daemon, whose
-canary got no answer; for one stream it is the others on its worker, with which it would be decoded. A worker that all
-have left gets no new work until its daemon must have found it out, too.
+Invariant: silence alone is never enough. For a worker, its own count of decode steps or its daemon must agree; for one
+stream, the others in its batch must be getting tokens.
 """
 
 from __future__ import annotations
@@ -22,14 +21,15 @@ if TYPE_CHECKING:
     from infctl_daemon.gateway.engines import EngineLoad
 
 REST = 40.0  # seconds: daemons ask for an answer more often than that
+_DOUBTED = (EndpointState.SUSPECT, EndpointState.UNFIT)
 
 
 class Muted:
     """Looks whenever somebody has asked a launch for its loads, which is each second while it carries streams."""
 
-    def __init__(self, core: Core, on_muted: Callable[[str, str], None]) -> None:
+    def __init__(self, core: Core, on_stall: Callable[[str, str, float, float], None]) -> None:
         self._core = core
-        self._on_muted = on_muted
+        self._on_stall = on_stall
         self._outputs: dict[str, Output] = {}
         self._still: dict[str, dict[Attempt, Still]] = {}
         self._stamps: dict[str, tuple[float, ...]] = {}
@@ -57,11 +57,11 @@ class Muted:
         if prefilled != known:
             grew_at = now
         self._prefills[launch] = (prefilled, grew_at)
-        patience = max(stall, core.prefills.step(launch))
+        stalled = min(silent, now - grew_at)
         if output.muted(now, stall):
-            self._leave(launch, f"no token for {silent:.1f} s, and its scheduler goes on")
-        elif record is not None and record.state == EndpointState.UNFIT and min(silent, now - grew_at) >= patience:
-            self._leave(launch, f"no token for {silent:.1f} s, and its daemon gets no answer either")
+            self._muted(launch, f"no token for {silent:.1f} s although its scheduler is running", silent)
+        elif record is not None and record.state in _DOUBTED and stalled >= stall and steps == before.steps:
+            self._on_stall(launch, f"no token for {silent:.1f} s, and its daemon's checks fail too", stalled, 0.0)
 
     def forget(self, launch: str) -> None:
         """It carries no stream of ours."""
@@ -87,8 +87,7 @@ class Muted:
             self._core.counters["streams_stalled"] += 1
             attempt.stream.feed(ev.AttemptBroken(attempt.epoch, launch, Break.FROZEN, why))
 
-    def _leave(self, launch: str, why: str) -> None:
-        self.forget(launch)
+    def _muted(self, launch: str, why: str, seconds: float) -> None:
         if self._core.fleet.quarantine(launch, why, silent=True):
             asyncio.get_running_loop().call_later(REST, self._core.fleet.release, launch, why)
-        self._on_muted(launch, why)
+        self._on_stall(launch, why, seconds, seconds)  # its output does not reach us

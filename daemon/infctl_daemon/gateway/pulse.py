@@ -1,8 +1,7 @@
-"""Watches every launch that carries streams for silence, and asks its heartbeat before it calls it frozen.
+"""Watches every launch that carries streams for silence, and checks its heartbeat before it reports a stall.
 
-Frames only note the time (`last`); one task looks at the notes and polls `/v1/loads` of launches in use once a
-second, and once more when a silence begins, so that it is known how long the heartbeat stands still when the question
-comes.
+Frames only record the time (`last`). One task polls `/v1/loads` of the launches in use once a second, and once more
+when a silence begins, so that the age of the heartbeat is known when the stall time is over.
 """
 
 from __future__ import annotations
@@ -18,22 +17,21 @@ TICK = 0.25
 
 
 class PulseWatch:
-    """`probe(launch, timeout)` returns the newest `loads[].timestamp`, None without an answer in time; `busy(launch)`
-    the seconds that it may stand still because it prefills; `last` is when each was heard, kept by others.
+    """`probe(launch, timeout)` returns the newest `loads[].timestamp`, None without an answer in time. `last` is when
+    each launch last sent a frame; others update it. `on_stall(launch, why, seconds, unreachable)` is called after each
+    probe while a stall lasts, with its duration and the time since the last answer to a probe.
     """
 
     def __init__(
         self,
         limits: Limits,
         probe: Callable[[str, float], Awaitable[float | None]],
-        on_frozen: Callable[[str, str], None],
-        busy: Callable[[str], float],
+        on_stall: Callable[[str, str, float, float], None],
         last: dict[str, float],
     ) -> None:
         self.limits = limits
         self._probe = probe
-        self._on_frozen = on_frozen
-        self._busy = busy
+        self._on_stall = on_stall
         self._pulses: dict[str, WorkerPulse] = {}
         self.last = last
         self._asking: dict[str, asyncio.Task[None]] = {}
@@ -82,7 +80,10 @@ class PulseWatch:
         seen = self.last.get(launch, pulse.last_token)
         if seen > pulse.last_token:
             pulse = replace(pulse, last_token=seen, asked_at=None)
-        self._pulses[launch], verdict = pulse.beat(value, now, max(self.limits.stall, self._busy(launch)))
+        pulse, verdict = pulse.beat(value, now, self.limits.stall)
+        self._pulses[launch] = pulse
         if verdict is StallVerdict.FROZEN:
             heartbeat = "did not answer" if value is None else "did not move"
-            self._on_frozen(launch, f"no token for {now - pulse.last_token:.1f} s and its heartbeat {heartbeat}")
+            why = f"no token for {now - pulse.last_token:.1f} s and its heartbeat {heartbeat}"
+            seconds = now - max(pulse.last_token, pulse.heartbeat_at)
+            self._on_stall(launch, why, seconds, now - max(pulse.last_token, pulse.answered_at))

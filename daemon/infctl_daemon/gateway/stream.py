@@ -60,8 +60,8 @@ class Stream:
                  "_unread", "allowed", "attempt", "bound_for", "caller", "chain", "contract",
                  "contract_reason", "core", "crc", "detok", "dropped", "ended", "engine_version", "error",
                  "fence", "finish_reason", "group", "head_start", "heard_at", "history", "hold", "id",
-                 "job", "journal", "lane", "launch", "node", "note", "parts", "replayed", "revision", "rid",
-                 "shows_meta", "started_ms", "tokenizer_digest", "tokens")  # fmt: skip
+                 "job", "journal", "lane", "launch", "moved_as_suspect", "node", "note", "parts", "replayed",
+                 "revision", "rid", "shows_meta", "started_ms", "tokenizer_digest", "tokens")  # fmt: skip
 
     def __init__(
         self,
@@ -88,6 +88,7 @@ class Stream:
         self.caller = caller
         self.allowed = state.deadline - core.now()  # seconds from its beginning
         self.bound_for = ""  # the group that a planned move goes to
+        self.moved_as_suspect = False  # it left a stall that it may have caused
         self.tokens: list[int] = []
         self.crc = 0
         self.attempt: Attempt | None = None

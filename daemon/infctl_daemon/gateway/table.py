@@ -17,7 +17,6 @@ from typing import TypeVarTuple
 import structlog
 from tokenizers import Tokenizer
 
-from infctl.domain.breaker import too_many
 from infctl.domain.company import Company
 from infctl.domain.model import Endpoint, EndpointState, Role
 from infctl.domain.roster import Roster
@@ -102,10 +101,6 @@ class Table:
         """Something that the roster was made of, or the list of models."""
         self._roster = self._models = None
 
-    def _held(self, launch: str) -> bool:
-        """Half of the groups are silent at once: new requests may still go there, where no other one is ready (R6)."""
-        return launch in self._silent and too_many(len(self._silent), len(self._records))
-
     def _routable(self, record: EndpointRecord) -> bool:
         launch = record.launch
         registered = self._generations.get(record.group)
@@ -119,7 +114,7 @@ class Table:
             and launch not in self._faults
             and launch not in self._over
             and self.doubts.allows(launch)
-            and (launch not in self._quarantine or self._held(launch))
+            and (launch not in self._quarantine or launch in self._silent)
             and (secret := self._secrets.get(record.group)) is not None
             and secret.launch == launch
             and self._vocabularies.get(record.tokenizer_digest) is not None
@@ -233,7 +228,7 @@ class Table:
     def quarantine(self, launch: str, why: str, *, silent: bool = False) -> bool:
         """Keep new work away from a launch until it proves itself; False when it already was kept away.
 
-        `silent`: nothing of it is broken, it only says nothing.
+        `silent`: it is stalled and may only be slow, so it stays the last resort of its pool.
         """
         if launch in self._quarantine:
             return False

@@ -182,6 +182,7 @@ class GroupLoop:
             message=stuck or self.held or said or self.executor.waits,
             hint=hint,
             conditions=self._conditions.now(state, processes, self.executor.findings(state.launch)),
+            kill_at=self.executor.kill_at(state.launch),
             spec_revision=known[1] if known else 0,
         )
         stamped = msgspec.structs.replace(status, updated_at=now_text())

@@ -1,7 +1,7 @@
-"""Watches the health of one serving launch: carries out what `domain.health.step` asks for and tells what it decides.
+"""Watches the health of one serving launch: runs the checks that `domain.health.step` asks for and posts its verdicts.
 
-Kept true: at most one question of a layer is on its way; every question has a deadline; what the store or this daemon
-cannot do is never held against the engine; when the watch ends nothing of it is left running.
+Invariants: each layer has at most one check in flight, with a deadline; a failure of the store or of this daemon never
+counts against the engine; nothing is left running when the watch ends.
 """
 
 from __future__ import annotations
@@ -17,11 +17,13 @@ from infctl.domain.errors import NotReady, Rejected
 from infctl.domain.group_events import GroupEvent
 from infctl.domain.health_events import HealthEvent, Layer, Reason
 from infctl.domain.model import Role
+from infctl.store.stamp import now_ms, text_of
 from infctl_daemon.engine import roles
 from infctl_daemon.engine.probe import SHED
 from infctl_daemon.node import hosts
 from infctl_daemon.node.context import Context
 from infctl_daemon.node.launch import Launch
+from infctl_daemon.node.stopped_ranks import stopped_ranks
 from infctl_daemon.runtime.beat import last_beat
 
 
@@ -35,13 +37,17 @@ class HealthWatch:
         self._launch = launch
         self._post = post
         self._changed = changed
-        policy = machine.policy_of(context.limits, exact=launch.spec.deterministic, room=launch.spec.max_running)
+        spec = launch.spec
+        policy = machine.policy_of(
+            context.limits, exact=spec.deterministic, room=spec.max_running, hang=spec.health.hang
+        )
         self.health = machine.begin(launch.name, policy)
         self.findings = machine.findings(self.health, 0.0)
         self._waits: dict[Layer, asyncio.TimerHandle] = {}
         self._asked: set[asyncio.Task[None]] = set()
         self._held = False
-        self.kill_at = ""
+        self._deadline: float | None = None
+        self.kill_at = ""  # when a stalled launch will be ended, as the status shows it
 
     async def run(self) -> None:
         """Until cancelled."""
@@ -90,24 +96,20 @@ class HealthWatch:
                     self._post(group_ev.HealthDoubted(self._launch.name, reason, why))
                 case ev.Trust():
                     self._post(group_ev.HealthTrusted(self._launch.name))
-                case ev.End(cause, evidence):
-                    self._over(cause, evidence)
+                case ev.End(Cause.CANARY_FAILED, evidence):
+                    self._post(group_ev.CanaryFailed(self._launch.name, evidence))
+                case ev.End(_, evidence):
+                    self._post(group_ev.HangConfirmed(self._launch.name, evidence))
         if self.health.hold and not self._held:
             log = context.log_of(group, self._launch.name, self._launch.generation)
             log.warning("half of the groups look bad at once: holding")
         self._held = self.health.hold
-        if (found := machine.findings(self.health, now)) != self.findings:
-            self.findings = found
+        found, deadline = machine.findings(self.health, now), machine.kill_deadline(self.health, now)
+        if deadline != self._deadline:
+            self.kill_at = "" if deadline is None else text_of(now_ms() + (deadline - now) * 1000.0)
+        if (found, deadline) != (self.findings, self._deadline):
+            self.findings, self._deadline = found, deadline
             self._changed()
-
-    def _over(self, cause: Cause, evidence: str) -> None:
-        tree = self._launch.tree
-        stopped = sorted(tree.stopped.values()) if tree else []
-        seen = "; ".join(filter(None, (evidence, f"in state T: {', '.join(stopped)}" if stopped else "")))
-        if cause is Cause.CANARY_FAILED:
-            self._post(group_ev.CanaryFailed(self._launch.name, seen))
-        else:
-            self._post(group_ev.HangConfirmed(self._launch.name, seen))
 
     def _wait(self, layer: Layer, delay: float) -> None:
         if layer in self._waits:
@@ -143,24 +145,27 @@ class HealthWatch:
         try:
             loads = await engine.loads(timeout)
         except NotReady as error:
-            return ev.Polled(None, why=error.message, hold=hold())
+            return ev.Polled(None, why=error.message, hold=hold(), stopped=stopped_ranks(self._launch))
         return ev.Polled(
             loads.stamps,
             loads.running,
             loads.waiting,
             hold=hold(),
-            busy=loads.prefill_seconds,
             cramped=loads.unplaced > 0,
+            work=loads.work,
+            stopped=stopped_ranks(self._launch),
         )
 
     async def _model(self, timeout: float) -> HealthEvent:
         launch = self._launch
         assert launch.engine is not None and launch.model is not None
-        if not await launch.engine.ready(timeout):
-            return ev.ModelSeen(Reason.NOT_READY, "/ready does not say yes")
         try:
+            if (status := await launch.engine.answers(timeout)) != 200:
+                return ev.ModelSeen(Reason.NOT_READY, f"/ready: status {status}")
             version = await launch.engine.weight_version(timeout)
-        except (NotReady, Rejected) as error:
+        except NotReady:
+            return ev.Unasked(Layer.MODEL)  # it may only be slow; the process layer reports a blocked event loop
+        except Rejected as error:
             return ev.ModelSeen(Reason.NOT_READY, error.message)
         if version != launch.model.revision:
             return ev.ModelSeen(Reason.WRONG_WEIGHTS, f"serves weights {version!r}, not {launch.model.revision!r}")

@@ -18,7 +18,7 @@ from infctl.store.codec import BadRecord
 from infctl.store.records import FaultNotice, GroupSpec, LaunchPlan, PoolSpec
 from infctl_daemon.engine import roles
 from infctl_daemon.engine.probe import Engine
-from infctl_daemon.node import endings, hosts
+from infctl_daemon.node import download, endings, hosts
 from infctl_daemon.node import launch as launches
 from infctl_daemon.node.adopt import Lost, adopt
 from infctl_daemon.node.context import Context
@@ -26,6 +26,7 @@ from infctl_daemon.node.exits import exit_of
 from infctl_daemon.node.launch import Launch
 from infctl_daemon.node.notices import Notices
 from infctl_daemon.node.registrar import STORE_DEADLINE
+from infctl_daemon.node.stopped_ranks import wait_for_stopped_rank
 from infctl_daemon.proc.pidfd import Watched
 from infctl_daemon.runtime import crash
 
@@ -144,8 +145,11 @@ class MemberWork:
         while not launch.ending and (why := await self._refused(launch)):
             hosts.say(context, launch, "waiting", why)
             await asyncio.sleep(GPU_POLL)
+        timer = ev.SetTimer("load", name, plan.spec.restart.load_deadline)
         try:
-            pid = await launches.start(context, launch, lambda one: self._exited(launch, one))
+            pid = await download.start(
+                context, launch, lambda one: self._exited(launch, one), lambda: self.start(timer)
+            )
         except StartFailed as error:
             cause = classify(Evidence(start_failed=True, start_reason=error.reason))
             self._post(ev.PartRefused(name, error.message, cause))
@@ -162,10 +166,14 @@ class MemberWork:
             raise
 
     def _follow(self, launch: Launch) -> None:
-        for work in launches.watches(self._context, launch):
+        for work in (*launches.watches(self._context, launch), self._end_if_stopped(launch)):
             task = asyncio.get_running_loop().create_task(work)
             self._side.add(task)
             task.add_done_callback(self._side.discard)
+
+    async def _end_if_stopped(self, launch: Launch) -> None:
+        evidence = await wait_for_stopped_rank(launch, self._context.limits.loads_poll)
+        self._post(ev.PartRefused(launch.name, evidence, Cause.HANG))
 
     def _exited(self, launch: Launch, one: Watched) -> None:
         """A pidfd became readable."""

@@ -65,6 +65,9 @@ def describe(look: Look, name: str) -> Page:
             f"main pid {status.pid}" if status.pid else "",
         )
         page.fact("Restarts", f"{status.restarts} since its daemon started", _policy(spec))
+        if status.kill_at:
+            left = -(look.since(status.kill_at) or 0.0)
+            page.fact("Stalled", f"the launch is ended in {duration(left)} unless it recovers")
     page.fact("Endpoint", *((endpoint.url, endpoint.state, f"generation {endpoint.generation}",
                              f"published {look.ago(endpoint.published_at)}") if endpoint else ("none",)))  # fmt: skip
     if spec:
@@ -206,7 +209,7 @@ def _advise(
                       "infctl restart", f"group/{name}")  # fmt: skip
         page.step(log)
     elif status.phase == "ready" and status.reason:
-        page.step("One class of evidence kills nothing: its daemon goes on asking, and says what it finds.",
+        page.step("Its daemon keeps checking, and returns it to routing when the checks pass.",
                   "infctl get events --for", f"group/{name}")  # fmt: skip
         page.step(log)
     elif status.phase in ("backoff", "ending"):

@@ -31,7 +31,7 @@ ENDS = {
     "unavailable": "No group could take it, or it had moved as often as it may.",
     "deadline": "Its deadline passed.",
     "not_recoverable": "Its worker was lost, and it uses something that cannot be replayed elsewhere.",
-    "poison": "Workers crashed while it ran on them, alone at last.",
+    "poison": "It crashed its workers, or stalled one until the hang deadline.",
 }
 
 

@@ -76,6 +76,7 @@ items:
       reason: process-exited
       launch: a-old
       at: '2026-01-02T03:04:05.678Z'
+    killAt: null
     updatedAt: '2026-01-02T03:04:05.678Z'
 - apiVersion: infctl/v1
   kind: Group
@@ -136,4 +137,5 @@ items:
     url: null
     observedSpec: null
     lastFault: null
+    killAt: null
     updatedAt: null
