@@ -7,6 +7,7 @@ saw the evidence collects it, nobody else decides what it means.
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from enum import StrEnum
 
@@ -28,6 +29,7 @@ class Recovery(StrEnum):
 
     RESTART = "restart"  # it can help
     CHANGE = "change"  # seldom helps before the specification or the host is changed: few tries
+    NEVER = "never"  # would fail the same way: only a changed specification or an operator starts it again
     NONE = "none"  # there is nothing to recover from: it was ordered, or it is no fault
 
 
@@ -55,6 +57,8 @@ class Cause(StrEnum):
     MODEL_MISSING = "model-missing"
     WEIGHTS_WRONG = "weights-wrong"
     ARGUMENTS_REFUSED = "arguments-refused"
+    ENGINE_TOO_OLD = "engine-too-old"
+    MODEL_REFUSED = "model-refused"
     LOAD_TIMEOUT = "load-timeout"
     HOST_LOST = "host-lost"
     HOST_REBOOTED = "host-rebooted"
@@ -123,7 +127,14 @@ _TABLE: dict[Cause, Traits] = {
     Cause.WEIGHTS_WRONG: Traits(
         Kind.START, Recovery.CHANGE, Routing.STOP, hint="spec.revision and the files at spec.modelPath differ"
     ),
-    Cause.ARGUMENTS_REFUSED: Traits(Kind.START, Recovery.CHANGE, Routing.STOP, hint="correct spec.engineArgs"),
+    Cause.ARGUMENTS_REFUSED: Traits(Kind.START, Recovery.NEVER, Routing.STOP, hint="correct spec.engineArgs"),
+    Cause.ENGINE_TOO_OLD: Traits(
+        Kind.START, Recovery.NEVER, Routing.STOP, hint="upgrade SGLang in spec.python, then restart the group"
+    ),
+    Cause.MODEL_REFUSED: Traits(
+        Kind.START, Recovery.NEVER, Routing.STOP,
+        hint="check the id in spec.modelPath; a gated or private model needs a token (hub.tokenFile in node.yaml)",
+    ),
     Cause.LOAD_TIMEOUT: Traits(
         Kind.START, Recovery.RESTART, Routing.STOP, hint="is spec.restart.loadDeadlineSeconds long enough?"
     ),
@@ -146,6 +157,8 @@ _START = {
     "ModelMissing": Cause.MODEL_MISSING,
     "WrongRevision": Cause.WEIGHTS_WRONG,
     "InvalidConfig": Cause.ARGUMENTS_REFUSED,
+    "EngineTooOld": Cause.ENGINE_TOO_OLD,
+    "HubRefused": Cause.MODEL_REFUSED,
 }
 # what torch and SGLang print when a device has no room left
 _DEVICE_FULL = (
@@ -157,6 +170,12 @@ _DEVICE_FULL = (
     "not enough memory. please try to increase --mem-fraction-static",
 )
 _SIGKILL = (-9, 137)  # 137: a shell or init in between
+# by exit code: argparse's message, and a failed check in the package where SGLang validates its arguments
+_ARGUMENT_ERRORS = {
+    2: re.compile(r"^[\w .-]+: error: (.+)", re.MULTILINE),
+    1: re.compile(r'^  File ".*/sglang/srt/arg_groups/.*\n(?:    .*\n)*((?:Value|Assertion)Error.*)', re.MULTILINE),
+}
+_QUOTED = 400  # characters
 
 
 def traits(word: str) -> Traits:
@@ -187,6 +206,7 @@ class Evidence:
 
     ordered: Cause | None = None
     exited: bool = False
+    starting: bool = False  # the launch has not served yet
     exit_code: int | None = None
     oom_kills: int = 0
     output: str = ""
@@ -198,6 +218,15 @@ class Evidence:
     timed_out: bool = False
     cut: bool = False
     bad: frozenset[Kind] = frozenset()
+
+
+def argument_error(seen: Evidence) -> str:
+    """Return the engine's complaint if it exited because of its arguments, else ""."""
+    last = seen.output.rpartition("Traceback (most recent call last):")[2]  # earlier ones may have been handled
+    for code, pattern in _ARGUMENT_ERRORS.items():
+        if seen.exit_code in (code, None) and (found := pattern.search(last)):
+            return found[1][:_QUOTED]
+    return ""
 
 
 def classify(seen: Evidence) -> Cause:
@@ -214,7 +243,7 @@ def classify(seen: Evidence) -> Cause:
         said = seen.output.lower()
         if any(words in said for words in _DEVICE_FULL):
             return Cause.DEVICE_OUT_OF_MEMORY
-        return Cause.CRASH
+        return Cause.ARGUMENTS_REFUSED if seen.starting and argument_error(seen) else Cause.CRASH
     if seen.wrong_answer:
         return Cause.CANARY_FAILED
     if len(seen.bad) >= 2:

@@ -6,7 +6,7 @@ a launch, since a specification may have been written by another version. What i
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 _TLS = "use engineTls in node.yaml"
 
@@ -38,6 +38,7 @@ OURS = {
     "--disaggregation-mode": "use spec.role",
     "--disaggregation-bootstrap-port": "it comes from the group's port range, new at each launch",
     "--max-running-requests": "use spec.maxRunning",
+    "--max-running-requests-cap": "use spec.maxRunning",
     "--max-queued-requests": "use spec.maxQueued",
     "--config": "the daemon writes its own, with the keys in it",
     "--api-key": "a fresh key is made for each launch and never appears in arguments",
@@ -93,6 +94,7 @@ BREAKS = {
     "--max-ep-size": _ELASTIC,
     "--enable-pd-role-switch": "the role of a group is spec.role, and gateways route by it",
     "--checkpoint-engine-wait-weights-before-ready": "nobody pushes weights into a launch, and theirs has no revision",
+    "--checkpoint-prepare-on-startup": "the engine would wait for a restore that nobody sends, and never serve",
     "--delete-ckpt-after-loading": "the next launch would find no model",
     "--help": "the engine would print its help and end",
 }
@@ -130,6 +132,19 @@ def refusal(argument: str) -> str:
 def refused(arguments: Sequence[str]) -> list[tuple[int, str]]:
     """(index, sentence) of each argument that a group must not hold."""
     return [(i, why) for i, argument in enumerate(arguments) if (why := refusal(argument))]
+
+
+def rewritten(arguments: Sequence[str], flag: str, change: Callable[[str], str]) -> list[str]:
+    """Return the arguments with `change` applied to each value of `flag`, also where the flag is abbreviated."""
+    result = list(arguments)
+    for i, argument in enumerate(arguments):
+        name, equals, value = argument.partition("=")
+        if len(name) > len("--") and flag.startswith(name):
+            if equals:
+                result[i] = f"{name}={change(value)}"
+            elif i + 1 < len(arguments):
+                result[i + 1] = change(arguments[i + 1])
+    return result
 
 
 def values_of(arguments: Sequence[str], flag: str) -> list[str]:

@@ -81,8 +81,10 @@ class GiveUp:
     why: str
 
 
-def verdict(policy: RestartPolicy, failures: Failures, launch: str) -> Again | GiveUp:
-    """What to do after `launch` has ended."""
+def verdict(policy: RestartPolicy, failures: Failures, launch: str, reason: str = "") -> Again | GiveUp:
+    """Decide what to do after `launch` has ended for `reason`."""
+    if traits(reason).recovery is Recovery.NEVER:
+        return GiveUp("an error that starting again would repeat")
     vain = len(failures.vain)
     if vain > min(policy.attempts, policy.change_attempts):
         return GiveUp(f"{_ends(vain)} within {policy.interval:g} s that starting again does not help")

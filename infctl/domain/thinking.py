@@ -1,4 +1,4 @@
-"""Thinking told from the answer while both are being written, by the names of SGLang 0.5.23's `--reasoning-parser`.
+"""Thinking told from the answer while both are being written, by the names of SGLang's `--reasoning-parser`.
 
 What comes out depends on the text so far and never on how it was cut. Thinking stands before the answer: marks further
 on are text. White space stays as the model wrote it.
@@ -6,6 +6,7 @@ on are text. White space stays as the model wrote it.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from infctl.domain.tool_calls import overlap
@@ -25,6 +26,7 @@ class ThinkingFormat:
     always: bool = False
     asked: bool = False
     special: bool = False
+    switch: str = ""  # the template argument that turns it on or off, where the prompt's end may not show that
 
 
 _PLAIN = ThinkingFormat()
@@ -50,6 +52,32 @@ FORMATS = {
     "mistral": ThinkingFormat("[THINK]", "[/THINK]", asked=True, special=True),
 }
 
+# Parsers whose output only the engine splits. These entries decide only whether a grammar waits for the reasoning.
+_ENGINE_FORMATS = {
+    **dict.fromkeys(("gigachat35", "minimax-append-think", "step5"), _ALWAYS),
+    **dict.fromkeys(
+        ("granite_thinking_parser", "iquest_q1", "ling3", "qwen4", "xing4_0"), ThinkingFormat(switch="enable_thinking")
+    ),
+    **dict.fromkeys(("deepseek-v4", "deepseek-v41"), ThinkingFormat(asked=True, switch="thinking")),
+    "apertus2509": ThinkingFormat("<|inner_prefix|>", "<|inner_suffix|>", switch="enable_thinking"),
+    "beam": ThinkingFormat("<|channel|>analysis<|message|>", "<|channel|>final<|message|>"),
+    "cohere_command4": ThinkingFormat("<|START_THINKING|>", "<|END_THINKING|>", switch="reasoning"),
+    "ergo": ThinkingFormat("<ctrl1>", "<ctrl2>", asked=True, switch="thinking"),
+    "ernie55": ThinkingFormat("<ernie:think>", "</ernie:think>", switch="enable_thinking"),
+    "gemma4": ThinkingFormat("<|channel>", "<channel|>", asked=True, switch="enable_thinking"),
+    "gigachat4": ThinkingFormat(switch="reasoning"),
+    "gpt-oss": ThinkingFormat("<|channel|>analysis<|message|>", "<|channel|>final<|message|>"),
+    "hunyuan": ThinkingFormat(asked=True, switch="thinking"),
+    "inkling": ThinkingFormat("<|content_thinking|>", "<|content_text|>"),
+    "k2_horizon": ThinkingFormat("<ifm|think>", "</ifm|think>"),
+    "kimi_k3": ThinkingFormat("<|open|>think<|sep|>", "<|close|>think<|sep|>", switch="thinking"),
+    "minimax-m3": ThinkingFormat("<mm:think>", "</mm:think>", asked=True),
+    "muse": ThinkingFormat("to=self<|message|>", "<|eom|>"),
+    "poolside_v1": ThinkingFormat(asked=True, switch="enable_thinking"),
+}
+# For any other parser a grammar waits only if the prompt opens the reasoning: one that waits in vain never applies.
+_UNKNOWN = ThinkingFormat(asked=True)
+
 
 def opened_by(form: ThinkingFormat, prompt: str, continued: str = "") -> bool:
     """Whether the answer begins inside of the thinking, given the end of the prompt's text.
@@ -63,9 +91,18 @@ def opened_by(form: ThinkingFormat, prompt: str, continued: str = "") -> bool:
     return end.endswith(form.opening) or (form.always and not end.endswith(form.closing))
 
 
-def awaited(form: ThinkingFormat, prompt: str, *, opened: bool) -> bool:
-    """Whether the model is to think before it answers: a grammar must wait for that."""
-    return opened or not (form.asked or prompt.rstrip().endswith(form.closing))
+def reasons_first(parser: str, prompt: str, continued: str, switches: Mapping[str, object]) -> bool:
+    """Tell whether the model will reason before it answers, so that a grammar must wait for the end of that.
+
+    `prompt` and `continued` are as in `opened_by`; `switches` are the arguments of the chat template.
+    """
+    form = FORMATS.get(parser) or _ENGINE_FORMATS.get(parser, _UNKNOWN)
+    if opened_by(form, prompt, continued):
+        return True
+    if continued or prompt.rstrip().endswith(form.closing):
+        return False
+    switch = switches.get(form.switch)
+    return switch if isinstance(switch, bool) else not form.asked
 
 
 class ThinkingReader:

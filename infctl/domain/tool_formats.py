@@ -1,4 +1,4 @@
-"""How models write their calls of tools, by the names of SGLang 0.5.23's parsers (`--tool-call-parser`).
+"""How models write their calls of tools, by the names of SGLang's parsers (`--tool-call-parser`).
 
 Three ways to write one call: an object with name and arguments, a name before the arguments, or something that only
 the engine's parser reads. Of the last kind the table knows at least where a call begins, so that the text before it
@@ -64,6 +64,11 @@ _OPENINGS = {
     "<|tool_call_start|>": ("lfm2",),
 }
 _THEIRS = {name: ToolFormat((opening,), ours=False) for opening, names in _OPENINGS.items() for name in names}
+
+
+def current_name(parser: str) -> str:
+    """Return the name of a parser that every supported SGLang accepts: 1.0 removed two old ones."""
+    return {"qwen25": "qwen", "glm45": "glm"}.get(parser, parser)
 
 
 def format_of(parser: str) -> ToolFormat:

@@ -73,7 +73,7 @@ def test_a_crash_loop_ends_after_the_attempts_and_what_only_a_change_helps_not_l
     policy: RestartPolicy, cause: Cause
 ) -> None:
     failures, tries = Failures(), 0
-    while isinstance(verdict(policy, failures, "a-1"), Again) and tries < 10:
+    while isinstance(verdict(policy, failures, "a-1", cause if tries else ""), Again) and tries < 10:
         tries += 1
         failures = failures.with_end(policy, cause, 1.0, 0.0)
     match traits(cause).recovery:
@@ -81,6 +81,8 @@ def test_a_crash_loop_ends_after_the_attempts_and_what_only_a_change_helps_not_l
             assert tries == 10
         case _ if traits(cause).own_budget:
             assert tries == policy.own_attempts + 1
+        case Recovery.NEVER:
+            assert tries == 1
         case Recovery.CHANGE:
             assert tries == min(policy.attempts, policy.change_attempts) + 1
         case _:

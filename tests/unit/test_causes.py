@@ -6,7 +6,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from infctl.domain.causes import Cause, Evidence, Kind, Recovery, Routing, classify, explains, named, traits
+from infctl.domain.causes import (
+    Cause,
+    Evidence,
+    Kind,
+    Recovery,
+    Routing,
+    argument_error,
+    classify,
+    explains,
+    named,
+    traits,
+)
 
 
 def test_every_cause_has_its_traits() -> None:
@@ -111,3 +122,32 @@ def test_every_evidence_has_a_cause_and_an_exit_is_never_called_overload(seen: E
 )
 def test_only_what_says_why_explains_an_end_that_nobody_could(word: Cause, other: Cause, is_so: bool) -> None:
     assert explains(word, other) is is_so
+
+
+USAGE = "usage: sglang serve [-h]\n   [--config CONFIG]\nsglang serve: error: unrecognized arguments: --x\n"
+CHECK = """Traceback (most recent call last):
+  File "/venv/sglang/srt/arg_groups/validation_hook.py", line 529, in check_server_args
+    assert cfg.chunked_prefill_size % cfg.page_size == 0, (
+           ^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^^
+AssertionError: chunked_prefill_size must be divisible by page_size
+"""
+DEEPER = CHECK.replace("AssertionError", '  File "/venv/sglang/srt/utils/common.py", line 1, in f\n    f()\nValueError')
+
+
+@pytest.mark.parametrize(
+    ("code", "output", "quoted"),
+    [
+        (2, USAGE, "unrecognized arguments: --x"),
+        (None, USAGE, "unrecognized arguments: --x"),
+        (1, CHECK, "AssertionError: chunked_prefill_size must be divisible by page_size"),
+        (1, DEEPER, ""),
+        (1, CHECK + DEEPER, ""),
+        (1, "cc1plus: error: out of disk\n", ""),
+        (-9, USAGE, ""),
+    ],
+)
+def test_only_an_argument_error_at_the_start_is_taken_for_one(code: int | None, output: str, quoted: str) -> None:
+    seen = Evidence(exited=True, exit_code=code, output=output, starting=True)
+    assert argument_error(seen) == quoted
+    assert classify(seen) is (Cause.ARGUMENTS_REFUSED if quoted else Cause.CRASH)
+    assert classify(Evidence(exited=True, exit_code=code, output=output)) is Cause.CRASH

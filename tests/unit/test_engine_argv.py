@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from infctl.domain.errors import ConfigError
-from infctl.store.records import GroupSpec, Host
+from infctl.store.records import GroupSpec, Health, Host
 from infctl_daemon.engine import argv
 from infctl_daemon.proc import spawn
 
@@ -149,9 +149,42 @@ def test_only_named_variables_are_inherited_and_metrics_folders_never() -> None:
 def test_defaults_give_way_to_the_groups_own_arguments() -> None:
     assert value(build(spec()), "--random-seed") == str(argv.RANDOM_SEED)
     assert value(build(spec(engine_args=["--random-seed", "7"])), "--random-seed") == "7"
-    command = build(spec(engine_args=["--watchdog-timeout=9"]))
-    assert "--watchdog-timeout" not in command.argv
-    assert command.argv[-1] == "--watchdog-timeout=9"
+    assert value(build(spec(engine_args=["--watchdog-timeout", "900"])), "--watchdog-timeout") == "900"
+
+
+@pytest.mark.parametrize("hang", [5, 300, 3000])
+def test_no_timer_of_the_engine_fires_before_the_hang_deadline(hang: float) -> None:
+    command = build(spec(role="decode", health=Health(hang=hang)))
+    torch_default = 600
+    assert float(value(command, "--watchdog-timeout")) > hang
+    assert (float(value(command, "--dist-timeout")) if "--dist-timeout" in command.argv else torch_default) > hang
+    assert int(command.env["SGLANG_DISAGGREGATION_WAITING_TIMEOUT"]) > hang
+    assert int(command.env["SGLANG_DISAGGREGATION_BOOTSTRAP_TIMEOUT"]) > hang
+
+
+def test_a_timeout_below_the_hang_deadline_is_raised_with_a_warning() -> None:
+    warnings: list[str] = []
+    command = build(spec(engine_args=["--watchdog=9", "--dist-timeout", "30", "--dtype", "9"]), warn=warnings.append)
+    assert command.argv[-5:] == ("--watchdog=360", "--dist-timeout", "360", "--dtype", "9")
+    assert len(warnings) == 2 and all("hangSeconds" in warning for warning in warnings)
+
+
+def test_the_folder_of_the_interpreter_leads_the_path(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", "/bin")
+    assert build(spec(python="/venv/bin/python")).env["PATH"] == "/venv/bin:/bin"
+    assert build(spec(python="/venv/bin/python", env={"PATH": "/cuda"})).env["PATH"] == "/venv/bin:/cuda"
+
+
+def test_local_media_files_are_off_where_the_engine_has_the_flag_and_the_group_does_not_allow_them() -> None:
+    off = "--no-allow-local-media-files"
+    assert off in build(spec(), version=(1, 0, 1)).argv
+    assert off not in build(spec(), version=(0, 5, 23)).argv
+    assert off not in build(spec(engine_args=["--allowed-local-media-paths", "/img"]), version=(1, 0, 1)).argv
+
+
+def test_a_removed_name_of_a_tool_call_parser_is_replaced() -> None:
+    command = build(spec(engine_args=["--tool-call-parser", "glm45", "--reasoning-parser", "glm45"]))
+    assert (value(command, "--tool-call-parser"), value(command, "--reasoning-parser")) == ("glm", "glm45")
 
 
 @pytest.mark.parametrize(

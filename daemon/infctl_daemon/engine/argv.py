@@ -7,19 +7,25 @@ reason, before anything is started (`domain.engine_flags` is the table of both);
 
 from __future__ import annotations
 
+import contextlib
+import math
+import os
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
 import yaml
 
 from infctl.config.host_address import LOOPBACK
-from infctl.domain.engine_flags import flag_name, refused
+from infctl.domain.engine_flags import flag_name, refused, rewritten
 from infctl.domain.errors import ConfigError
 from infctl.domain.model import Role
+from infctl.domain.tool_formats import current_name
 from infctl.store.records import GroupSpec
+from infctl_daemon.engine.version import Version
 
 MARK = "INFCTL_LAUNCH"  # in the environment of what a launch starts: its processes can be told from all others
 # where in a group's range of 300 ports: SGLang itself derives base + 13 and base + 233 and the dozen after it
@@ -31,10 +37,9 @@ PORT_STEP = 300
 RENDEZVOUS_PORTS_OF_HOSTS = PORT_STEP - RENDEZVOUS_OFFSET - 13 - 1
 RANDOM_SEED = 42
 
-# How long one half of a pair waits for the other (seconds). A prefill worker holds no memory before the decode worker
-# has room: it waits for as long as a request may take, and gateways end what nobody wants. A decode worker does hold
-# some for a cache that does not come: SGLang's 300 would be long.
-_PAIR_ENV = {"SGLANG_DISAGGREGATION_BOOTSTRAP_TIMEOUT": "600", "SGLANG_DISAGGREGATION_WAITING_TIMEOUT": "60"}
+_TIMEOUT_MARGIN = 60  # seconds beyond the hang deadline: the daemon ends a hung launch first, and records why
+_TORCH_TIMEOUT = 600  # the shortest of torch's defaults, which apply without --dist-timeout
+_FATAL_TIMEOUTS = ("--watchdog-timeout", "--dist-timeout")
 _MODULE = {"sglang": "sglang.launch_server", "sim": "infctl_daemon.engine.sim"}
 
 
@@ -46,21 +51,57 @@ class Command:
     env: Mapping[str, str]
 
 
-def _defaults(spec: GroupSpec) -> list[str]:
-    """Flags that the specification may override."""
+def _timeout(spec: GroupSpec) -> int:
+    """Return the seconds after which the engine's own timers may fire."""
+    return math.ceil(spec.health.hang) + _TIMEOUT_MARGIN
+
+
+def _defaults(spec: GroupSpec, version: Version) -> list[str]:
+    """Return the flags that the specification may override."""
     wanted: list[tuple[str, ...]] = [
         ("--random-seed", str(RANDOM_SEED)),
         ("--stream-interval", "1"),
         ("--load-snapshot-publish-interval", "1"),  # a heartbeat at each decode batch, not at each fifteenth
-        ("--watchdog-timeout", "120"),
+        ("--watchdog-timeout", str(_timeout(spec))),
     ]
+    if _timeout(spec) > _TORCH_TIMEOUT:
+        wanted.append(("--dist-timeout", str(_timeout(spec))))
+    given = {flag_name(a) for a in spec.engine_args}
+    if version >= (1, 0, 1) and given.isdisjoint({"--allow-local-media-files", "--allowed-local-media-paths"}):
+        wanted.append(("--no-allow-local-media-files",))
     if spec.engine == "sglang":
         # our own polls would be most of its log
         wanted.append(("--uvicorn-access-log-exclude-prefixes", "/v1/loads", "/ready", "/model_info"))
     if spec.context_length:
         wanted.append(("--context-length", str(spec.context_length)))
-    given = {flag_name(a) for a in spec.engine_args}
     return [word for words in wanted if words[0] not in given for word in words]
+
+
+def _engine_args(spec: GroupSpec, warn: Callable[[str], None]) -> list[str]:
+    """Return the group's own arguments with current parser names, and no timeout that precedes the hang deadline."""
+
+    def raised(flag: str, value: str) -> str:
+        with contextlib.suppress(ValueError):  # the engine reports a value that is no number
+            if float(value) < spec.health.hang:
+                warn(f"{flag} {value} is raised to {_timeout(spec)}: set spec.health.hangSeconds to end a hang sooner")
+                return str(_timeout(spec))
+        return value
+
+    arguments = rewritten(spec.engine_args, "--tool-call-parser", current_name)
+    for flag in _FATAL_TIMEOUTS:
+        arguments = rewritten(arguments, flag, partial(raised, flag))
+    return arguments
+
+
+def _pair_timeouts(spec: GroupSpec) -> dict[str, str]:
+    """Return how long one half of a prefill/decode pair waits for the other, which may be stalled and healthy."""
+    if spec.role == Role.UNIFIED:
+        return {}
+    return {
+        # a prefill worker holds no memory yet, so it may wait for as long as a request may take
+        "SGLANG_DISAGGREGATION_BOOTSTRAP_TIMEOUT": str(max(600, _timeout(spec))),
+        "SGLANG_DISAGGREGATION_WAITING_TIMEOUT": str(_timeout(spec)),
+    }
 
 
 def _parallel(spec: GroupSpec, rendezvous: int, host: int, leader: str) -> list[str]:
@@ -123,10 +164,12 @@ def build(
     host: int = 0,
     leader: str = "",
     tls: Sequence[str] = (),
+    version: Version = (),
+    warn: Callable[[str], None] = lambda message: None,
 ) -> Command:
     """The command of one launch on the `host`-th of its hosts, which is at `address`; `leader` is the address of the
-    first where there are several; `tls` are the flags for it. Raises ConfigError for arguments that are refused or an
-    engine that is unknown.
+    first where there are several; `tls` are the flags for it; `version` is SGLang's. Calls `warn` for an argument
+    that it overrides. Raises ConfigError for arguments that are refused or an engine that is unknown.
     """
     problems = [why for _, why in refused(spec.engine_args)]
     if spec.engine not in _MODULE:
@@ -137,19 +180,23 @@ def build(
         problems.append("several hosts need the address of the first")
     if problems:
         raise ConfigError("; ".join(problems))
-    argv = [spec.python or sys.executable, "-m", _MODULE[spec.engine]]
+    python = spec.python or sys.executable
+    argv = [python, "-m", _MODULE[spec.engine]]
     argv += ["--model-path", spec.model_path, "--served-model-name", served_model, "--weight-version", revision]
     argv += ["--host", address, "--port", str(port), *tls]
     argv += _parallel(spec, rendezvous, host, leader)
     argv += _caps(spec, rendezvous)
     if spec.deterministic:
         argv.append("--enable-deterministic-inference")
-    argv += _defaults(spec)
+    argv += _defaults(spec, version)
     argv += ["--config", str(config)]
-    argv += spec.engine_args
+    argv += _engine_args(spec, warn)
+    path = spec.env.get("PATH") or os.environ.get("PATH") or os.defpath
     env = {
-        **(_PAIR_ENV if spec.role != Role.UNIFIED else {}),
+        **_pair_timeouts(spec),
         **spec.env,
+        # SGLang compiles kernels with a bare `ninja`, which pip installs beside the interpreter
+        "PATH": f"{Path(python).absolute().parent}{os.pathsep}{path}",
         **visible_gpus(spec, host),
         # with either at its default a dying engine holds its sockets open for 5 to 100 s
         "SGLANG_PYSPY_DUMP_BEFORE_CRASH": "0",

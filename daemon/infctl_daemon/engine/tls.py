@@ -67,7 +67,8 @@ class EngineTls:
                 with self._writes:
                     try_engine_files(self._given, self._address)
             except ConfigError:
-                raise error from None
+                # not InvalidConfig, which is never retried: a renewed certificate may be on its way
+                raise ConfigError(str(error), reason="InvalidCertificate") from None
 
     async def run(self) -> None:
         """Until it is cancelled."""

@@ -7,10 +7,10 @@ that thinks has done so.
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from infctl.domain.answer_text import Parsing
-from infctl.domain.thinking import FORMATS, awaited, opened_by
+from infctl.domain.thinking import FORMATS, opened_by, reasons_first
 
 if TYPE_CHECKING:
     from tokenizers import Tokenizer
@@ -32,10 +32,12 @@ def parse_as(
     calls = record.tool_call_parser if asked.tools else ""
     opened = False
     form = FORMATS.get(reasoning)
-    if form is not None:
+    if reasoning:
         prompt = str(tokenizer.decode(ids[-PROMPT_END:], skip_special_tokens=False))
-        opened = opened_by(form, prompt, _continued(chat))
-        if awaited(form, prompt, opened=opened) and any(answer.sampling.get(name) for name in _GRAMMARS):
+        continued = _continued(chat)
+        opened = form is not None and opened_by(form, prompt, continued)
+        constrained = any(answer.sampling.get(name) for name in _GRAMMARS)
+        if constrained and reasons_first(reasoning, prompt, continued, _switches(chat.rendering)):
             answer.extra = {**answer.extra, "require_reasoning": True}
     if not chat.separate_reasoning:
         reasoning = ""
@@ -44,6 +46,15 @@ def parse_as(
     if calls or (reasoning and (form is None or form.special)):
         answer.sampling["skip_special_tokens"] = False
     return replace(asked, reasoning=reasoning, calls=calls, opened=opened)
+
+
+def _switches(rendering: dict[str, Any]) -> dict[str, Any]:
+    """Return the chat template's arguments, with the two that SGLang derives from `thinking` or `reasoning_effort`."""
+    effort, thinking = rendering.get("reasoning_effort"), rendering.get("thinking")
+    wanted = None if effort is None else effort not in ("none", "off", "no_think")
+    if isinstance(thinking, dict) and (thinking.get("type") or wanted is None):
+        wanted = thinking.get("type") != "disabled"
+    return {"thinking": wanted, "enable_thinking": wanted, **(rendering.get("chat_template_kwargs") or {})}
 
 
 def _continued(chat: ChatAsked) -> str:

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from infctl.domain.tool_formats import current_name
 from infctl_daemon.engine.sim.lora import parse_paths
 
 log = logging.getLogger("sim")
@@ -50,6 +51,9 @@ class Options:
     watchdog_timeout: float = 300.0
     deterministic: bool = False
     radix_cache: bool = True
+    dtype: str = "auto"
+    kv_cache_dtype: str = "auto"
+    hicache_storage_backend: str | None = None
     lora: bool = False
     lora_paths: dict[str, str] = field(default_factory=dict)
     max_loaded_loras: int | None = None
@@ -97,6 +101,12 @@ class Options:
         return range(self.node_rank * share, (self.node_rank + 1) * share)
 
 
+def _tool_call_parser(name: str) -> str:
+    if current_name(name) != name:
+        raise argparse.ArgumentTypeError(f"{name} was removed in SGLang 1.0; use {current_name(name)}")
+    return name
+
+
 def _parser() -> argparse.ArgumentParser:
     p = argparse.ArgumentParser(prog="infctl_daemon.engine.sim", allow_abbrev=False, description=__doc__)
     engine = p.add_argument_group("as SGLang does")
@@ -135,11 +145,14 @@ def _parser() -> argparse.ArgumentParser:
     engine.add_argument("--sleep-on-idle", action="store_true")
     engine.add_argument("--enable-deterministic-inference", action="store_true")
     engine.add_argument("--disable-radix-cache", action="store_true")
+    engine.add_argument("--dtype", default="auto", help="only reported")
+    engine.add_argument("--kv-cache-dtype", default="auto", help="only reported")
+    engine.add_argument("--hicache-storage-backend", help="only reported")
     engine.add_argument("--enable-lora", action="store_true")
     engine.add_argument("--lora-paths", nargs="*", default=[], help="NAME=FOLDER …")
     engine.add_argument("--max-loaded-loras", type=int)
     engine.add_argument("--reasoning-parser")
-    engine.add_argument("--tool-call-parser")
+    engine.add_argument("--tool-call-parser", type=_tool_call_parser)
     engine.add_argument("--disaggregation-mode", choices=("null", "prefill", "decode"), default="null")
     engine.add_argument("--disaggregation-bootstrap-port", type=int, default=8998)
     sim = p.add_argument_group("simulation (times in seconds)")
@@ -250,6 +263,9 @@ def parse(argv: Sequence[str]) -> Options:
         watchdog_timeout=args.watchdog_timeout,
         deterministic=args.enable_deterministic_inference,
         radix_cache=not args.disable_radix_cache,
+        dtype=args.dtype,
+        kv_cache_dtype=args.kv_cache_dtype,
+        hicache_storage_backend=args.hicache_storage_backend,
         lora=args.enable_lora or bool(args.lora_paths),
         lora_paths=parse_paths(args.lora_paths),
         max_loaded_loras=args.max_loaded_loras,

@@ -7,6 +7,7 @@ is frozen, it shows the state from before.
 
 from __future__ import annotations
 
+import logging
 import math
 import time
 from collections import deque
@@ -22,6 +23,8 @@ from infctl_daemon.engine.sim.request import Request
 from infctl_daemon.engine.sim.say import say
 from infctl_daemon.engine.sim.tokens import Vocabulary, origin
 from infctl_daemon.engine.sim.wire import Outbox, Pipe
+
+log = logging.getLogger("sim")
 
 HEALTH_PREFIX = "HEALTH_CHECK_"
 _BEHIND = 0.005
@@ -257,6 +260,9 @@ class Scheduler:
         """Return the seconds that `batch` stalls the scheduler for features that this launch has not used yet."""
         new = {feature for request in batch for feature in request.features} - self._compiled
         self._compiled |= new
+        if self._options.first_use_seconds:
+            for feature in sorted(new):
+                log.info("first use of %s", feature)
         return len(new) * self._options.first_use_seconds
 
     def _check(self, sequence: Request) -> None:

@@ -1,0 +1,74 @@
+"""Find the version of SGLang in a group's interpreter, without importing it, and check that it is supported."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+from infctl.domain.errors import StartFailed
+from infctl.store.records import GroupSpec
+from infctl_daemon.proc import spawn
+
+Version = tuple[int, ...]
+
+OLDEST = (0, 5, 20)  # older ones lack /ready or flags that we pass
+TESTED = ((0, 5, 23), (1, 0, 1))
+SUPPORTED = "infctl supports SGLang " + " to ".join(".".join(map(str, version)) for version in TESTED)
+
+_DEADLINE = 20.0
+_MISSING = 44
+_QUERY = f"""
+import importlib.metadata, importlib.util, sys
+if importlib.util.find_spec("sglang") is None:
+    sys.exit({_MISSING})
+found = importlib.metadata.distribution("sglang")
+print(found.version, found.locate_file("sglang-" + found.version + ".dist-info"))
+"""
+# by interpreter and PYTHONPATH: the version, and its dist-info folder, which any upgrade removes
+_cache: dict[tuple[str, str], tuple[str, Path]] = {}
+
+
+def check(spec: GroupSpec, warn: Callable[[str], None]) -> Version:
+    """Return the version of SGLang that `spec` would start: () for the simulator, or if it cannot be told.
+
+    Block for as long as an interpreter takes to start. Call `warn` for a version that is unknown or untested, and
+    raise StartFailed if SGLang is missing or too old.
+    """
+    if spec.engine != "sglang":
+        return ()
+    python = spec.python or sys.executable
+    text = _installed(python, spawn.scrubbed_env(os.environ, spec.env))
+    number = re.match(r"\d+(\.\d+){1,2}", text)
+    version = tuple(map(int, number[0].split("."))) if number else ()
+    if not any(version):  # a build from a checkout without tags calls itself 0.0.0
+        warn(f"cannot tell the version of SGLang in {python}; {SUPPORTED}")
+        return ()
+    if version < OLDEST:
+        raise StartFailed(f"SGLang {text} in {python} is too old; {SUPPORTED}", reason="EngineTooOld")
+    if not TESTED[0] <= version <= TESTED[1]:
+        warn(f"SGLang {text} in {python} is {'newer' if version > TESTED[1] else 'older'} than tested; {SUPPORTED}")
+    return version
+
+
+def _installed(python: str, env: dict[str, str]) -> str:
+    """Return the version in the package's metadata, or "" if the interpreter does not give one."""
+    key = python, env.get("PYTHONPATH", "")
+    if key in _cache and _cache[key][1].exists():
+        return _cache[key][0]
+    with contextlib.suppress(OSError, subprocess.TimeoutExpired):
+        done = subprocess.run(
+            [python, "-c", _QUERY], env=env, stdin=subprocess.DEVNULL, capture_output=True, timeout=_DEADLINE
+        )
+        if done.returncode == _MISSING:
+            raise StartFailed(f"SGLang is not installed in {python}; set spec.python to an interpreter that has it")
+        if done.returncode == 0 and done.stdout.strip():
+            text, _, folder = os.fsdecode(done.stdout.strip().splitlines()[-1]).partition(" ")
+            if folder:
+                _cache[key] = text, Path(folder)
+                return text
+    return ""
