@@ -24,7 +24,7 @@ def install(folder: Path, number: str) -> None:
 
 def check(folder: Path) -> tuple[version.Version, str]:
     warnings: list[str] = []
-    return version.check(spec(env={"PYTHONPATH": str(folder)}), warnings.append), "".join(warnings)
+    return version.check(spec(), {"PYTHONPATH": str(folder)}, warnings.append), "".join(warnings)
 
 
 @pytest.mark.parametrize(

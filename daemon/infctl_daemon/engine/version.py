@@ -7,12 +7,11 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from infctl.domain.errors import StartFailed
 from infctl.store.records import GroupSpec
-from infctl_daemon.proc import spawn
 
 Version = tuple[int, ...]
 
@@ -33,8 +32,8 @@ print(found.version, found.locate_file("sglang-" + found.version + ".dist-info")
 _cache: dict[tuple[str, str], tuple[str, Path]] = {}
 
 
-def check(spec: GroupSpec, warn: Callable[[str], None]) -> Version:
-    """Return the version of SGLang that `spec` would start: () for the simulator, or if it cannot be told.
+def check(spec: GroupSpec, env: Mapping[str, str], warn: Callable[[str], None]) -> Version:
+    """Return the version of SGLang that `spec` would start in `env`: () for the simulator, or if it is unknown.
 
     Block for as long as an interpreter takes to start. Call `warn` for a version that is unknown or untested, and
     raise StartFailed if SGLang is missing or too old.
@@ -42,7 +41,7 @@ def check(spec: GroupSpec, warn: Callable[[str], None]) -> Version:
     if spec.engine != "sglang":
         return ()
     python = spec.python or sys.executable
-    text = _installed(python, spawn.scrubbed_env(os.environ, spec.env))
+    text = _installed(python, env)
     number = re.match(r"\d+(\.\d+){1,2}", text)
     version = tuple(map(int, number[0].split("."))) if number else ()
     if not any(version):  # a build from a checkout without tags calls itself 0.0.0
@@ -55,7 +54,7 @@ def check(spec: GroupSpec, warn: Callable[[str], None]) -> Version:
     return version
 
 
-def _installed(python: str, env: dict[str, str]) -> str:
+def _installed(python: str, env: Mapping[str, str]) -> str:
     """Return the version in the package's metadata, or "" if the interpreter does not give one."""
     key = python, env.get("PYTHONPATH", "")
     if key in _cache and _cache[key][1].exists():
