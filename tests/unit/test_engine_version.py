@@ -1,5 +1,6 @@
 """The check of SGLang's version before a launch, against a real interpreter and a package that must not be imported."""
 
+import asyncio
 import shutil
 from pathlib import Path
 
@@ -24,7 +25,7 @@ def install(folder: Path, number: str) -> None:
 
 def check(folder: Path) -> tuple[version.Version, str]:
     warnings: list[str] = []
-    return version.check(spec(), {"PYTHONPATH": str(folder)}, warnings.append), "".join(warnings)
+    return asyncio.run(version.check(spec(), {"PYTHONPATH": str(folder)}, warnings.append)), "".join(warnings)
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import re
@@ -32,16 +33,15 @@ print(found.version, found.locate_file("sglang-" + found.version + ".dist-info")
 _cache: dict[tuple[str, str], tuple[str, Path]] = {}
 
 
-def check(spec: GroupSpec, env: Mapping[str, str], warn: Callable[[str], None]) -> Version:
+async def check(spec: GroupSpec, env: Mapping[str, str], warn: Callable[[str], None]) -> Version:
     """Return the version of SGLang that `spec` would start in `env`: () for the simulator, or if it is unknown.
 
-    Block for as long as an interpreter takes to start. Call `warn` for a version that is unknown or untested, and
-    raise StartFailed if SGLang is missing or too old.
+    Call `warn` for a version that is unknown or untested. Raise StartFailed if SGLang is missing or too old.
     """
     if spec.engine != "sglang":
         return ()
     python = spec.python or sys.executable
-    text = _installed(python, env)
+    text = await asyncio.to_thread(_installed, python, env)
     number = re.match(r"\d+(\.\d+){1,2}", text)
     version = tuple(map(int, number[0].split("."))) if number else ()
     if not any(version):  # a build from a checkout without tags calls itself 0.0.0
