@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import aiohttp
+import msgspec
 import psutil
 import pytest
 
 from infctl.store.records import EndpointRecord
 from infctl_daemon.engine.sim.model import write_model
 from tests.support.cluster import running
+from tests.support.hosted import hosts_cluster
 from tests.support.hub import CHUNK, Hub, hub_serving
-from tests.support.noded import node_cluster, until
+from tests.support.noded import QUICK, node_cluster, until
 
 pytestmark = pytest.mark.faults
 
@@ -77,6 +80,21 @@ async def test_a_cached_model_starts_in_a_new_cluster_while_the_hub_is_down(hub:
         await hub.runner.cleanup()
 
 
+async def test_what_the_hub_refuses_is_explained_and_not_retried(hub: Hub, tmp_path: Path) -> None:
+    async with node_cluster(tmp_path) as cluster:
+
+        async def refused(group: str, model: str, why: str) -> None:
+            await cluster.apply(cluster.spec(group, model_path=model))
+            status = await cluster.status(group, phase="failed")
+            assert (status.reason, status.restarts) == ("model-refused", 0)
+            assert model in status.message and why in status.message
+
+        await refused("a", "acme/typo", "does not exist")
+        await refused("b", f"{REPO}@v9", "no such branch, tag or commit")
+        hub.token = TOKEN
+        await refused("c", REPO, "gated, and the daemon has no token")
+
+
 async def test_deleting_a_group_ends_its_download_and_leaves_no_partial_file(hub: Hub, tmp_path: Path) -> None:
     hub.push(tmp_path / "upstream", {"model.safetensors": bytes(20 * CHUNK)})
     hub.flowing.clear()
@@ -94,3 +112,29 @@ async def test_deleting_a_group_ends_its_download_and_leaves_no_partial_file(hub
         await cluster.status(phase="idle")
         assert not child.is_running()
         assert not list((tmp_path / "hf").rglob("*.incomplete"))
+
+
+async def test_a_host_may_download_for_longer_than_the_load_deadline(
+    hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pinned = hub.push(tmp_path / "upstream", {"model.safetensors": bytes(12 * CHUNK)})
+    async with hosts_cluster(tmp_path, ("a", "b")) as cluster:
+        await cluster.apply(cluster.spec("alone", node="a", model_path=REPO, tp=1))
+        await cluster.ready("alone")
+        member = cluster.daemons["b"]
+        await member.close()
+        monkeypatch.setenv("HF_HOME", str(tmp_path / "hf-of-b"))
+        member.start()
+        hub.push(tmp_path / "upstream", {"model.safetensors": b"main has moved"})
+        hub.flowing.clear()
+        deadline = msgspec.structs.replace(QUICK, load_deadline=15.0)
+        await cluster.apply(cluster.spread(over=("a", "b"), model_path=REPO, restart=deadline))
+
+        async def downloading() -> bool:
+            return f"b is waiting (downloading {REPO}@{pinned[:12]}" in (await cluster.status("g")).message
+
+        await until(downloading)
+        await asyncio.sleep(deadline.load_deadline)
+        hub.flowing.set()
+        assert commit_of(await cluster.ready("g")) == pinned
+        assert (await cluster.status("g", phase="ready")).restarts == 0
