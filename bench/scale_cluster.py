@@ -28,7 +28,7 @@ from infctl.store import stamp
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from infctl.store.records import EndpointRecord, EventRecord, FaultNotice, Secret, StreamRecord
-from infctl_daemon.engine.identity import file_digest
+from infctl_daemon.engine.digests import file_digest
 from infctl_daemon.gateway.fence import Fence
 from infctl_daemon.gateway.journal import Journal
 from infctl_daemon.gateway.leases import HeldLease, RotatingLease

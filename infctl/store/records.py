@@ -25,6 +25,7 @@ class NodeLease(Record, frozen=True, kw_only=True):
     engines_at: str = ""
     version: str = ""
     started_at: str = ""
+    content_revisions: bool = False  # False: a daemon that knows only legacy revisions
 
 
 class NodeStatus(Record, frozen=True, kw_only=True):
@@ -83,6 +84,7 @@ class KnownAnswer(Record, frozen=True, kw_only=True):
     """`pools/<p>/answer`: what the canary must give, for one model revision and prompt.
 
     `output_ids` is provisional until two groups or the operator have said it. `voices` gave it, `refused` gave others.
+    The record is about the revision that changed last; `revisions` holds it and earlier ones, the newest first.
     """
 
     revision: str
@@ -94,6 +96,7 @@ class KnownAnswer(Record, frozen=True, kw_only=True):
     refused: list[Voice] = msgspec.field(default_factory=list)
     recorded_by: str = ""
     recorded_at: str = ""
+    revisions: list[KnownAnswer] = msgspec.field(default_factory=list)
 
 
 class ModelCommit(Record, frozen=True, kw_only=True):
@@ -234,6 +237,7 @@ class LaunchPlan(Record, frozen=True, kw_only=True):
     rendezvous: int
     url: str
     at: str = ""
+    content: str = ""  # the content revision or label; `revision` is the weight version that engines are started with
     commit: str = ""  # where the model is a Hugging Face id
 
 
@@ -328,8 +332,9 @@ class EndpointRecord(Record, frozen=True, kw_only=True):
     hang_seconds: float = 300.0  # `spec.health.hangSeconds` of the launch
     # sent with every request, so that KV in shared storage belongs to one model identity; "": no shared storage
     cache_salt: str = ""
-    # the revision that format version 1 computes for the same files; "": the record was written by that version
+    # the revision that the first release computes for the same files; "": `revision` is that one
     legacy_revision: str = ""
+    rank_stopped: bool = False  # a signal has stopped a rank, so the engine is not working on any request
 
 
 class Secret(Record, frozen=True, kw_only=True):

@@ -112,13 +112,12 @@ async def test_two_that_agree_outvote_a_wrong_first_whose_next_checked_canary_fa
     first = world.canary("a", WRONG)
     assert await first.check(world.store, KEYS, 5.0) is None
     assert await world.check("b", RIGHT) is not None
-    assert await first.still_right(5.0) is None  # not outvoted yet: it serves on
+    assert await first.answer(5.0) == first.expected  # not outvoted yet: it serves on
     third = world.canary("c", RIGHT)
     assert await third.check(world.store, KEYS, 5.0) is None
     assert third.confirmed
-    running = await first.still_right(5.0)
-    assert running is not None
-    assert running.why == (
+    assert await first.answer(5.0) != first.expected
+    assert first.differs(WRONG) == (
         f"group/a answered {list(WRONG)}, the pool's known answer is {list(RIGHT)}, agreed by group/b and group/c"
     )
     assert await world.check("a", WRONG) is not None
@@ -168,10 +167,10 @@ async def test_an_operators_answer_for_another_revision_says_nothing_about_this_
 async def test_a_changed_revision_or_prompt_starts_anew(world: World) -> None:
     await world.check("a", RIGHT)
     await world.check("b", RIGHT)
-    assert await world.check("a", ODD, revision="newer") is None
+    assert await world.check("a", ODD, content="newer", legacy="other") is None
     assert ((await world.known()).revision, (await world.known()).confirmed) == ("newer", False)
     world.pool = PoolSpec(name="p", model="tiny", canary_prompt="Another question")
-    assert await world.check("a", WRONG, revision="newer") is None
+    assert await world.check("a", WRONG, content="newer", legacy="other") is None
     assert world.kinds.count("answer.recorded") == 3
 
 
@@ -190,6 +189,44 @@ async def test_fields_of_a_newer_version_survive_and_an_older_record_is_provisio
     assert (found["from_the_future"], found["recorded_at"], found["confirmed"]) == (7, "then", True)
 
 
+async def test_a_model_and_its_fine_tune_keep_their_own_answers(world: World) -> None:
+    tuned = {"content": "tuned", "legacy_exact": False}
+    for group in "ab":
+        assert await world.check(group, RIGHT) is None
+        assert await world.check(f"tuned-{group}", ODD, **tuned) is None
+    assert await world.check("c", ODD) is not None
+    assert await world.check("tuned-c", RIGHT, **tuned) is not None
+    assert world.kinds.count("answer.recorded") == world.kinds.count("answer.confirmed") == 2
+
+
+async def put_legacy_answer(world: World) -> None:
+    """Store a confirmed answer as the first release did."""
+    prompt = identity.encode(world.model.tokenizer, world.pool.canary_prompt)
+    old = {"revision": world.model.legacy, "input_ids": prompt, "output_ids": list(RIGHT), "confirmed": True}
+    await world.store.put(KEYS.pool_answer("p"), json.dumps(old).encode())
+
+
+async def test_a_legacy_answer_binds_only_the_model_that_it_can_be_about(world: World) -> None:
+    await put_legacy_answer(world)
+    assert await world.check("a", WRONG) is not None  # without an index, the legacy revision covers the bytes
+    assert await world.check("tuned", ODD, content="tuned", legacy_exact=False) is None
+    base = world.canary("base", RIGHT, content="base", legacy_exact=False)
+    assert await base.check(world.store, KEYS, 5.0) is None and base.confirmed
+
+
+async def test_an_adopted_launch_carries_the_legacy_answer_over_to_its_content_revision(world: World) -> None:
+    await put_legacy_answer(world)
+    adopted = world.canary("a", RIGHT, revision=world.model.legacy, legacy_exact=False)
+    adopted.resume(RIGHT, world.store, KEYS)
+    assert await adopted.answer(5.0) == adopted.expected
+    assert await world.check("b", WRONG, legacy_exact=False) is not None
+
+
+async def test_an_operators_answer_pinned_to_a_legacy_revision_still_applies(world: World) -> None:
+    world.pool = PoolSpec(name="p", model="tiny", canary_answer=list(RIGHT), canary_revision=world.model.legacy[:12])
+    assert await world.check("a", WRONG) is not None
+
+
 async def test_a_store_that_does_not_answer_neither_passes_nor_fails_anyone(world: World) -> None:
     running = world.canary("a", RIGHT)
     await running.check(world.store, KEYS, 5.0)
@@ -197,8 +234,7 @@ async def test_a_store_that_does_not_answer_neither_passes_nor_fails_anyone(worl
     try:
         with pytest.raises(StoreUnavailable):
             await world.check("b", RIGHT)
-        assert await running.still_right(5.0) is None
-        assert await world.canary("a", WRONG).still_right(5.0) is None  # never checked: there is nothing to compare
+        assert await running.answer(5.0) == running.expected
     finally:
         world.etcd.thaw()
     assert await world.check("b", RIGHT) is None

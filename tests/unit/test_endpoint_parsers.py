@@ -10,9 +10,11 @@ import pytest
 
 from infctl.domain.errors import NotReady
 from infctl.store.records import GroupSpec
+from infctl_daemon.engine.identity import Identity
 from infctl_daemon.engine.probe import Parsers
-from infctl_daemon.node import endpoint as module
-from infctl_daemon.node.endpoint import adapters_of, learn_parsers, learn_version, record
+from infctl_daemon.node import learn as module
+from infctl_daemon.node.endpoint import record
+from infctl_daemon.node.learn import adapters_of, learn_parsers, learn_version
 
 FOUND = Parsers("qwen3", "qwen25")
 
@@ -59,7 +61,7 @@ async def test_an_engine_that_says_nothing_is_asked_again_next_time() -> None:
     ],
 )
 def test_adapters_are_those_of_the_engines_arguments(arguments: tuple[str, ...], expected: list[str]) -> None:
-    assert adapters_of(arguments) == expected
+    assert list(adapters_of(arguments)) == expected
 
 
 @pytest.mark.parametrize(("silences", "version", "exact"), [(0, "1.0", True), (3, "1.0", True), (99, "", False)])
@@ -81,15 +83,8 @@ async def test_a_group_is_called_deterministic_only_with_the_version_that_makes_
     asked.parsers, asked.name, asked.bootstrap_port = Parsers(), "a-1", 0
     asked.url_at = lambda address: f"http://{address}:1"
     asked.pool = SimpleNamespace(model="m")
-    asked.model = SimpleNamespace(
-        revision="r",
-        tokenizer="t",
-        tokenizer_digest="d",
-        context_length=1,
-        vocab_size=1,
-        eos_ids=(),
-        sampling_defaults={},
-    )
+    asked.model, asked.token_limit, asked.engine.cache_salt = Identity("r", "t", "d", 1, 1, ()), 1, ""
+    asked.rank_stopped = False
     await learn_version(asked)
     context: Any = SimpleNamespace(node="n", read_api="", advertise="h")
     written = record(context, asked, 1, "ready")

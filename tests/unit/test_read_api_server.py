@@ -16,7 +16,7 @@ from infctl.domain.errors import NodeUnreachable
 from infctl.domain.group import Group, Phase
 from infctl.ports.tls import TlsFiles
 from infctl.store.records import NodeLease
-from infctl_daemon.engine.identity import file_digest
+from infctl_daemon.engine.digests import file_digest
 from infctl_daemon.node import api as server_module
 from infctl_daemon.node import api_logs, api_routes
 from infctl_daemon.proc.ended import Ended

@@ -13,6 +13,7 @@ from infctl.store.codec import decode, encode
 from infctl.store.intent_records import Hold
 from infctl.store.keys import Keys
 from infctl.store.records import EndpointRecord, GroupSpec, NodeLease
+from infctl_daemon.engine.identity import Identity
 from infctl_daemon.node.claims import Claims, Registration
 from infctl_daemon.node.leases import SpareLease
 from infctl_daemon.node.registrar import Registrar
@@ -20,9 +21,7 @@ from infctl_daemon.node.world import World
 
 KEYS = Keys("default")
 SPEC = GroupSpec(name="a", pool="p", node="n1", model_path="/m", max_running=1, max_queued=1)
-MODEL = SimpleNamespace(
-    revision="r", tokenizer="", tokenizer_digest="", context_length=1, vocab_size=1, eos_ids=(), sampling_defaults={}
-)
+MODEL = Identity("r", "", "", 1, 1, ())
 
 
 @pytest.mark.parametrize(
@@ -52,7 +51,7 @@ async def test_a_drain_of_an_earlier_life_is_asked_for_until_everything_was_list
     launch: Any = SimpleNamespace(
         name=at.launch, spec=SPEC, pool=SimpleNamespace(model="m"), model=MODEL, api_key="k",
         url_at=lambda address: f"http://{address}:1",
-        parsers=None, version="", engine=None, bootstrap_port=0,
+        parsers=None, version="", engine=None, bootstrap_port=0, token_limit=1, rank_stopped=False,
     )  # fmt: skip
 
     told = await Registrar(context, "a").publish(launch, at.generation, "ready", lambda: False)

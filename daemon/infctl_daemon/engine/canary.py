@@ -11,12 +11,13 @@ from: it must speak, and what it says is not judged.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
 
 from infctl.domain.answers import Answers, Verdict, Voice
-from infctl.domain.errors import Rejected, StoreError
+from infctl.domain.errors import EngineError, Rejected, StoreError
 from infctl.domain.model import Role
 from infctl.ports.store import Store
 from infctl.store.keys import Keys
@@ -42,8 +43,8 @@ class Wrong:
 
 @dataclass(slots=True)
 class Canary:
-    """The check of one launch. `expected` is filled by `check` and used by `still_right`; as long as it is provisional
-    (`confirmed` is False) the store is asked too."""
+    """The check of one launch. `check` fills `expected`, with which later answers are compared. While that is
+    provisional (`confirmed` is False), the store is asked too."""
 
     engine: Engine
     model: Identity
@@ -77,11 +78,12 @@ class Canary:
 
     @property
     def _question(self) -> Question:
-        return Question(self.model.revision, tuple(self.input_ids or ()), self.tokens)
+        model = self.model
+        return Question(model.published, tuple(self.input_ids or ()), self.tokens, model.legacy, model.legacy_exact)
 
     def _operators(self) -> tuple[int, ...]:
         """The answer in the pool's specification, where it is about our revision."""
-        fits = identity.names(self.pool.canary_revision, self.model.revision)
+        fits = self.model.is_named(self.pool.canary_revision)
         return tuple(self.pool.canary_answer[: self.tokens]) if fits else ()
 
     async def check(self, store: Store, keys: Keys, timeout: float) -> Wrong | None:
@@ -126,34 +128,24 @@ class Canary:
             message = f"group/{voice.group} answered {list(voice.ids)}, the known answer is {message}"
         elif known.refused:
             message += f"; refused: {', '.join(f'group/{v.group}' for v in known.refused)}"
-        self.say(kind, f"pool/{self.pool.name}", message=message, group=voice.group, revision=self.model.revision)
-
-    async def still_right(self, timeout: float) -> Wrong | None:
-        """The same question to a running engine. Raises NotReady when nothing comes back.
-
-        A refusal (queue full) is an answer: whoever refuses is not hung.
-        """
-        try:
-            ids = await self._generate(timeout)
-        except Rejected:
-            return None
-        if not self.expected:
-            return None
-        if not self.confirmed:
-            await self._look_again()
-        return None if ids == self.expected else Wrong(self._differs(ids, self.expected, self.source))
+        self.say(kind, f"pool/{self.pool.name}", message=message, group=voice.group, revision=self.model.published)
 
     async def _look_again(self) -> None:
-        """A provisional answer may have been confirmed or outvoted since; until then, ours stands."""
+        """Adopt the pool's answer if it has been confirmed since; until then ours stands.
+
+        A launch from an older daemon also files its answer under its content revision, where new launches look.
+        """
         if self._known is None:
             return
         store, key = self._known
-        try:
+        with contextlib.suppress(StoreError, EngineError, TimeoutError):
             known = await known_answer.look(store, key, self._question, LOOK_TIMEOUT)
-        except StoreError:
-            return
-        if known is not None and known.confirmed:
-            self._adopt(known)
+            if known is None and self.model.published != self.model.revision:
+                voice = Voice(self.group or self.node, self.expected, now_text())
+                told = known_answer.tell(store, key, self._question, voice, self._operators(), f"node/{self.node}")
+                known = (await asyncio.wait_for(told, LOOK_TIMEOUT)).answers
+            if known is not None and known.confirmed:
+                self._adopt(known)
 
     async def answer(self, timeout: float) -> tuple[int, ...]:
         """What a running engine says now, to be compared with `expected`. Raises NotReady when nothing comes back, and

@@ -1,44 +1,48 @@
-"""Who a model is: revision, tokenizer digest, sizes, end tokens; computed from the files, not from their names.
+"""A model's identity, computed from its files: revision, tokenizer digest, vocabulary size and end tokens.
 
-Two groups with the same revision and digest may continue each other's streams, so nothing here guesses: a missing
-file is an error, a file that changed is read again.
+Two groups with the same revision and tokenizer digest may continue each other's streams, so a missing file is an error.
 """
 
 from __future__ import annotations
 
-import hashlib
 import json
-import os
 import re
 import subprocess
 import sys
-from dataclasses import dataclass, field
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 from infctl.domain.errors import StartFailed
+from infctl_daemon.engine import digests
 
-_WEIGHTS = (".safetensors", ".bin", ".gguf", ".pt")
-_INDEXES = ("model.safetensors.index.json", "pytorch_model.bin.index.json")
 # what SGLang takes from generation_config.json for chats, where a client says nothing
 _DEFAULTS = ("temperature", "top_p", "top_k", "min_p", "repetition_penalty")
+_TEXT_CONFIGS = ("text_config", "llm_config", "language_config", "thinker_config")
 _HEX = re.compile(r"[0-9a-f]{8,64}")
 
-ENCODE_DEADLINE = 60.0  # seconds
-_ENCODE = """
+LEGACY_CHEAP_UP_TO = 4 * 2**30  # bytes that the legacy revision may read when nobody is known to need it
+TOKENIZER_DEADLINE = 60.0  # seconds
+_TOKENIZE = """
 import json, sys
 from tokenizers import Tokenizer
-text = sys.stdin.buffer.read().decode()
-ids = Tokenizer.from_file(sys.argv[1]).encode(text, add_special_tokens=False).ids
-print(json.dumps(ids))
+tokenizer = Tokenizer.from_file(sys.argv[1])
+tokenizer.no_truncation()
+tokenizer.no_padding()
+ids = tokenizer.encode(sys.stdin.buffer.read().decode(), add_special_tokens=False).ids
+print(json.dumps([ids, tokenizer.get_vocab_size()]))
 """
-
-_digests: dict[tuple[str, int, int], str] = {}
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """What an endpoint record says about its model. Lengths in tokens."""
+    """What an endpoint record says about its model. Lengths are in tokens.
+
+    `revision` is the weight version that the engine was started with and reports: the content revision, the
+    operator's label, or the legacy revision if an older daemon has a part in the launch. `content` and `legacy` are
+    empty for an adopted launch whose files may have changed. `context_length` is only what config.json suggests.
+    """
 
     revision: str
     tokenizer: str
@@ -47,16 +51,24 @@ class Identity:
     context_length: int
     eos_ids: tuple[int, ...]
     sampling_defaults: dict[str, float] = field(default_factory=dict)
+    content: str = ""
+    legacy: str = ""
+    labelled: bool = False
+    legacy_exact: bool = False  # the legacy revision covers the weights' bytes, so no fine-tune shares it
+
+    @property
+    def published(self) -> str:
+        """Return the revision that gateways and the pool's known answer go by."""
+        return self.revision if self.labelled or not self.content else self.content
+
+    def is_named(self, stated: str) -> bool:
+        """Check a revision as an operator wrote it: empty, the label, or the beginning of either digest."""
+        ours = (self.published, self.legacy)
+        return stated in ("", *ours) or (not _is_label(stated) and any(one.startswith(stated) for one in ours))
 
 
-def file_digest(path: Path) -> str:
-    """sha256 of a file; kept for as long as its size and time of change stay the same. Raises OSError."""
-    seen = path.stat()
-    key = (os.fspath(path.resolve()), seen.st_size, seen.st_mtime_ns)
-    if key not in _digests:
-        with open(path, "rb") as file:
-            _digests[key] = hashlib.file_digest(file, "sha256").hexdigest()
-    return _digests[key]
+def _is_label(stated: str) -> bool:
+    return bool(stated) and _HEX.fullmatch(stated) is None
 
 
 def _json(path: Path) -> dict[str, Any]:
@@ -67,22 +79,6 @@ def _json(path: Path) -> dict[str, Any]:
     except (OSError, ValueError) as error:
         raise StartFailed(f"{path} cannot be read: {error}") from None
     return found if isinstance(found, dict) else {}
-
-
-def revision(model: Path) -> str:
-    """sha256 over config.json and the weight index with the shards' sizes, or over the weight files without one."""
-    digest = hashlib.sha256()
-    parts: list[tuple[str, str]] = [("config.json", file_digest(model / "config.json"))]
-    weights = sorted(p for p in model.iterdir() if p.suffix in _WEIGHTS and p.is_file())
-    index = next((model / name for name in _INDEXES if (model / name).is_file()), None)
-    if index is not None:
-        parts.append((index.name, file_digest(index)))
-        parts += [(p.name, str(p.stat().st_size)) for p in weights]
-    else:
-        parts += [(p.name, file_digest(p)) for p in weights]
-    for name, value in parts:
-        digest.update(f"{name}\0{value}\n".encode())
-    return digest.hexdigest()
 
 
 def _ints(value: Any) -> set[int]:
@@ -103,58 +99,93 @@ def tokenizer_path(model: Path, stated: str) -> Path:
     return path / "tokenizer.json" if path.is_dir() else path
 
 
-def names(stated: str, revision: str) -> bool:
-    """Whether a revision as somebody wrote it means this one: empty, the label itself, or a digest's beginning."""
-    return stated in ("", revision) or (_HEX.fullmatch(stated) is not None and revision.startswith(stated))
+def _text_configs(config: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yield the configuration, then the sections in which multimodal models keep that of their language model."""
+    yield config
+    for name in _TEXT_CONFIGS:
+        if isinstance(config.get(name), dict):
+            yield from _text_configs(config[name])
 
 
-def identify(model_path: str, tokenizer: str = "", stated: str = "", context_length: int = 0) -> Identity:
-    """Read a model's identity. `stated` is the specification's revision: a hexadecimal one must be a prefix of what
-    the files give, any other text is a label and is taken as it is. Blocking. Raises StartFailed with the reason.
+def _setting(config: dict[str, Any], name: str) -> Any:
+    return next((one[name] for one in _text_configs(config) if one.get(name) is not None), None)
+
+
+def identify(
+    model_path: str,
+    tokenizer: str = "",
+    stated: str = "",
+    context_length: int = 0,
+    *,
+    load_format: str = "",
+    need_legacy: bool = False,
+    pins: Sequence[str] = (),
+) -> Identity:
+    """Read a model's identity. Blocking. Raises StartFailed.
+
+    `stated` is the specification's revision: a hexadecimal one must begin one of the two digests, any other text is a
+    label. For a large model without an index the legacy revision takes minutes, so it is computed only if
+    `need_legacy`, or if `stated` or one of the other `pins` may be one. Otherwise the content revision stands in.
     """
     model = Path(model_path)
     if not (model / "config.json").is_file():
         what = "has no config.json" if model.is_dir() else "does not exist"
         raise StartFailed(f"model path {model} {what}", reason="ModelMissing")
-    tokens = tokenizer_path(model, tokenizer)
+    tokens, label = tokenizer_path(model, tokenizer), stated if _is_label(stated) else ""
     try:
-        computed = revision(model)
-        digest = file_digest(tokens)
+        digest = digests.file_digest(tokens)
+        content = digests.content_revision(model, load_format)
+        reads = digests.legacy_reads(model)
+        need_legacy |= any(not _is_label(pin) and not content.startswith(pin) for pin in (stated, *pins))
+        need_legacy |= sum(path.stat().st_size for path in reads) <= LEGACY_CHEAP_UP_TO
+        legacy = label or (digests.legacy_revision(model) if need_legacy else content)
     except OSError as error:
         raise StartFailed(f"model files cannot be read: {error}", reason="ModelMissing") from None
-    if stated and _HEX.fullmatch(stated) and not computed.startswith(stated):
-        raise StartFailed(f"{model} is revision {computed[:16]}, not {stated[:16]}", reason="WrongRevision")
-    config = _json(model / "config.json")
-    nested = config.get("text_config")
-    text = nested if isinstance(nested, dict) else {}
-    generation = _json(model / "generation_config.json")
-    eos = _ints(config.get("eos_token_id", text.get("eos_token_id"))) | _ints(generation.get("eos_token_id"))
-    return Identity(
-        revision=stated if stated and not _HEX.fullmatch(stated) else computed,
+    config, generation = _json(model / "config.json"), _json(model / "generation_config.json")
+    found = Identity(
+        revision=label or content,
         tokenizer=str(tokens),
         tokenizer_digest=digest,
-        vocab_size=int(config.get("vocab_size") or text.get("vocab_size") or 0),
-        context_length=context_length
-        or int(config.get("max_position_embeddings") or text.get("max_position_embeddings") or 0),
-        eos_ids=tuple(sorted(eos)),
+        vocab_size=int(_setting(config, "vocab_size") or _tokenize(str(tokens), "")[1]),
+        context_length=context_length or int(_setting(config, "max_position_embeddings") or 0),
+        eos_ids=tuple(sorted(_ints(_setting(config, "eos_token_id")) | _ints(generation.get("eos_token_id")))),
         sampling_defaults=_numbers(generation),
+        content=content,
+        legacy=legacy,
+        labelled=bool(label),
+        legacy_exact=bool(reads),
     )
+    if not found.is_named(stated):
+        raise StartFailed(f"{model} is revision {content[:16]}, not {stated[:16]}", reason="WrongRevision")
+    return found
+
+
+def with_content(model: Identity, folder: Path, stated: str, started: float, load_format: str) -> Identity:
+    """Add the content revision to the identity of a launch that an older daemon started at `started`, provided that
+    the files have not changed since. Blocking."""
+    content = digests.content_at(folder, started, load_format)
+    if not content:
+        return model
+    exact = bool(digests.legacy_reads(folder))
+    return replace(model, content=content, legacy=model.revision, labelled=_is_label(stated), legacy_exact=exact)
 
 
 def encode(tokenizer: str, text: str) -> list[int]:
-    """Token ids of a canary's prompt. Blocking: large tokenizers take a second to load. Raises StartFailed.
+    """Return the token ids of a canary's prompt, never truncated or padded. Blocking. Raises StartFailed."""
+    return _tokenize(tokenizer, text)[0]
 
-    In a process of its own: it is needed once for each known answer, and the library would stay in a daemon's memory.
-    """
-    argv = [sys.executable, "-P", "-c", _ENCODE, tokenizer]
+
+def _tokenize(tokenizer: str, text: str) -> tuple[list[int], int]:
+    """Return the ids of `text` and the vocabulary size. Runs in a child, so the library stays out of the daemon."""
+    argv = [sys.executable, "-P", "-c", _TOKENIZE, tokenizer]
     try:
-        done = subprocess.run(argv, input=text.encode(), capture_output=True, timeout=ENCODE_DEADLINE, check=True)
-        ids = json.loads(done.stdout)
+        done = subprocess.run(argv, input=text.encode(), capture_output=True, timeout=TOKENIZER_DEADLINE, check=True)
+        ids, size = json.loads(done.stdout)
     except subprocess.TimeoutExpired:
-        raise StartFailed(f"tokenizer {tokenizer} did not load within {ENCODE_DEADLINE:g} s") from None
+        raise StartFailed(f"tokenizer {tokenizer} did not load within {TOKENIZER_DEADLINE:g} s") from None
     except subprocess.CalledProcessError as error:
         last = error.stderr.decode(errors="replace").strip().rpartition("\n")[2]
         raise StartFailed(f"tokenizer {tokenizer} cannot be used: {last[:500]}") from None
     except (OSError, ValueError) as error:
         raise StartFailed(f"tokenizer {tokenizer} cannot be used: {error}") from None
-    return [int(i) for i in ids]
+    return [int(i) for i in ids], int(size)

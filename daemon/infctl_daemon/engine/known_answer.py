@@ -1,12 +1,14 @@
-"""The pool's known answer in the store: each word of a group is heard once, by compare-and-swap.
+"""The pool's known answer in the store. Each group's answer is counted once, by compare-and-swap.
 
-Kept true: what is stored belongs to one model revision, prompt and length; an answer of any other starts anew.
+Every revision has its own answer, so a model and its fine-tune can share a pool. A new prompt or length starts over.
 Fields that this version does not know survive.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+
+from msgspec.structs import replace
 
 from infctl.domain.answers import Answers, Heard, Verdict, Voice, hear
 from infctl.domain.errors import EngineError
@@ -17,6 +19,7 @@ from infctl.store.records import Voice as VoiceRecord
 from infctl.store.stamp import now_text
 
 _TRIES = 8
+MOST_REVISIONS = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,13 +29,11 @@ class Question:
     revision: str
     input_ids: tuple[int, ...]
     tokens: int
+    legacy: str = ""  # see `identity.Identity`
+    legacy_exact: bool = False
 
 
-def from_record(record: KnownAnswer, question: Question) -> Answers | None:
-    """What the record says on this question; None where it is about another one."""
-    same = record.revision == question.revision and tuple(record.input_ids) == question.input_ids
-    if not same or len(record.output_ids) != question.tokens:
-        return None
+def from_record(record: KnownAnswer) -> Answers:
     return Answers(
         tuple(record.output_ids),
         record.confirmed,
@@ -56,19 +57,42 @@ def to_record(answers: Answers, question: Question, by: str, at: str) -> KnownAn
     )
 
 
+def _entries(record: KnownAnswer | None) -> list[KnownAnswer]:
+    """List a record's answers, one for each revision, the newest first. An older daemon rewrites only the first."""
+    if record is None:
+        return []
+    return [replace(record, revisions=[]), *(one for one in record.revisions if one.revision != record.revision)]
+
+
+def _find(entries: list[KnownAnswer], revision: str, question: Question) -> KnownAnswer | None:
+    asked = (revision, question.input_ids, question.tokens)
+    return next((one for one in entries if (one.revision, tuple(one.input_ids), len(one.output_ids)) == asked), None)
+
+
+def _inherited(entries: list[KnownAnswer], question: Question, voice: Voice) -> KnownAnswer | None:
+    """Find the answer stored under the model's legacy revision, unless it may be that of another fine-tune."""
+    legacy = _find(entries, question.legacy, question) if question.legacy else None
+    return legacy if legacy and (question.legacy_exact or tuple(legacy.output_ids) == voice.ids) else None
+
+
 async def tell(store: Store, key: str, question: Question, voice: Voice, operator: tuple[int, ...], by: str) -> Verdict:
-    """Let a group's word be heard; what it changed is stored when this returns. Raises StoreError."""
+    """Count a group's answer and store what that changed. Raises StoreError."""
     kv = await store.get(key)
     for _ in range(_TRIES):
         stored = _stored(kv.value, kv.mod_revision) if kv is not None else None
-        known = from_record(stored.record, question) if stored is not None else None
+        entries = _entries(stored.record if stored else None)
+        own = _find(entries, question.revision, question)
+        before = own or _inherited(entries, question, voice)
+        known = from_record(before) if before else None
         verdict = hear(known, voice, operator)
-        if verdict.answers == known:
+        if own and verdict.answers == known:
             return verdict
         by_then, at = by, now_text()
-        if stored is not None and known is not None and known.ids == verdict.answers.ids:
-            by_then, at = stored.record.recorded_by, stored.record.recorded_at  # the answer is not a new one
-        record = to_record(verdict.answers, question, by_then, at)
+        if before and tuple(before.output_ids) == verdict.answers.ids:
+            by_then, at = before.recorded_by, before.recorded_at  # the answer is not a new one
+        entry = to_record(verdict.answers, question, by_then, at)
+        others = [one for one in entries if one.revision != question.revision]
+        record = replace(entry, revisions=[entry, *others][:MOST_REVISIONS])
         value = stored.encode(record) if stored is not None else encode(record)
         compare = Compare.unchanged(key, kv.mod_revision if kv else 0)
         result = await store.txn([compare], [Put(key, value)], [Get(key)])
@@ -79,10 +103,11 @@ async def tell(store: Store, key: str, question: Question, voice: Voice, operato
 
 
 async def look(store: Store, key: str, question: Question, timeout: float) -> Answers | None:
-    """What is known now on this question. Raises StoreError."""
+    """Return what is known about this question now. Raises StoreError."""
     kv = await store.get(key, timeout=timeout)
     stored = _stored(kv.value, kv.mod_revision) if kv is not None else None
-    return from_record(stored.record, question) if stored is not None else None
+    found = _find(_entries(stored.record if stored else None), question.revision, question)
+    return from_record(found) if found else None
 
 
 def _stored(value: bytes, revision: int) -> Stored[KnownAnswer] | None:

@@ -3,7 +3,7 @@
 An engine that is full says so: `Rejected` with the reason `Shed`, which is no fault of anybody.
 
 Only cheap questions: `/ready` and `/model_info` are answered by the HTTP process alone, `/v1/loads` from shared memory.
-`/server_info` is never asked: it waits for ever on a stuck scheduler and makes later askers wait behind it.
+`/server_info` waits for ever on a stuck scheduler, so it is asked only until it has answered once, never as a probe.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ ALONE = {"bootstrap_host": "2.2.2.2", "bootstrap_room": 0}
 
 @dataclass(frozen=True, slots=True)
 class Loads:
-    """The schedulers' own time stamps, one for each DP rank (they move while it works), the requests they hold, and the
-    time that they have spent in prefill. `unplaced`: prompt tokens that a decode worker has no room for.
+    """The schedulers' own time stamps, one for each DP rank (they move while it works), and the requests they hold.
+
+    `unplaced` counts the prompt tokens that a decode worker has no room for.
     `work` is prefilled tokens plus decode steps of all ranks: it rises whenever the engine prefills or decodes."""
 
     stamps: tuple[float, ...]
     running: int
     waiting: int
-    prefill_seconds: float
     unplaced: int = 0
     work: float = 0.0
 
@@ -82,16 +82,19 @@ class Engine:
         self._fresh = fresh
         self._kept = kept
         self.url = url
+        self.cache_salt = ""  # sent with every generation
         self._headers = {"authorization": f"Bearer {api_key}"}
         at = urlsplit(url)
         self._tls = (tls or anybody()) if at.scheme == "https" else None
         self._at = at.hostname or "", at.port or (443 if self._tls else 80), self._tls
         self._head = f" HTTP/1.1\r\nhost: {at.netloc}\r\nauthorization: Bearer {api_key}\r\n\r\n".encode()
 
-    async def _ask(self, method: str, path: str, timeout: float, body: Any = None) -> tuple[int, Any]:
+    async def _ask(
+        self, method: str, path: str, timeout: float, body: Any = None, *, fresh: bool = False
+    ) -> tuple[int, Any]:
         """Status and decoded JSON (None where there is none). Raises NotReady."""
         try:
-            if method == "GET" and self._kept is not None:
+            if method == "GET" and self._kept is not None and not fresh:
                 head = f"GET {path}".encode() + self._head
                 status, raw = await self._kept.get(self._at, head, timeout)
             else:
@@ -148,6 +151,13 @@ class Engine:
             raise Rejected(f"/model_info: status {status}")
         return data
 
+    async def settings(self, timeout: float) -> dict[str, Any]:
+        """Return the engine's resolved settings. They may hold its keys: never log or store them. Raises NotReady."""
+        status, data = await self._ask("GET", "/server_info", timeout, fresh=True)
+        if status != 200 or not isinstance(data, dict):
+            raise NotReady(f"/server_info: status {status}")
+        return data
+
     async def loads(self, timeout: float = 0.5) -> Loads:
         """`/v1/loads`. Raises NotReady: no answer within half a second is a blocked HTTP loop."""
         status, data = await self._ask("GET", "/v1/loads?include=core", timeout)
@@ -159,7 +169,6 @@ class Engine:
             tuple(float(one.get("timestamp") or 0.0) for one in ranks),
             sum(int(one.get("num_running_reqs") or 0) for one in ranks),
             sum(int(one.get("num_waiting_reqs") or 0) for one in ranks),
-            sum(float(one.get("total_prefill_busy_us") or 0) for one in ranks) / 1e6,
             sum(int(one.get("num_prealloc_ready_tokens") or 0) for one in ranks),
             sum(map(_work, ranks)),
         )
@@ -200,6 +209,7 @@ class Engine:
         top level of the request. Raises NotReady (no response) or Rejected (the engine refused)."""
         body = {
             **self._alone,
+            **({"cache_salt": self.cache_salt} if self.cache_salt else {}),
             **(fields or {}),
             "rid": rid,
             "input_ids": input_ids,

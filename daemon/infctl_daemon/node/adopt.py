@@ -117,7 +117,9 @@ def _rebuilt(context: Context, state: GroupState) -> Launch:
     launch.bootstrap_port = state.bootstrap_port
     launch.started, launch.key_path = state.started, path
     launch.checked = state.stage == "checked"
-    give_engine(context, launch, model).resume(tuple(state.answer), context.store, context.keys)
+    canary = give_engine(context, launch, model)
+    canary.resume(tuple(state.answer), context.store, context.keys)
+    launch.token_limit, canary.engine.cache_salt = state.token_limit, state.cache_salt
     return launch
 
 

@@ -12,7 +12,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from infctl.domain.ids import is_launch_id
-from infctl_daemon.engine.identity import file_digest
+from infctl_daemon.engine.digests import file_digest
 from infctl_daemon.node.api_errors import ApiError, json_response, not_found, unauthorized
 from infctl_daemon.node.api_facts import Facts
 from infctl_daemon.node.api_gpus import GpuLook

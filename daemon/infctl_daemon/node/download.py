@@ -17,6 +17,7 @@ from infctl_daemon.node import hosts, hub
 from infctl_daemon.node import launch as launches
 from infctl_daemon.node.context import Context
 from infctl_daemon.node.launch import Launch
+from infctl_daemon.node.prepare import check_engine
 from infctl_daemon.proc.pidfd import Watched
 
 POLL = 0.2
@@ -65,6 +66,7 @@ class _Download:
 
     async def _fetch(self, repo: Repo) -> None:
         context, launch = self.context, self.launch
+        await check_engine(launch.spec, lambda _: None)  # before a long download; `prepare` gives the warnings
         self._say(f"resolving {repo}")
         launch.commit = launch.plan.commit if launch.plan else await hub.commit_of(context, launch.spec.pool, repo)
         name = f"{repo.id}@{launch.commit[:12]}"

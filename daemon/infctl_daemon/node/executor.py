@@ -26,6 +26,7 @@ from infctl_daemon.node.context import Context
 from infctl_daemon.node.exits import exit_of
 from infctl_daemon.node.health import HealthWatch
 from infctl_daemon.node.launch import Launch, digest
+from infctl_daemon.node.learn import learn_settings
 from infctl_daemon.node.registrar import Registrar, fault_words
 from infctl_daemon.proc.pidfd import Watched
 from infctl_daemon.runtime import crash
@@ -33,6 +34,7 @@ from infctl_daemon.runtime.log import Logger
 
 STUCK = "stuck"
 READY_POLL = 0.2
+SETTINGS_TIMEOUT = 60.0
 WARMUP_MARGIN = 3.0  # warm-up gives up this many seconds before the load deadline would end the launch
 _STORE_EFFECTS = (ev.ClaimLaunch, ev.ClaimGeneration, ev.PublishEndpoint, ev.WriteFault)
 
@@ -248,7 +250,7 @@ class Executor:
                 seen = roles.ranks(launch.titles)
                 if version and seen >= launch.spec.ranks_per_host:
                     hosts.say(self._context, launch, hosts.LOADED)
-                    if not hosts.waiting(self._context, launch):
+                    if not hosts.waiting(self._context, launch) and await learn_settings(launch, SETTINGS_TIMEOUT):
                         launch.tree.loading = False
                         await launches.record(self._context, launch)
                         await self._warm_up(launch)

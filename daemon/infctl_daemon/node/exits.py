@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from infctl.domain.causes import Cause, classify
+from infctl.domain.causes import Cause, argument_error, classify
+from infctl.domain.redaction import redact
 from infctl_daemon.node import launch as launches
 from infctl_daemon.node import post_mortem
 from infctl_daemon.node.context import Context
@@ -33,5 +34,11 @@ def exit_of(context: Context, launch: Launch, one: Watched) -> Exit | None:
         status += ", which nobody asked for"
     log = ended.log_path(context.state_dir, launch.name)
     killed = launch.container.oom_kills() if launch.container else 0
-    seen = replace(post_mortem.evidence(code, log, killed), xid=context.gpus.xid_of(one.ident.pid))
-    return Exit(title, status if seen.xid is None else f"{status} after Xid {seen.xid}", classify(seen))
+    xid = context.gpus.xid_of(one.ident.pid)
+    seen = replace(post_mortem.evidence(code, log, killed), xid=xid, starting=not launch.checked)
+    cause = classify(seen)
+    if xid is not None:
+        status += f" after Xid {xid}"
+    elif cause is Cause.ARGUMENTS_REFUSED:
+        status += f": {redact(argument_error(seen), [launch.api_key])}"
+    return Exit(title, status, cause)

@@ -79,7 +79,7 @@ async def _run(context: Context, job: Job, progress: Callable[[int, int], None] 
     try:
         token = read_token(context.hub.token_file).decode() if context.hub.token_file else None
     except ConfigError as error:
-        raise StartFailed(f"hub.tokenFile: {error.message}", reason="HubRefused") from None
+        raise StartFailed(f"hub.tokenFile: {error.message}") from None
     job = msgspec.structs.replace(job, cache_dir=context.hub.cache_dir or None, token=token)
     pipe = asyncio.subprocess.PIPE
     child = await asyncio.create_subprocess_exec(

@@ -83,6 +83,9 @@ class Launch:
     checked: bool = False  # its canary has passed
     parsers: Parsers | None = None  # once they are known
     version: str = ""  # the engine's, once it has said it
+    token_limit: int | None = None  # the engine's own, once it was asked; 0 if it does not tell
+    content_tried: bool = False  # we have tried to find the content revision of an adopted launch
+    rank_stopped: bool = False  # by a signal; the health watch sets it
     ending: bool = False
     first_end: Watched | None = None  # the process whose end ended the launch, before we ended anything
     starting: asyncio.Event = field(default_factory=asyncio.Event)  # set when the start is over, well or not
@@ -193,6 +196,8 @@ def _recorded(context: Context, launch: Launch) -> GroupState:
         plan=msgspec.to_builtins(launch.plan) if launch.plan else None,
         node_rank=launch.node_rank,
         answer=list(launch.canary.expected) if launch.canary else [],
+        token_limit=launch.token_limit,
+        cache_salt=launch.engine.cache_salt if launch.engine else "",
         container=launch.container.name if living and launch.container else "",
         shm=sorted(tree.shm) if tree and living else [],
     )

@@ -66,6 +66,7 @@ class Membership:
             incarnation=os.urandom(4).hex(),
             engines_at=engines_at,
             version=__version__,
+            content_revisions=True,
             started_at=now_text(),
         )
 

@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import msgspec
 
+from infctl.domain.engine_flags import value_of
 from infctl.domain.errors import StartFailed
 from infctl.domain.model import Role
 from infctl.store.records import GroupSpec, LaunchPlan
@@ -23,9 +26,11 @@ from infctl_daemon.engine import identity
 from infctl_daemon.engine.canary import Canary
 from infctl_daemon.engine.identity import Identity
 from infctl_daemon.engine.probe import Engine
+from infctl_daemon.engine.version import Version
+from infctl_daemon.engine.version import check as check_version
 from infctl_daemon.node.context import Context
 from infctl_daemon.node.unsupported import unsupported
-from infctl_daemon.proc import ports, procfs
+from infctl_daemon.proc import ports, procfs, spawn
 from infctl_daemon.proc.state_file import write_durably
 
 if TYPE_CHECKING:
@@ -38,21 +43,25 @@ def key_path(context: Context, launch: str) -> Path:
     return context.run_dir / "keys" / f"{launch}.yaml"
 
 
+async def check_engine(spec: GroupSpec, warn: Callable[[str], None]) -> Version:
+    """Return the version of the engine that `spec` starts. Raises StartFailed if it is missing or too old."""
+    if spec.python and not os.access(spec.python, os.X_OK):
+        raise StartFailed(f"interpreter {spec.python} does not exist or cannot be run")
+    return await check_version(spec, spawn.scrubbed_env(os.environ, spec.env), warn)
+
+
 async def prepare(context: Context, launch: Launch) -> command_line.Command:
     """Everything that can be refused before a process exists. Raises StartFailed or ConfigError with the reason."""
     spec = msgspec.structs.replace(launch.spec, model_path=launch.snapshot or launch.spec.model_path)
     if why := unsupported(spec):
         raise StartFailed(why)
-    if spec.python and not os.access(spec.python, os.X_OK):
-        raise StartFailed(f"interpreter {spec.python} does not exist or cannot be run")
-    launch.model = await asyncio.to_thread(
-        identity.identify, spec.model_path, spec.tokenizer, spec.revision, spec.context_length
-    )
-    if launch.plan is not None and launch.model.revision != launch.plan.revision:
-        raise StartFailed(
-            f"the model here has revision {launch.model.revision}, and that of the owner {launch.plan.revision}",
-            reason="WrongRevision",
-        )
+
+    def warn(message: str) -> None:
+        context.events.say("launch.warning", f"group/{spec.name}", message=message, launch=launch.name)
+        context.log.warning(message, launch=launch.name)
+
+    version = await check_engine(spec, warn)
+    launch.model = await _identify(context, launch, spec)
     launch.address = context.address
     if not ports.is_ours(launch.address):
         raise StartFailed(f"{launch.address} is no address of this host: see address in node.yaml")
@@ -79,10 +88,37 @@ async def prepare(context: Context, launch: Launch) -> command_line.Command:
         host=launch.node_rank,
         leader=launch.plan.leader if launch.plan else "",
         tls=tls.flags if tls else (),
+        version=version,
+        warn=warn,
     )
     await asyncio.to_thread(write_durably, launch.key_path, command_line.key_file(launch.api_key))
     give_engine(context, launch, launch.model)
     return command
+
+
+async def _identify(context: Context, launch: Launch, spec: GroupSpec) -> Identity:
+    """Read the model's identity, and check it against the owner's plan if there is one. Raises StartFailed.
+
+    Older daemons know only the legacy revision. A launch in which one has a part is started under that revision.
+    """
+    plan = launch.plan
+    older = {name for name, lease in context.world.nodes.items() if not lease.content_revisions}
+    model = await asyncio.to_thread(
+        identity.identify,
+        spec.model_path,
+        spec.tokenizer,
+        spec.revision,
+        spec.context_length,
+        load_format=value_of(spec.engine_args, "--load-format") or "",
+        need_legacy=not plan.content if plan else bool(older),
+        pins=[launch.pool.canary_revision],
+    )
+    if plan is None:
+        return replace(model, revision=model.legacy) if any(host.node in older for host in spec.placement) else model
+    ours, theirs = (model.published, plan.content) if plan.content else (model.legacy, plan.revision)
+    if ours != theirs:
+        raise StartFailed(f"the model here has revision {ours}, and that of the owner {theirs}", reason="WrongRevision")
+    return replace(model, revision=plan.revision)
 
 
 def give_engine(context: Context, launch: Launch, model: Identity) -> Canary:
@@ -121,6 +157,7 @@ def _plan(launch: Launch, rendezvous: int) -> None:
         spec=launch.spec,
         served_model=launch.pool.model,
         revision=launch.model.revision,
+        content=launch.model.published,
         commit=launch.commit,
         leader=launch.address,
         rendezvous=rendezvous,

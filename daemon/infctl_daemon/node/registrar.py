@@ -17,7 +17,7 @@ from infctl.store.codec import decode
 from infctl.store.intent_records import Hold
 from infctl.store.records import FaultNotice, Secret
 from infctl.store.stamp import now_ms
-from infctl_daemon.node import endpoint, hosts
+from infctl_daemon.node import endpoint, hosts, learn
 from infctl_daemon.node import launch as launches
 from infctl_daemon.node.claims import Refused
 from infctl_daemon.node.context import Context
@@ -26,6 +26,7 @@ from infctl_daemon.node.notices import Notices
 from infctl_daemon.runtime import crash
 
 STORE_DEADLINE = 15.0
+SETTINGS_TIMEOUT = 3.0
 
 
 def fault_words(notice: FaultNotice) -> dict[str, str]:
@@ -94,12 +95,25 @@ class Registrar:
             await launches.record(self._context, launch)
 
     async def publish(self, launch: Launch, generation: int, state: str, draining: Callable[[], bool]) -> GroupEvent:
-        """Write the endpoint; while the group drains it says that, whatever `state` is."""
+        """Write the endpoint with `state`, or as draining while the group drains.
+
+        A launch adopted from an older daemon is first published as that daemon knew it, because learning the rest
+        takes seconds. A stalled engine is not asked: it would not answer.
+        """
+        event = await self._write(launch, generation, state, draining)
+        if isinstance(event, ev.EndpointPublished) and launch.token_limit is None and state == "ready":
+            await learn.learn_settings(launch, SETTINGS_TIMEOUT)
+            if not launch.ending:
+                await launches.record(self._context, launch)
+                return await self._write(launch, generation, state, draining)
+        return event
+
+    async def _write(self, launch: Launch, generation: int, state: str, draining: Callable[[], bool]) -> GroupEvent:
         name = launch.name
         if launch.parsers is None:
-            await endpoint.learn_parsers(launch)
+            await learn.learn_parsers(launch)
         if not launch.version:
-            await endpoint.learn_version(launch)
+            await learn.learn_version(launch)
         written = endpoint.record(self._context, launch, generation, state)
         secret = Secret(launch=name, api_key=launch.api_key)
         lease, claims = self._context.lease(), self._context.claims

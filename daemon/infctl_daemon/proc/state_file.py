@@ -60,6 +60,8 @@ class GroupState(msgspec.Struct, frozen=True, kw_only=True):
     plan: dict[str, Any] | None = None
     node_rank: int = 0
     answer: list[int] = msgspec.field(default_factory=list)
+    token_limit: int | None = None  # with `cache_salt`, learnt from the running engine; None: not yet
+    cache_salt: str = ""
     container: str = ""
     shm: list[str] = msgspec.field(default_factory=list)
 
