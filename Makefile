@@ -75,15 +75,15 @@ test-root: $(STAMP) ## Tests that need root: units in a real systemd (apt fetche
 	$(BIN)/pytest -m root $(ARGS)
 
 .PHONY: sglang
-sglang: ## Build SGLang's own environment and the tiny model (minutes, about 7 GB, cached)
+sglang: ## Build the environment of SGLang 1.0.1 and a tiny model (minutes, about 7 GB, cached; SGLANG=0.5.23: that version)
 	@.ci/sglang_env.sh
 
 .PHONY: conformance-sglang
-conformance-sglang: $(STAMP) sglang ## The conformance suite on the real SGLang, two ranks
+conformance-sglang: $(STAMP) sglang ## Tests on the real SGLang: conformance, faults, and a real model
 	$(BIN)/pytest -m sglang $(ARGS)
 
 .PHONY: demo-sglang
-demo-sglang: $(STAMP) sglang ## The demo on the real SGLang, two groups of two ranks (ARGS='--fault freeze-rank')
+demo-sglang: $(STAMP) sglang ## The demo on the real SGLang, two groups (ARGS='--model HuggingFaceTB/SmolLM2-135M-Instruct')
 	@$(BIN)/infctl demo --engine sglang $(ARGS)
 
 .PHONY: check

@@ -58,6 +58,7 @@ async def up(
     etcd_members: int | None = None,
     gateways: int | None = None,
     gpus: bool | None = None,
+    model: str = "",
 ) -> Running:
     """Start the cluster, or what is missing of it, and make `dev` the current context.
 
@@ -88,10 +89,14 @@ async def up(
         raise Conflict(
             f"a dev cluster with engine {before} runs already", reason="OtherEngine", hint="infctl dev down, then up"
         )
+    if facts.get("model", "") != model and cluster.book.alive(NODED) is not None:
+        raise Conflict(
+            "a dev cluster with another model runs already", reason="OtherEngine", hint="infctl dev down, then up"
+        )
     layout.root.mkdir(mode=0o700, parents=True, exist_ok=True)
-    known = {"engine": engine.value, "etcd_members": members, "gateways": count, "gpus": watched}
+    known = {"engine": engine.value, "etcd_members": members, "gateways": count, "gpus": watched, "model": model}
     write_facts(layout, known)
-    running = await cluster.start(engine)
+    running = await cluster.start(engine, model=model)
     write_facts(
         layout,
         known | {"endpoints": running.endpoints, "gateway": running.gateway, "admin": running.admin},

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.commands.dev import Engine, parse_engine
+from infctl.cli.commands.dev import Engine, Model, parse_engine, parse_model
 from infctl.cli.tree import leaf
 from infctl.domain.errors import UsageError
 
@@ -17,12 +17,14 @@ HELP = """Kill a rank in the middle of a stream, and watch the stream go on.
 
 Starts etcd, a node daemon, a gateway and two groups of two ranks in a folder of its own, streams a completion, makes
 the fault, and lets a separate client process judge what it received against an uninterrupted run. Cleans up.
+With --model it streams a chat from that model, on the CPU in float32, with one rank a group.
 
 \b
 Examples:
   infctl demo
   infctl demo --fault freeze-rank
   infctl demo --engine sglang --json
+  infctl demo --engine sglang --model HuggingFaceTB/SmolLM2-135M-Instruct
   infctl demo --streams 20 --fault kill-group
 """
 
@@ -33,6 +35,7 @@ def command() -> Any:
 
 def demo(
     engine: Engine = "sim",
+    model: Model = "",
     fault: Annotated[
         str, typer.Option("--fault", metavar="kill-rank|freeze-rank|kill-group|none", help="The fault.")
     ] = "kill-rank",
@@ -51,7 +54,8 @@ def demo(
         chosen_fault = Fault(fault)
     except ValueError:
         raise UsageError(f"no fault {fault!r}", hint=f"one of: {', '.join(Fault)}") from None
-    options = Options(parse_engine(engine), chosen_fault, tokens, at, streams, keep)
+    kind = parse_engine(engine)
+    options = Options(kind, chosen_fault, tokens, at, streams, keep, parse_model(model, kind))
     if options.engine.value == "sim":
         io.err("engine: simulated, no GPU and no model needed (--engine sglang runs the real one)")
 

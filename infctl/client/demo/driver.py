@@ -34,6 +34,7 @@ from infctl.store.records import EndpointRecord, Generation, GroupStatus, Secret
 
 # begins unlike the canary's prompt and the small requests: nothing of it is in any cache
 _PROMPT = "Every client follows one stream, and the worker"
+_QUESTION = "Explain in detail, step by step, how bread is made."  # it has a long answer
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +47,7 @@ class Options:
     at: int = 127
     streams: int = 1
     keep: bool = False
+    model: str = ""  # a real model, which is asked in a chat
 
     def check(self) -> None:
         """Raises UsageError."""
@@ -86,7 +88,7 @@ class Demo:
         root = Path(tempfile.mkdtemp(prefix="infctl-demo-"))
         cluster = LocalCluster(Layout(root), self._say)
         try:
-            running = await cluster.start(self.options.engine, streams=self.options.streams)
+            running = await cluster.start(self.options.engine, streams=self.options.streams, model=self.options.model)
             store = EtcdStore([running.endpoint])
             try:
                 return await self._play(cluster, running, store)
@@ -125,9 +127,8 @@ class Demo:
                 record = await self._stream_record(store, cluster, reading)
                 before = await self._side(store, cluster, record.group)
                 struck = await self._strike(store, cluster, record.group, reading)
-                traffic = asyncio.create_task(
-                    small_requests(running.gateway, 0.025 if self.options.engine is Engine.SIM else 0.2, tally)
-                )
+                every = 0.025 if self.options.engine is Engine.SIM else 1.0 if self.options.model else 0.2
+                traffic = asyncio.create_task(small_requests(running.gateway, every, tally))
                 try:
                     seen = await self._after(observer, running, before, struck)
                 finally:
@@ -235,7 +236,8 @@ class Demo:
         """The witness process, killed at the end if it still runs: the task that reads its lines, and its start."""
         o = self.options
         argv = [sys.executable, "-m", "infctl.client.demo.witness", "--url", url, "--model", MODEL]
-        argv += ["--prompt", _PROMPT, "--tokens", str(o.tokens), "--streams", str(o.streams)]
+        argv += ["--chat", "--prompt", _QUESTION] if o.model else ["--prompt", _PROMPT]
+        argv += ["--tokens", str(o.tokens), "--streams", str(o.streams)]
         argv += ["--group", group, "--reference", other]
         argv += ["--reference-first"] if o.reference_first else []
         process = await asyncio.create_subprocess_exec(

@@ -29,13 +29,15 @@ class Witness:
     def __init__(self, args: argparse.Namespace, out: TextIO) -> None:
         self._args = args
         self._out = out
+        self._path = "/v1/chat/completions" if args.chat else "/v1/completions"
         self._received = [Received() for _ in range(args.streams)]
 
     def body(self, stream: int) -> dict[str, Any]:
         """The request of one stream: greedy, of a fixed length, its prompt unlike the others'."""
+        prompt = self._args.prompt if stream == 0 else f"{self._args.prompt} {stream}"
         return {
             "model": self._args.model,
-            "prompt": self._args.prompt if stream == 0 else f"{self._args.prompt} {stream}",
+            **({"messages": [{"role": "user", "content": prompt}]} if self._args.chat else {"prompt": prompt}),
             "max_tokens": self._args.tokens,
             "temperature": 0,
             "ignore_eos": True,
@@ -72,7 +74,7 @@ class Witness:
         done = False
         finish = ""
         try:
-            async with http.stream("POST", "/v1/completions", json=body, headers=headers) as response:
+            async with http.stream("POST", self._path, json=body, headers=headers) as response:
                 if response.status_code != 200:
                     text = (await response.aread()).decode(errors="replace")
                     return self._end(stream, f"status {response.status_code}: {text[:300]}")
@@ -110,10 +112,9 @@ class Witness:
             received.frame(ids, event_id)
         elif event_id:
             received.faults.append(f"a frame without tokens has the id {event_id!r}")
-        if ids or choice.get("text"):
-            self._say(
-                kind="frame", stream=stream, n=len(ids), total=len(received.ids), text=choice.get("text", ""), t=now
-            )
+        text = choice.get("text") or choice.get("delta", {}).get("content") or ""
+        if ids or text:
+            self._say(kind="frame", stream=stream, n=len(ids), total=len(received.ids), text=text, t=now)
 
     def _end(self, stream: int, error: str) -> str:
         self._say(kind="ended", stream=stream, error=error)
@@ -130,7 +131,8 @@ class Witness:
         headers = {"x-infctl-group": self._args.reference}
         for _ in range(3):
             try:
-                response = await http.post("/v1/completions", json=self.body(stream), headers=headers)
+                # it comes in one piece, however long that takes; the driver has the deadline
+                response = await http.post(self._path, json=self.body(stream), headers=headers, timeout=None)
                 if response.status_code == 200:
                     ids: list[int] = response.json()["choices"][0]["token_ids"]
                     return ids
@@ -150,6 +152,7 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument("--url", required=True)
     parser.add_argument("--model", required=True)
     parser.add_argument("--prompt", required=True)
+    parser.add_argument("--chat", action="store_true", help="send the prompt as a user's message")
     parser.add_argument("--tokens", type=int, required=True)
     parser.add_argument("--streams", type=int, default=1)
     parser.add_argument("--group", required=True, help="the group that gets the streams")

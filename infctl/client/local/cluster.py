@@ -46,6 +46,7 @@ from infctl.domain.errors import DeadlineExceeded, StartFailed, StoreError
 from infctl.store.codec import BadRecord, decode
 from infctl.store.keys import Keys
 from infctl.store.records import EndpointRecord, GatewayRecord, GroupStatus
+from infctl.store.stamp import now_text
 
 Say = Callable[[str], None]
 
@@ -100,9 +101,9 @@ class LocalCluster:
         self._displaced: set[str] = set()  # gateways whose port was taken between our look and their bind
         self._say = say
 
-    async def start(self, engine: Engine, *, streams: int = 1) -> Running:
+    async def start(self, engine: Engine, *, streams: int = 1, model: str = "") -> Running:
         """Bring up what does not run yet and wait until both groups serve. Raises StartFailed and the like."""
-        chosen = profile(engine, self.layout, streams=streams)
+        chosen = profile(engine, self.layout, streams=streams, model=model)
         self.layout.root.mkdir(mode=0o700, parents=True, exist_ok=True)
         members = await self.etcd.start()
         endpoints = tuple(member.endpoint for member in members)
@@ -232,9 +233,10 @@ class LocalCluster:
         loop = asyncio.get_running_loop()
         began = told = loop.time()
         shown: dict[str, str] = {}
+        since = now_text()
         while True:
             self._check_alive(endpoints)
-            phases, gateways = await self._look(store)
+            phases, gateways = await self._look(store, since)
             waited = loop.time() - began
             for name, phase in phases.items():
                 if shown.get(name) != phase:
@@ -257,8 +259,11 @@ class LocalCluster:
                 self._say(f"waiting for {waiting} ({waited:.0f} s)")
             await asyncio.sleep(_POLL)
 
-    async def _look(self, store: EtcdStore) -> tuple[dict[str, str], dict[str, GatewayRecord]]:
-        """The phase of each group, `ready` once its endpoint is published; each gateway's record by its process."""
+    async def _look(self, store: EtcdStore, since: str) -> tuple[dict[str, str], dict[str, GatewayRecord]]:
+        """Return each group's phase, `ready` once its endpoint is published, and each gateway's record by process.
+
+        Raises StartFailed for a group that the daemon gave up on after `since`.
+        """
         phases = dict.fromkeys(GROUPS, "waiting")
         gateways: dict[str, GatewayRecord] = {}
         with contextlib.suppress(StoreError, BadRecord):
@@ -268,6 +273,8 @@ class LocalCluster:
                 if found is None:
                     continue
                 status = decode(GroupStatus, found.value)
+                if status.phase == "failed" and status.updated_at > since:
+                    raise StartFailed(f"group/{group} did not start: {status.message}", hint=status.hint)
                 published = decode(EndpointRecord, endpoint.value) if endpoint is not None else None
                 if (
                     published is not None

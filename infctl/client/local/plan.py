@@ -26,7 +26,7 @@ SGLANG_VERSION = "1.0.1"
 # the real engine without a GPU; --sleep-on-idle: two idle groups would burn both cores of a small machine
 _CPU_ARGS = (
     *("--device", "cpu", "--attention-backend", "torch_native", "--sampling-backend", "pytorch"),
-    *("--mem-fraction-static", "0.1", "--max-total-tokens", "20000", "--dist-timeout", "30", "--sleep-on-idle"),
+    *("--mem-fraction-static", "0.1", "--max-total-tokens", "20000", "--sleep-on-idle"),
 )
 
 
@@ -81,7 +81,7 @@ class Layout:
 
 @dataclass(frozen=True, slots=True)
 class Profile:
-    """How the two groups run: interpreter, model, flags, patience."""
+    """How the two groups run. `real_model`: the user's model, with one rank a group, and warmed up."""
 
     engine: Engine
     python: str
@@ -91,6 +91,7 @@ class Profile:
     start_deadline: float = 60.0
     max_running: int = 64
     max_queued: int = 128
+    real_model: bool = False
 
 
 def sglang_python() -> Path:
@@ -99,8 +100,8 @@ def sglang_python() -> Path:
     return Path(os.environ.get("INFCTL_SGLANG_ENV") or built) / "bin" / "python"
 
 
-def profile(engine: Engine, layout: Layout, *, streams: int = 1) -> Profile:
-    """The profile of an engine. Raises ConfigError when the real one is not installed."""
+def profile(engine: Engine, layout: Layout, *, streams: int = 1, model: str = "") -> Profile:
+    """Return the profile of an engine; `model` replaces SGLang's tiny one. Raises ConfigError if SGLang is missing."""
     if engine is Engine.SIM:
         return Profile(
             engine=engine,
@@ -110,8 +111,9 @@ def profile(engine: Engine, layout: Layout, *, streams: int = 1) -> Profile:
             max_running=max(64, 2 * streams + 16),
         )
     python = sglang_python()
-    model = cache_home() / "models" / "tiny-llama"
-    missing = [str(p) for p in (python, model / "config.json") if not p.exists()]
+    tiny = cache_home() / "models" / "tiny-llama"
+    needed = [python] if model else [python, tiny / "config.json"]
+    missing = [str(p) for p in needed if not p.exists()]
     if missing:
         raise ConfigError(
             f"the real engine is not installed: {', '.join(missing)} not found",
@@ -121,8 +123,9 @@ def profile(engine: Engine, layout: Layout, *, streams: int = 1) -> Profile:
     return Profile(
         engine=engine,
         python=str(python),
-        model_path=str(model),
-        args=_CPU_ARGS,
+        model_path=model or str(tiny),
+        # in bfloat16 a real model's replay may round a near tie the other way
+        args=(*_CPU_ARGS, "--dtype", "float32") if model else _CPU_ARGS,
         env={
             "SGLANG_USE_CPU_ENGINE": "1",
             "HF_HUB_OFFLINE": "1",
@@ -131,9 +134,10 @@ def profile(engine: Engine, layout: Layout, *, streams: int = 1) -> Profile:
             "SGLANG_NCCL_SO_PATH": "/nonexistent",
             "SGLANG_CPU_OMP_THREADS_BIND": "0|1",
         },
-        start_deadline=600.0,
+        start_deadline=1800.0 if model else 600.0,
         max_running=8 + streams,
         max_queued=32,
+        real_model=bool(model),
     )
 
 
@@ -162,12 +166,12 @@ def documents(
                 "engine": profile.engine.value,
                 "python": profile.python,
                 "modelPath": profile.model_path,
-                "tokenizer": f"{profile.model_path}/tokenizer.json",
-                "tensorParallel": RANKS,
+                "tensorParallel": 1 if profile.real_model else RANKS,
                 "maxRunning": profile.max_running,
                 "maxQueued": profile.max_queued,
                 "engineArgs": list(profile.args),
-                "env": profile.env,
+                "env": profile.env | (_own_cores(number) if profile.real_model else {}),
+                "health": {"warmup": profile.real_model},
                 # it is there to be broken: who kills the same group ten times wants it back each time, and soon
                 "restart": {"maxDelaySeconds": 4.0, "attempts": 100},
             },
@@ -175,6 +179,12 @@ def documents(
         for number, name in enumerate(GROUPS)
     ]
     return [pool, *groups]
+
+
+def _own_cores(number: int) -> dict[str, str]:
+    """Bind group `number` to its share of the cores that this process may use."""
+    cores = sorted(os.sched_getaffinity(0))
+    return {"SGLANG_CPU_OMP_THREADS_BIND": ",".join(map(str, cores[number :: len(GROUPS)] or cores))}
 
 
 def _place(node: str, number: int | None) -> dict[str, Any]:
