@@ -21,7 +21,7 @@ from infctl.domain import group_events as ev
 from infctl.domain.causes import Cause, explains, traits
 from infctl.domain.group_events import GroupEffect, GroupEvent
 from infctl.domain.group_state import ALIVE, Group, Phase
-from infctl.domain.health_events import MAY_BE_BUSY
+from infctl.domain.health_events import MAY_BE_BUSY, Reason
 from infctl.domain.model import EndpointState
 from infctl.domain.restart import Failures, GiveUp, RestartPolicy, verdict, what_clears
 
@@ -107,7 +107,10 @@ def _of_launch(group: Group, event: GroupEvent, now: float) -> Step:
             group.doubt_why,
         ):
             doubted = replace(group, doubt=reason, doubt_why=why)
-            return doubted, (*_republish(doubted), ev.Announce("group.doubted", launch, f"{reason}: {why}"))
+            # the endpoint also says whether a rank is stopped, which can change while it stays suspect
+            flips = (reason == Reason.RANK_STOPPED) != (group.doubt == Reason.RANK_STOPPED)
+            writes = _publish(doubted) if flips and group.phase is Phase.READY else _republish(doubted)
+            return doubted, (*writes, ev.Announce("group.doubted", launch, f"{reason}: {why}"))
         case ev.HealthTrusted() if _publishable(group) and group.doubt:
             trusted = replace(group, doubt="", doubt_why="")
             return trusted, (*_republish(trusted), ev.Announce("group.trusted", launch, f"no more {group.doubt}"))

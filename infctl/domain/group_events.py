@@ -192,7 +192,7 @@ class FaultSeen:
 
 @dataclass(frozen=True, slots=True)
 class HangConfirmed:
-    """Two classes of evidence say that the engine makes no progress (R6)."""
+    """The engine is hung: there is proof, or its hang deadline has passed (R6)."""
 
     launch: str
     evidence: str
@@ -200,7 +200,7 @@ class HangConfirmed:
 
 @dataclass(frozen=True, slots=True)
 class HealthDoubted:
-    """One class of evidence against a launch that serves: it leaves routing, nothing else (R6)."""
+    """A health check of a serving launch fails: new requests avoid it, and nothing is killed (R6)."""
 
     launch: str
     reason: str

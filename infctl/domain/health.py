@@ -176,7 +176,7 @@ def _polled(health: Health, event: ev.Polled, now: float) -> Step:
     full = event.waiting > ours or others >= health.policy.room or (event.cramped and others > 0)
     progress = health.progress.polled(event.stamps, now, event.why)
     # the engine's counter leaves out decode steps that take seconds
-    worked = not progress.unmoved and (event.work != health.work or event.running > ours)
+    worked = not progress.unmoved and (event.work != health.work or event.running > 0)
     health = replace(
         health,
         process=process,
@@ -317,6 +317,8 @@ def doubt(health: Health, now: float) -> tuple[Reason, str] | None:
     if health.wrong:
         return Reason.WRONG, health.canary.why
     if health.progress.suspect(now):
+        if health.stopped.ranks:
+            return Reason.RANK_STOPPED, f"stopped by a signal: {health.stopped.titles}"
         return Reason.STANDS_STILL, health.progress.why
     if health.lost:
         return Reason.HOST_LOST, _membership(health)

@@ -23,6 +23,7 @@ class Reason(StrEnum):
     LOOP_SILENT = "EventLoopSilent"
     MOVES = "Moves"
     STANDS_STILL = "SchedulerStandsStill"
+    RANK_STOPPED = "RankStopped"
     SERVES = "Serves"
     NOT_READY = "EngineNotReady"
     WRONG_WEIGHTS = "WrongWeights"
@@ -34,8 +35,8 @@ class Reason(StrEnum):
     HOST_LOST = "HostLost"
 
 
-# slowness can cause these, so the endpoint stays the pool's last resort; any other reason takes it out of routing
-MAY_BE_BUSY = frozenset({Reason.LOOP_SILENT, Reason.STANDS_STILL, Reason.CANARY_SILENT})
+# the engine may still wake up, so the endpoint stays the pool's last resort; other reasons take it out of routing
+MAY_BE_BUSY = frozenset({Reason.LOOP_SILENT, Reason.STANDS_STILL, Reason.RANK_STOPPED, Reason.CANARY_SILENT})
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,8 +6,8 @@
       └──────────────── all gone, notice written ────────────────┘
 
 Kept true, whatever order events come in: a launch is started here once and never again, and only after nothing is left
-of the one before it (R2); a death makes the kill and the notice in the same step; an owner that the store has lost is
-one class of evidence and kills nothing, an engine that had loaded and that nobody reaches any more is the second (R6);
+of the one before it (R2); a death makes the kill and the notice in the same step; an owner that the store has lost
+ends the launch only if its loaded engine cannot be reached either (R6);
 with a planned notice node-rank 0 goes first; a store that does not answer kills nothing (R5).
 """
 
@@ -22,7 +22,7 @@ from infctl.domain.member_events import MemberEffect, MemberEvent
 
 STORE_RETRY = 0.5
 PROBE_EVERY = 1.0
-UNREACHED = 3  # probes in a row that make the second class of evidence
+UNREACHED = 3  # failed probes in a row that confirm a lost owner
 REMEMBERED = 8  # launches that are over
 
 
@@ -191,7 +191,7 @@ def _over(member: Member, launch: str) -> Member:
 
 
 def _look_for_owner(member: Member) -> tuple[MemberEffect, ...]:
-    """The first class of evidence is there: ask for the second, once there is something to ask."""
+    """Probe the engine of an owner that the store has lost, once it has loaded."""
     if not member.owner_away or member.phase is not Phase.SERVING:
         return ()
     said = ev.Announce("owner.away", member.launch, "the store does not have its part")

@@ -57,8 +57,12 @@ class Stopped:
         still = tuple(rank for rank in self.ranks if rank in ranks)
         return Stopped(still, self.since) if still else Stopped(ranks, now)
 
+    @property
+    def titles(self) -> str:
+        return ", ".join(title for title, _ in self.ranks)
+
     def evidence(self, now: float) -> str:
         """Describe the stopped ranks once they prove a hang; "" before that."""
         if not self.ranks or now - self.since < STOPPED_SECONDS:
             return ""
-        return f"stopped by a signal for {now - self.since:.0f} s: {', '.join(title for title, _ in self.ranks)}"
+        return f"stopped by a signal for {now - self.since:.0f} s: {self.titles}"

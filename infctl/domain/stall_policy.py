@@ -12,7 +12,7 @@ from enum import Enum, auto
 
 SLOW_PREFILL = 200.0  # tokens a second, assumed for a worker whose rate has not been measured
 SLOWDOWN = 10.0  # a prefill on an overloaded machine may take this many times its estimate
-ORDINARY_WAIT, UNUSUAL_WAIT = 0.1, 0.4  # shares of the hang deadline
+ORDINARY_WAIT, UNUSUAL_WAIT, LONGEST_WAIT = 0.1, 0.4, 0.6  # shares of the hang deadline
 UNREACHABLE = 5.0  # stall times without an answer after which an engine is not waited for
 
 
@@ -29,7 +29,7 @@ class Stall:
     """A stall so far, in seconds. `limit` is the cluster's stall time and `hang` the group's hang deadline.
 
     `unreachable`: how long the engine's HTTP server has not answered. `step`: how long the prompts sent to it may keep
-    it busy. `unfit`: its daemon has found a fault.
+    it busy. `unfit`: its daemon has found a fault or a stopped rank.
     """
 
     seconds: float
@@ -74,6 +74,7 @@ def decide(stall: Stall, request: Affected) -> Action:
     if stall.seconds >= stall.hang - min(stall.limit, stall.hang / 4):
         return Action.FAIL
     wait = stall.hang * (ORDINARY_WAIT if ordinary else UNUSUAL_WAIT) + SLOWDOWN * request.prefill
+    wait = min(wait, stall.hang * LONGEST_WAIT)
     if not request.movable or request.moved:
         return Action.STAY
     if unreachable or (ordinary and stall.seconds >= wait):

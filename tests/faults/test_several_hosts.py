@@ -119,7 +119,7 @@ async def test_a_frozen_rank_of_a_member_is_a_hang_that_ends_the_launch_everywhe
 
 
 async def test_the_owners_daemon_is_killed_and_members_go_on_while_its_engine_answers(cluster: Hosts) -> None:
-    """Its lease ends, which is one class of evidence; its engine answers the members' probes, so nothing is killed."""
+    """Its lease ends, but its engine answers the members' probes, so nothing is killed."""
     await cluster.apply(cluster.spread())
     first = await cluster.ready("g")
     parts = {node: daemon.part("g") for node, daemon in cluster.daemons.items()}

@@ -144,13 +144,19 @@ async def test_a_request_that_outlasts_the_hang_deadline_fails_and_costs_one_gro
     assert (await cluster.get(cluster.admin + "/v1/status"))["streams"] == 0
 
 
-async def test_a_long_prompt_on_a_stopped_rank_is_served_once_that_launch_is_ended(cluster):
-    a, _ = await both_ready(cluster)
-    (await cluster.rank("a", 1)).suspend()
-    seen = await watch(cluster.url, body(prompt_of(3), tokens=5), group="a")
-    assert await served_by(cluster, seen) == ("b", 1)
-    (notice,) = [f for f in await cluster.faults() if f.launch == a]
-    assert notice.reason == "hang" and "stopped by a signal" in notice.evidence
+async def test_a_long_prompt_leaves_a_stopped_rank_which_keeps_its_launch_if_it_wakes_up(cluster):
+    async with no_launch_ends(cluster):
+        rank, seen = await cluster.rank("a", 1), Seen()
+        rank.suspend()
+        task = asyncio.create_task(watch(cluster.url, body(prompt_of(3), tokens=5), seen, group="a"))
+
+        async def moved():
+            record = seen.stream and await cluster.stream(seen.stream)
+            return record and record.attempt > 1
+
+        await until(moved, 20, "the request has moved")
+        rank.resume()
+        assert await served_by(cluster, await task) == ("b", 1)
 
 
 async def test_a_short_prompt_on_a_deadlocked_scheduler_is_served_before_the_hang_deadline(cluster):

@@ -161,9 +161,16 @@ class Promise:
     silence: float
 
 
+def sits_it_out(cell: Cell) -> bool:
+    """Return whether the request stays on its slow worker, because it has tokens and cannot be replayed."""
+    return cell.fault is Fault.CRAWL and not cell.kind.protected and cell.moment in _BEGUN
+
+
 def promised(cell: Cell) -> Promise:
     """Another worker is well, so an answer is whole, unless it had begun and was said to be unprotected."""
     fault, moment = cell.fault, cell.moment
+    if sits_it_out(cell):
+        return Promise({End.WHOLE}, 1, silence=20.0)
     lost = not cell.kind.protected and (moment in _BEGUN or fault is Fault.ERROR_AFTER)
     ends = {End.NOT_RECOVERABLE if lost else End.WHOLE}
     attempts = 1 if lost else 1 + len(orders(fault, moment))

@@ -24,7 +24,7 @@ import pytest_asyncio
 from infctl.adapters.free_port import free_ports
 from infctl.store.codec import decode
 from infctl.store.records import Secret, StreamRecord
-from tests.matrix.cells import Cell, End, Fault, Kind, Moment, cells, kinds, orders, promised
+from tests.matrix.cells import Cell, End, Fault, Kind, Moment, cells, kinds, orders, promised, sits_it_out
 from tests.matrix.history import LONG, History, ask
 from tests.support import sabotage
 from tests.support.cluster import Cluster, running
@@ -45,7 +45,7 @@ SIM += ("--disable-radix-cache",)  # a prompt costs its time whenever it comes
 GATEWAY = (sys.executable, str(Path(sabotage.__file__)), "late-frames")
 QUICK = {
     "restart": {"firstDelaySeconds": 0.2, "maxDelaySeconds": 0.3, "attempts": 1000},
-    "health": {"hangSeconds": 30, "warmup": False},
+    "health": {"hangSeconds": 15, "warmup": False},
 }
 STANDS_STILL = (Fault.FREEZE_RANK, Fault.CRAWL)
 
@@ -82,7 +82,8 @@ class Field:
         found: list[str] = await until(look, 40, f"{count} groups are well", every=0.05)
         return found
 
-    async def order_fault(self, group: str, fault: dict[str, Any]) -> None:
+    async def order_fault(self, group: str, fault: dict[str, Any], after: float = 0.0) -> None:
+        await asyncio.sleep(after)
         url = f"http://127.0.0.1:{self.admin[group]}/fault"
         async with aiohttp.ClientSession() as http, http.post(url, json=fault) as answer:
             assert answer.status == 200, await answer.text()
@@ -150,6 +151,8 @@ async def test_the_answer_is_whole(ground: Field, cell: Cell) -> None:
             busy.append(asyncio.create_task(watch(cluster.url, body(tokens=3000), group=rest[0])))
         if cell.moment is Moment.QUEUED:
             busy.append(await ground.occupy(first))
+        if sits_it_out(cell):
+            busy.append(asyncio.create_task(ground.order_fault(first, {"kind": "clear"}, after=4.0)))
         history = await ask(cluster.url, cell.kind, long=long, group=first)
     finally:
         for task in busy:

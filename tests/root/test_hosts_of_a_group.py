@@ -6,15 +6,14 @@ from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 
-from infctl.store.records import EndpointRecord
+from infctl.store.records import EndpointRecord, Health
 from tests.support import netns
 from tests.support.hosts_cluster import STORE, HostedCluster, hosted
 from tests.support.hosts_streams import SLOW, more, routable, streaming
 from tests.support.needs import need
-from tests.support.noded import QUICK, until
+from tests.support.noded import until
 
 pytestmark = [pytest.mark.root, pytest.mark.faults, pytest.mark.timeout(240)]
 
@@ -45,10 +44,10 @@ async def test_a_host_cut_off_from_etcd_kills_nothing_of_its_group_and_the_owner
 async def test_two_hosts_of_a_group_are_cut_from_each_other_and_its_stream_goes_on_at_another_group(
     tmp_path: Path,
 ) -> None:
-    """Both still reach etcd and the gateway: the engine that stands still and the data path are the two classes."""
+    """Both still reach etcd and the gateway, so only the hang deadline ends the launch."""
     need(netns.why_not())
     async with hosted(tmp_path, "a", "b", "c", gateway="c") as cluster:
-        await cluster.apply(cluster.spread(over=("a", "b"), engine_args=SLOW))
+        await cluster.apply(cluster.spread(over=("a", "b"), engine_args=SLOW, health=Health(hang=6.0, warmup=False)))
         await cluster.apply(cluster.spec("other", node="c", engine_args=SLOW))
         first, other = await cluster.ready("g"), await cluster.ready("other")
         await routable(cluster, first.launch, other.launch)
@@ -66,9 +65,7 @@ async def test_two_hosts_of_a_group_are_cut_from_each_other_and_its_stream_goes_
 async def test_a_members_host_loses_power_and_the_stream_goes_on_at_another_group(tmp_path: Path) -> None:
     need(netns.why_not())
     async with hosted(tmp_path, "a", "b", "c", gateway="c") as cluster:
-        # the hang is told before b's lease ends: a relaunch before that would be planned with it once more
-        later = msgspec.structs.replace(QUICK, first_delay=4.0, max_delay=4.0)
-        await cluster.apply(cluster.spread(over=("a", "b"), engine_args=SLOW, restart=later))
+        await cluster.apply(cluster.spread(over=("a", "b"), engine_args=SLOW))
         await cluster.apply(cluster.spec("other", node="c", engine_args=SLOW))
         first, other = await cluster.ready("g"), await cluster.ready("other")
         await routable(cluster, first.launch, other.launch)

@@ -315,7 +315,7 @@ def test_what_the_engine_says_of_itself_takes_it_out_of_routing_and_never_kills(
         course.polls(3)
     assert course.reasons == [problem]
     course.polls(3, moves=False)
-    assert not course.health.over, "it is no second class of evidence"
+    assert not course.health.over, "it is no proof of a hang"
 
 
 def test_one_bad_answer_about_the_model_is_not_enough() -> None:

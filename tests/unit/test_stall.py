@@ -1,4 +1,4 @@
-"""A worker is frozen on two witnesses only: silent streams and a heartbeat that stands still."""
+"""A worker is stalled only when its streams are silent and its heartbeat does not advance."""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ def first_action(request, sent_after=0.0, *, answers=True, **stall):
         (LONG, (Action.MOVE_UNUSUAL, 170)),
         (PENALISED, (Action.MOVE_UNUSUAL, 121)),
         (replace(PENALISED, tokens=1), (Action.MOVE_UNUSUAL, 121)),
-        (replace(LONG, prefill=20.0), (Action.FAIL, 298)),
+        (replace(LONG, prefill=20.0), (Action.MOVE_UNUSUAL, 180)),
         (replace(SHORT, moved=True), (Action.FAIL, 298)),
     ],
 )

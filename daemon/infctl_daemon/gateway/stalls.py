@@ -35,7 +35,8 @@ class Stalls:
         core = self._core
         record, rate = core.fleet.record(launch), core.prefills.told(launch)[0] or SLOW_PREFILL
         # a launch that has left the routing table is not waited for
-        hang, unfit = (record.hang_seconds, record.state == EndpointState.UNFIT) if record else (0.0, True)
+        hang = record.hang_seconds if record else 0.0
+        unfit = record is None or record.state == EndpointState.UNFIT or record.rank_stopped
         stall = Stall(seconds, core.limits.stall, hang, unreachable, core.prefills.step(launch), unfit)
         for stream in core.recovery.in_order(attempt.stream for attempt in self._attempts(launch)):
             if (attempt := stream.attempt) is None:

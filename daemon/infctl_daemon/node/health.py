@@ -86,6 +86,7 @@ class HealthWatch:
         self.health, effects = machine.step(self.health, event, now)
         context.recorder.step("health", group, now, event, effects)
         context.stalled[group] = machine.bad(self.health, now)
+        self._launch.rank_stopped = self.health.told is Reason.RANK_STOPPED
         for effect in effects:
             match effect:
                 case ev.Ask(layer, timeout):

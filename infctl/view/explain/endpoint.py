@@ -20,6 +20,7 @@ from infctl.view.snapshot import Snapshot
 _TURNS_GOOD: dict[str, str] = {
     Reason.LOOP_SILENT: "its event loop answers once",
     Reason.STANDS_STILL: "its scheduler's time stamps move again",
+    Reason.RANK_STOPPED: "the rank gets SIGCONT; after 10 s without it the launch is ended",
     Reason.NOT_READY: "the engine says that it is ready",
     Reason.WRONG_WEIGHTS: "it serves the weights that it was started with",
     Reason.RANKS_MISSING: "every rank is seen again",
