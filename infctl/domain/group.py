@@ -384,7 +384,7 @@ def _settle(group: Group, now: float) -> Step:
         return group, ()
     if not group.wanted:
         return replace(group, phase=Phase.IDLE), (ev.Announce("group.stopped", group.launch, group.end_reason),)
-    match verdict(group.policy, _failures(group), group.launch):
+    match verdict(group.policy, _failures(group), group.launch, group.end_reason):
         case GiveUp(why):
             gave_up = f"given up after {why}; {what_clears(group.name)}"
             last = f"{group.end_reason}: {group.end_evidence}"

@@ -19,7 +19,7 @@ def test_every_cause_has_its_row_and_the_row_says_what_the_code_does(cause: Caus
     (row,) = [r for r in ROWS if f"`{cause}`" in r[1]]
     what = traits(cause)
     assert row[3].strip() == str(what.kind if what.kind is not Kind.DATA_PATH else "data path")
-    assert row[4].strip() == {Recovery.RESTART: "yes", Recovery.CHANGE: "few tries", Recovery.NONE: "no"}[what.recovery]
+    assert row[4].strip() == {Recovery.RESTART: "yes", Recovery.CHANGE: "few tries"}.get(what.recovery, "no")
     assert row[5].strip() == ("yes" if what.unexplained else "no")
 
 
