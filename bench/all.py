@@ -27,7 +27,7 @@ TAIL = 2000  # characters of what a bench said last
 # the shortest first, so that most of them have their turn on a slow machine, too
 EACH = ("frames", "gateway", "sim_frames", "start", "bursts", "cli", "journal", "metrics", "scale", "gpu",
         "takeover", "streams", "recovery --only ranks", "recovery --only crowd", "targets",
-        "overload", "noded", "tui", "store")  # fmt: skip
+        "overload", "oversized", "noded", "tui", "store")  # fmt: skip
 SAID = re.compile(r"^[\w.]*(Error|Exception|Interrupt)\b")  # the last line of a traceback
 # what is wrong with a program; but something that is missing (None) may just not have come in time
 BUGS = ("ImportError", "ModuleNotFoundError", "SyntaxError", "NameError", "UnboundLocalError", "AttributeError",

@@ -24,6 +24,7 @@ NAMES = (
     "metrics",
     "noded",
     "overload",
+    "oversized",
     "recovery",
     "scale",
     "sim_frames",

@@ -29,7 +29,8 @@ peer: "127.0.0.1:0"                 # other gateways; on several hosts: this one
 #   cert: /etc/infctl/gateway.pem   # with the DNS name gateway.infctl, which only gateways have
 #   key: /etc/infctl/gateway.key
 #   ca: /etc/infctl/cluster-ca.pem
-maxBodyBytes: 8388608               # larger requests get a 413
+# maxBodyBytes: 33554432            # larger bodies get a 413; default: 8 MiB, or 24 bytes a token of the longest context
+mediaUrlHosts: []                   # hosts that workers may fetch media from: cdn.example.com, "*.example.com", "*"
 keepAliveSeconds: 15               # a comment line after this much silence, so that no proxy cuts the stream
 stateDir: /var/lib/infctl/gateway   # the routing snapshot (mode 0600: it holds the engines' keys)
 logLevel: info                      # debug, info, warning or error; SIGHUP takes it over

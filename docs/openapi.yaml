@@ -274,6 +274,7 @@ components:
         session_params: {type: [object, 'null']}
         priority: {type: [integer, 'null']}
         extra_key: {type: [string, 'null']}
+        cache_salt: {type: [string, array, 'null'], items: {type: string}}
         return_token_ids: {type: boolean}
         recovery: {type: [string, 'null']}
         messages: {type: array, items: {type: object}}
@@ -325,6 +326,7 @@ components:
         session_params: {type: [object, 'null']}
         priority: {type: [integer, 'null']}
         extra_key: {type: [string, 'null']}
+        cache_salt: {type: [string, array, 'null'], items: {type: string}}
         return_token_ids: {type: boolean}
         recovery: {type: [string, 'null']}
         prompt: {type: [string, array], items: {anyOf: [{type: integer}, {type: string}, {type: array, items: {type: integer}}]}}

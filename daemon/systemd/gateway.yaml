@@ -18,5 +18,6 @@ listen: "127.0.0.1:8080"            # clients; any other address needs keysFile 
 # tls:
 #   cert: /etc/infctl/gateway-tls.pem
 #   key: /etc/infctl/gateway-tls.key
+mediaUrlHosts: []                   # hosts whose URLs clients may send as media, see docs/security.md
 admin: "127.0.0.1:8081"             # operators, read only; any other address needs adminTokenFile
 stateDir: /var/lib/infctl/gateway   # the routing snapshot. After a change: infctl-noded install --gateway

@@ -11,6 +11,7 @@ from infctl.config.access import Access
 from infctl.config.access_part import ConnectionsPart
 from infctl.config.admission_part import AdmissionPart
 from infctl.config.check import Name, Part
+from infctl.config.host_pattern import host_pattern
 from infctl.config.limits import LimitsPart
 from infctl.config.peer_tls_part import PeerTlsPart
 from infctl.config.server_tls_part import ServerTlsPart
@@ -57,6 +58,9 @@ class GatewayConfig(Part):
     `state_dir` keeps the routing snapshot: a gateway that starts while etcd is away serves from it, unless it is older
     than `snapshot_max_age_seconds` (0: never). `anonymous`: who shows neither a key nor a certificate is served, too.
     `engine_ca` has signed the certificates of engines that speak TLS.
+
+    `max_body_bytes` unset: 8 MiB, or 24 bytes for each token of the longest context if that is more. `media_url_hosts`
+    are the hosts whose URLs clients may send as media; unset: any host, with a warning.
     """
 
     api_version: Literal["infctl/v1"] = "infctl/v1"
@@ -81,7 +85,8 @@ class GatewayConfig(Part):
     journal: JournalPart = Field(default_factory=JournalPart)
     state_dir: str = "/var/lib/infctl/gateway"
     snapshot_max_age_seconds: float = Field(default=900.0, ge=0, allow_inf_nan=False)
-    max_body_bytes: int = Field(default=8 * 1024 * 1024, ge=1024)
+    max_body_bytes: int | None = Field(default=None, ge=1024)
+    media_url_hosts: list[Annotated[str, AfterValidator(host_pattern)]] | None = None
     keep_alive_seconds: float = Field(default=15.0, gt=0)
     log_level: LogLevel = "info"
     traces: TracesPart = Field(default_factory=TracesPart)

@@ -8,6 +8,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 
+Variant = tuple[str, str]  # revision and tokenizer digest: one request uses one of them from rendering to decoding
+
 
 class Role(StrEnum):
     """What a group does. `unified` serves both halves of a request."""
@@ -62,6 +64,10 @@ class Endpoint:
     engine_version: str = ""
     gateways: int = 1  # that send to it
     role: Role = Role.UNIFIED
+
+    @property
+    def variant(self) -> Variant:
+        return self.revision, self.tokenizer_digest
 
     @property
     def capacity(self) -> int:

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 from infctl.domain.admission import NOBODY
-from infctl.domain.model import Endpoint, EndpointState, Role
+from infctl.domain.model import Endpoint, EndpointState, Role, Variant
 from infctl.domain.routing import NoRoute, Wanted, able, pick
 from infctl.domain.value import value
 
@@ -39,10 +39,31 @@ def complete(endpoints: Iterable[Endpoint]) -> list[Endpoint]:
     found = list(endpoints)
     if all(e.role is Role.UNIFIED for e in found):
         return found
-    answering = [e for e in found if e.state in _ANSWERS]
-    first = {_kind(e) for e in answering if e.role is Role.PREFILL}
-    second = {_kind(e) for e in answering if e.role is Role.DECODE}
+    alive = [e for e in found if e.state in _ANSWERS]
+    first = {_kind(e) for e in alive if e.role is Role.PREFILL}
+    second = {_kind(e) for e in alive if e.role is Role.DECODE}
     return [e for e in found if e.role is Role.UNIFIED or _kind(e) in first & second]
+
+
+def by_variant(endpoints: Iterable[Endpoint]) -> dict[Variant, list[Endpoint]]:
+    found: dict[Variant, list[Endpoint]] = {}
+    for endpoint in endpoints:
+        found.setdefault(endpoint.variant, []).append(endpoint)
+    return found
+
+
+def answering(endpoints: Iterable[Endpoint], pin: str = "") -> list[Endpoint]:
+    """Return the endpoints that may get a new request, if only as a last resort; of pairs both halves."""
+    speakers, prefills = _split((e for e in endpoints if e.state in _ANSWERS), pin)
+    return complete(speakers + prefills)
+
+
+def longest_context(endpoints: Iterable[Endpoint]) -> int:
+    """Return the most tokens that one request can have on endpoints of one variant. A pair needs both halves."""
+    longest = dict.fromkeys(Role, 0)
+    for endpoint in endpoints:
+        longest[endpoint.role] = max(longest[endpoint.role], endpoint.context_length)
+    return max(longest[Role.UNIFIED], min(longest[Role.PREFILL], longest[Role.DECODE]))
 
 
 def undivided(endpoints: Iterable[Endpoint], model: str) -> list[Endpoint]:

@@ -16,6 +16,8 @@ from infctl.domain.value import value
 # (both held by the conformance suite)
 CONTEXT_RESERVE = 6
 ANSWER_RESERVE = 2
+USEFUL_ANSWER = 4096  # tokens that an open-ended request should have room for, if any worker has it
+NEARLY_ALL = 0.95  # of its first token limit: an open-ended answer that got this far may end on a smaller worker
 
 
 @value
@@ -23,6 +25,7 @@ class Sampling:
     """The part of a request that a replay must adjust; the rest travels unchanged.
 
     `max_new` is already resolved (never None). `extras` names the sampling features in use, as the engine calls them.
+    `open_ended`: the client set no limit, so `max_new` shrinks to what each worker has room for.
     """
 
     max_new: int
@@ -36,6 +39,7 @@ class Sampling:
     stop_token_ids: frozenset[int] = frozenset()
     ignore_eos: bool = False
     extras: frozenset[str] = frozenset()
+    open_ended: bool = False
 
 
 # why a request cannot be continued on another worker; the words go into the recovery header
@@ -79,6 +83,16 @@ def replayability(sampling: Sampling, *, deterministic: bool, adapter: bool = Fa
     return Contract.EXACT, ""
 
 
+def context_needed(sampling: Sampling, prompt_tokens: int, committed: int = 0, *, at_least: bool = False) -> int:
+    """Return the `context_length` that a worker should have for the request; with `at_least`, must have."""
+    whole = prompt_tokens + sampling.max_new
+    begin = prompt_tokens + committed + CONTEXT_RESERVE + 1  # the shortest context that accepts the input
+    if not sampling.open_ended:
+        return max(whole, prompt_tokens + CONTEXT_RESERVE + 1)
+    needed = min(begin if at_least else begin + USEFUL_ANSWER, int(whole * NEARLY_ALL))
+    return max(needed, 0 if committed else begin, prompt_tokens + sampling.min_new)
+
+
 @value
 class Continue:
     """Ask a worker for `input_ids` = prompt + committed with these adjusted limits."""
@@ -115,11 +129,14 @@ def plan_replay(
         return FinishHere("length")
     if k and 0 < context_length <= prompt_tokens + k + CONTEXT_RESERVE:
         return FinishHere("length")
+    min_new = max(0, sampling.min_new - k)
+    if sampling.open_ended and context_length:
+        left = max(min_new, min(left, context_length - ANSWER_RESERVE - prompt_tokens - k))
     bias = dict(sampling.logit_bias)
     if sampling.frequency_penalty:
         for token in committed:
             bias[token] = bias.get(token, 0.0) - sampling.frequency_penalty
-    return Continue(left, max(0, sampling.min_new - k), tuple(bias.items()))
+    return Continue(left, min_new, tuple(bias.items()))
 
 
 def _stops(sampling: Sampling, eos_ids: frozenset[int]) -> frozenset[int]:

@@ -22,12 +22,15 @@ Value = TypeVar("Value")
 
 
 class Roster:
-    """`endpoints` never change. `whole`: none of them is half of a pair."""
+    """`endpoints` never change. `whole`: none of them is half of a pair. `mixed`: some model has several variants."""
 
     def __init__(self, endpoints: Sequence[Endpoint]) -> None:
         self.endpoints = endpoints
         self.whole = all(e.role is Role.UNIFIED for e in endpoints)
-        self._serving: dict[tuple[str, str, str], Able] = {}
+        self.shortest = min((e.context_length for e in endpoints), default=0)
+        self.longest = max((e.context_length for e in endpoints), default=0)
+        self.mixed = len({(e.model, e.variant) for e in endpoints}) > len({e.model for e in endpoints})
+        self._serving: dict[tuple[object, ...], Able] = {}
         self._able: dict[tuple[object, ...], Able] = {}
         self._exact: dict[str, bool] = {}
 
@@ -42,11 +45,12 @@ class Roster:
         """As `pairs.undivided`."""
         return self if self.whole else Roster(undivided(self.endpoints, model))
 
-    def serving(self, model: str, adapter: str = "", pin: str = "") -> Able:
-        """Who can take a new request, full or not; of pairs both halves."""
-        key = model, adapter, pin
+    def serving(self, model: str, adapter: str = "", pin: str = "", unfit: frozenset[str] = frozenset()) -> Able:
+        """Return who can take a new request, full or not, without the launches `unfit`; of pairs both halves."""
+        key = model, adapter, pin, unfit
         if (known := self._serving.get(key)) is None:
-            known = _remember(self._serving, key, serving(self.endpoints, Wanted(model, adapter=adapter), pin))
+            others = [e for e in self.endpoints if e.launch not in unfit]
+            known = _remember(self._serving, key, serving(others, Wanted(model, adapter=adapter), pin))
         return known
 
     def route(
@@ -91,7 +95,7 @@ class Roster:
             named = [e for e in self.endpoints if pin in ("", e.group)]
             known = _remember(self._able, key, able(named, alike, last_resort=last_resort))
         launches, groups, length = wanted.exclude_launches, wanted.exclude_groups, wanted.context_length
-        if isinstance(known, NoRoute) or not (launches or groups or length):
+        if isinstance(known, NoRoute) or not (launches or groups or length > self.shortest):
             return known
         left = [e for e in known if e.launch not in launches and e.group not in groups and e.context_length >= length]
         return left or NoRoute.NONE_READY

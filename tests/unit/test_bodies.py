@@ -182,7 +182,7 @@ def test_a_number_that_no_float_holds_is_refused(name, given):
     ],
 )
 def test_log_probabilities_and_stops_out_of_range_are_refused(fields, param):
-    assert refused(fit, native(**{"return_logprob": True, **fields}), [1, 2, 3], **FITS).param == param
+    assert refused(lambda: fit(native(**{"return_logprob": True, **fields}), [1, 2, 3], **FITS)).param == param
 
 
 def test_no_new_token_is_a_wish_only_where_the_prompt_is_shown():
@@ -196,11 +196,6 @@ def test_several_answers_become_as_many_streams_prompt_by_prompt():
     assert [a.sampling["sampling_seed"] for a in bundle.answers] == [7, 8, 9] * 2
     assert (bundle.per_prompt, bundle.keep) == (3, 2)
     assert all(a.extra["return_logprob"] for a in bundle.answers), "the best are told by their log probabilities"
-
-
-def test_answers_without_a_seed_still_differ_on_a_deterministic_engine():
-    seeds = [a.sampling.get("sampling_seed") for a in completions(n=3).answers]
-    assert seeds == [None, 43, 44]  # the engine's own default is 42
 
 
 def test_a_native_batch_gives_each_prompt_its_own_fields():

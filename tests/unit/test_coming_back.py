@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -25,6 +26,7 @@ from infctl.store.records import GatewayRecord, StreamRecord
 from infctl.store.stamp import ms_of, now_ms, text_of
 from infctl_daemon.gateway import respond
 from infctl_daemon.gateway.body_completion import read_completion
+from infctl_daemon.gateway.caller import Caller
 from infctl_daemon.gateway.calls import Call
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.kept import KeptAnswer
@@ -33,6 +35,7 @@ from infctl_daemon.gateway.lookout import caught_up
 from infctl_daemon.gateway.order import Served, SurfaceName
 from infctl_daemon.gateway.peers import QUIET, Peers
 from infctl_daemon.gateway.precedents import Precedents
+from infctl_daemon.gateway.prepare import Orders, prepare
 from infctl_daemon.gateway.principal import ANYONE
 from infctl_daemon.gateway.revive import revive
 from infctl_daemon.gateway.script import script_of
@@ -93,7 +96,7 @@ async def test_a_stream_that_changes_hands_keeps_its_deadline() -> None:
     script = script_of("r1", SurfaceName.COMPLETION, 7, bundle, jobs_of(bundle), resume=True, sync=False)
     core: Any = Core()
     core.limits = Limits()
-    core.fleet = SimpleNamespace(example=lambda model: ENDPOINT, tokenizer=lambda digest: TOKENIZER)
+    core.variants = SimpleNamespace(of_stream=lambda record, ended: Served(ENDPOINT, TOKENIZER))
     start = now_ms() - 500_000
     record = msgspec.structs.replace(RECORD, started_at=text_of(start), deadline_at=text_of(start + 600_000))
     (stream,) = revive(core, [record], script, [KeptAnswer(Stored(record, {}), [5])]).call.streams
@@ -217,8 +220,11 @@ async def test_a_request_that_waited_for_room_does_not_begin_at_a_gateway_that_s
     core.precedents = Precedents(object, core.now)
     bundle = read_completion(b'{"model":"m","prompt":[1,2,3]}')
     request = make_mocked_request("POST", "/v1/completions")
+    variants = [Served(ENDPOINT, TOKENIZER)]
+    core.variants = SimpleNamespace(of=lambda *asked: variants)
+    orders = Orders(core, "m", "", partial(prepare, core, Caller(), SurfaceName.COMPLETION, 0.0, bundle))
     with pytest.raises(ClientError, match="stops"):
-        await serve(request, core, bundle, Served(ENDPOINT, TOKENIZER), SurfaceName.COMPLETION, 15.0)
+        await serve(request, core, orders, 15.0)
 
 
 def test_an_answer_kept_with_log_probabilities_counts_by_their_size() -> None:

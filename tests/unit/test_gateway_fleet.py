@@ -396,7 +396,7 @@ async def test_garbage_in_the_store_is_passed_over(world):
 async def test_a_pool_without_a_group_is_a_known_model(world):
     await world.store.put(KEYS.pool_spec("p"), encode(PoolSpec(name="p", model="big")))
     async with running(world):
-        assert world.fleet.models() == ["big"] and world.fleet.example("big") is None
+        assert world.fleet.models() == ["big"] and not world.fleet.endpoints()
 
 
 async def test_a_store_that_is_away_changes_nothing(world):

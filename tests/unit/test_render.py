@@ -14,11 +14,13 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from infctl.domain.request_events import ErrorType
+from infctl.domain.revisions import Revisions
 from infctl_daemon.gateway import ask as module
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.render import render
 
 CHAT = {"messages": [{"role": "user", "content": "x"}]}
+LIKE = SimpleNamespace(model="m", revision="r", tokenizer="t", tokenizer_digest="d")
 Answer = Callable[[web.Request], Any]
 
 
@@ -28,11 +30,19 @@ class Core:
     def __init__(self, http: aiohttp.ClientSession, urls: list[str]) -> None:
         self.http = http
         self.suspects: list[str] = []
-        self.fleet = SimpleNamespace(api_key=lambda launch: f"key-of-{launch}")
-        self._workers = [SimpleNamespace(launch=f"l{i}", group=f"g{i}", url=url) for i, url in enumerate(urls)]
+        self.fleet = SimpleNamespace(
+            api_key=lambda launch: f"key-of-{launch}",
+            revisions=Revisions(),
+            endpoints=lambda: self.workers,
+            record=lambda launch: launch,
+        )
+        self.workers = [
+            SimpleNamespace(launch=f"l{i}", group=f"g{i}", url=url, model="m", state="ready")
+            for i, url in enumerate(urls)
+        ]
 
-    def any_worker(self, model: str, passed: set[str], pin: str) -> Any:
-        return next((w for w in self._workers if w.launch not in passed), None)
+    def any_worker(self, wanted: Any, pin: str) -> Any:
+        return next((w for w in self.workers if w.launch not in wanted.exclude_launches), None)
 
     def worker_suspect(self, launch: str, kind: Any, why: str) -> None:
         self.suspects.append(launch)
@@ -78,7 +88,7 @@ async def test_the_worker_gets_the_chat_with_its_own_key() -> None:
         return web.json_response({"tokens": [7]})
 
     async with workers(answer) as core:
-        assert await render(core, "m", CHAT) == [7]  # type: ignore[arg-type]
+        assert await render(core, LIKE, CHAT) == [7]  # type: ignore[arg-type]
     assert seen == [CHAT, "Bearer key-of-l0"]
 
 
@@ -88,28 +98,35 @@ async def test_the_worker_gets_the_chat_with_its_own_key() -> None:
 )
 async def test_a_worker_that_cannot_is_passed_over(first: Answer | None, suspected: bool) -> None:
     async with workers(first, GOOD) as core:
-        assert await render(core, "m", CHAT) == [1, 2, 3]  # type: ignore[arg-type]
+        assert await render(core, LIKE, CHAT) == [1, 2, 3]  # type: ignore[arg-type]
         assert core.suspects == (["l0"] if suspected else [])
 
 
-async def test_a_worker_that_never_answers_is_passed_over_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "TIMEOUT", 0.2)
-    done = asyncio.Event()
+@pytest.mark.parametrize(("stalls", "size", "asked"), [(False, 1, 1), (True, 1, 2), (True, 10**6, 1)])
+async def test_a_render_that_blocks_workers_is_not_passed_around(
+    monkeypatch: pytest.MonkeyPatch, stalls: bool, size: int, asked: int
+) -> None:
+    monkeypatch.setattr(module, "_allowed", lambda data: 2.0)
+    done, blocked = asyncio.Event(), []
 
     async def answer(_: web.Request) -> web.Response:
+        if stalls:
+            core.workers[len(blocked)].state = "suspect"
+        blocked.append(1)
         await done.wait()
         return web.Response()
 
-    async with workers(answer, GOOD) as core:
-        assert await asyncio.wait_for(render(core, "m", CHAT), 5) == [1, 2, 3]  # type: ignore[arg-type]
-        assert core.suspects == [], "slow is not dead"
+    async with workers(answer, answer, answer) as core:
+        with pytest.raises(ClientError) as caught:
+            await render(core, LIKE, {"messages": "x" * size})  # type: ignore[arg-type]
         done.set()
+    assert len(blocked) == asked and caught.value.error is ErrorType.DEADLINE
 
 
 async def test_when_no_worker_can_the_client_may_try_again() -> None:
     async with workers(says(500, b""), None, says(500, b""), GOOD) as core:
         with pytest.raises(ClientError) as caught:
-            await render(core, "m", CHAT)  # type: ignore[arg-type]
+            await render(core, LIKE, CHAT)  # type: ignore[arg-type]
     assert caught.value.error is ErrorType.UNAVAILABLE and caught.value.body["error"]["retryable"]
 
 
@@ -117,7 +134,7 @@ async def test_when_no_worker_can_the_client_may_try_again() -> None:
 async def test_the_templates_refusal_is_the_clients_to_mend(status: int) -> None:
     async with workers(says(status, b'{"message":"roles must alternate\\n\\n  File \\"x.py\\""}'), GOOD) as core:
         with pytest.raises(ClientError) as caught:
-            await render(core, "m", CHAT)  # type: ignore[arg-type]
+            await render(core, LIKE, CHAT)  # type: ignore[arg-type]
     assert caught.value.code == "template_refused" and caught.value.param == "messages"
     assert caught.value.message.endswith("roles must alternate")
 
@@ -126,5 +143,5 @@ async def test_the_templates_refusal_is_the_clients_to_mend(status: int) -> None
 async def test_what_is_no_list_of_ids_is_not_believed(body: bytes) -> None:
     async with workers(says(200, body)) as core:
         with pytest.raises(ClientError) as caught:
-            await render(core, "m", CHAT)  # type: ignore[arg-type]
+            await render(core, LIKE, CHAT)  # type: ignore[arg-type]
     assert caught.value.error is ErrorType.INTERNAL

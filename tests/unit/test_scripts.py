@@ -91,7 +91,7 @@ def test_what_no_other_gateway_could_go_on_with_is_known_beforehand() -> None:
     large.prompt_ids = [1] * (MOST_IDS + 1)
     assert hindrance(bundle, [large], Contract.EXACT) == "too-large"
     for much in (
-        chat(b',"stop":["%s"]' % (b"x" * MOST_BYTES)),
+        chat(b',"ebnf":"%s"' % (b"x" * MOST_BYTES)),
         chat(b',"n":%d' % (MOST_ANSWERS + 1)),
         read_generate(b'{"input_ids":[1,2,3],"return_logprob":true,"top_logprobs_num":%d}' % MOST_LISTED),
     ):

@@ -111,7 +111,7 @@ def test_whatever_happens_it_knows_what_looking_again_would_tell(settled: bool, 
     assert len(world.table.endpoints()) == (2 if settled else 0)
     for what, *about in told:
         world.hear(what, *about)
-        known, example, models = list(world.table.endpoints()), world.table.example("m"), world.table.models()
+        known, models = list(world.table.endpoints()), world.table.models()
         world.table._changed()
         assert known == list(world.table.endpoints()), what
-        assert (example, models) == (world.table.example("m"), world.table.models()), what
+        assert models == world.table.models(), what

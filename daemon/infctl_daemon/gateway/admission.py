@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 from infctl.domain.admission import Bounds, Busy, Line, Priority, Refused, Waiter, free, lasted, may_wait
 from infctl.domain.bucket import Bucket
-from infctl.domain.model import Endpoint, Role
+from infctl.domain.model import Endpoint, Role, Variant
+from infctl.domain.pairs import by_variant
 from infctl.domain.request_events import ErrorType
 from infctl.domain.retries import OF_ADMITTED, allowed
 from infctl.domain.routing import NoRoute, why_not
@@ -24,11 +25,15 @@ TAKEN = 1.0  # seconds
 
 
 class Place(NamedTuple):
-    """What is asked for: `pin` is the group that a client is tied to, `adapter` one that only some groups have."""
+    """What is asked for: `pin` is the group that a client is tied to, `adapter` one that only some groups have.
+
+    `unfit` are launches that cannot take this request: their context is too short, or their variant refused it.
+    """
 
     model: str
     pin: str = ""
     adapter: str = ""
+    unfit: frozenset[str] = frozenset()
 
 
 class Admission:
@@ -68,7 +73,7 @@ class Admission:
             self._let_in(count)
             return
         waiter = Waiter(priority, count, tokens)
-        if count > free(found, {}, priority, self.bounds):
+        if count > max(free(some, {}, priority, self.bounds) for some in self._variants(found)):
             raise self._refuse(
                 Refused(f"{count} answers are more than the groups of {place.model} can give at once", 1)
             )
@@ -163,17 +168,27 @@ class Admission:
             loop.call_soon(self.look)
 
     def _able(self, place: Place) -> list[Endpoint] | NoRoute:
-        model, pin, adapter = place
-        return self._fleet.roster().serving(model, adapter, pin)
+        model, pin, adapter, unfit = place
+        return self._fleet.roster().serving(model, adapter, pin, unfit)
+
+    def _variants(self, endpoints: list[Endpoint]) -> Iterable[list[Endpoint]]:
+        """Split endpoints by variant: all answers of one request need room in the same one."""
+        return by_variant(endpoints).values() if self._fleet.roster().mixed else (endpoints,)
+
+    def has_room(self, place: Place, variant: Variant, priority: Priority, count: int) -> bool:
+        """Return whether the variant could take `count` answers now, regardless of who is waiting."""
+        found = self._able(place)
+        able = [] if isinstance(found, NoRoute) else [e for e in found if e.variant == variant]
+        return self._free(able, priority, count, count) >= count
+
+    def _free(self, endpoints: list[Endpoint], priority: Priority, count: int, enough: int) -> int:
+        fleet = self._fleet
+        return free(endpoints, fleet.crowd.load, priority, self.bounds, fleet.silent, count, fleet.crowd.mine, enough)
 
     def _room(self, model: str, endpoints: list[Endpoint], priority: Priority, count: int) -> int:
         """For how many more; where it is `count`, there may be more."""
-        fleet = self._fleet
         entering = self._entering.get(model, 0)
-        room = free(
-            endpoints, fleet.crowd.load, priority, self.bounds, fleet.silent, count, fleet.crowd.mine, count + entering
-        )
-        return room - entering
+        return max(self._free(some, priority, count, count + entering) for some in self._variants(endpoints)) - entering
 
     def _busy(self, model: str, endpoints: list[Endpoint], priority: Priority) -> Busy:
         speakers = [e for e in endpoints if e.role is not Role.PREFILL]

@@ -240,6 +240,13 @@ class Answer:
         self._running += 1
         return part
 
+    def restart(self, form: Form, jobs: Sequence[tuple[str, Job]]) -> None:
+        """Show other jobs, each with its stream's id, in place of those that have no token yet."""
+        self.form = form
+        for number, (stream, job) in enumerate(jobs):
+            part = self.parts[number]
+            part.job, part.surface = job, form.surface(number, stream, job)
+
     # what the parts tell
     def say(self) -> None:
         """Write what waits, unless the handler's task does: an end came, or an error."""

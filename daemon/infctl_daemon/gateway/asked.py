@@ -19,7 +19,6 @@ from infctl_daemon.gateway.logprobs import Logprobs
 
 MAX_N = 128  # of OpenAI's API
 MAX_STREAMS = 256  # two hex digits tell the streams of one request apart
-DEFAULT_SEED = 42  # SGLang's own, in deterministic mode
 
 
 class Asked(Struct):
@@ -45,6 +44,7 @@ class Job:
     logprobs: Logprobs | None = None
     text: str = ""
     recomputed: int = 0  # tokens that were computed again after a worker was lost
+    tokenizer_path: str = ""  # on the worker that it ran on last; see `Revisions`
 
     @property
     def adapter(self) -> str:
@@ -89,14 +89,8 @@ def check_total(prompts: int, each: int) -> None:
 
 
 def multiply(asked: Asked, n: int) -> list[Asked]:
-    """`n` answers to one prompt. Each takes a seed of its own, or a deterministic engine would say n times the same."""
-    if n == 1:
-        return [asked]
-    made = []
-    for number in range(n):
-        sampling = dict(asked.sampling)
-        if number:
-            seed = sampling.get("sampling_seed")
-            sampling["sampling_seed"] = (seed if type(seed) is int else DEFAULT_SEED) + number
-        made.append(replace(asked, sampling=sampling))
-    return made
+    """Return `n` answers to one prompt. Seeded ones get consecutive seeds, or they would all be the same."""
+    seed = asked.sampling.get("sampling_seed")
+    if n == 1 or type(seed) is not int:
+        return [asked] * n
+    return [replace(asked, sampling={**asked.sampling, "sampling_seed": seed + number}) for number in range(n)]

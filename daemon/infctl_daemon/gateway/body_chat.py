@@ -22,6 +22,15 @@ from infctl_daemon.gateway.body_json import decode
 from infctl_daemon.gateway.body_sampling import SamplingBody, extra_of, sampling_of
 from infctl_daemon.gateway.errors import invalid
 from infctl_daemon.gateway.parsers import parse_as
+from infctl_daemon.gateway.sizes import (
+    MAX_FIELD_BYTES,
+    MAX_MESSAGES,
+    MAX_TOOL_BYTES,
+    MAX_TOOLS,
+    check_at_most,
+    check_bytes,
+    check_settings,
+)
 
 ROLES = ("system", "developer", "user", "assistant", "tool", "function")
 MAX_TOP_LOGPROBS = 20
@@ -91,19 +100,21 @@ class ChatAsked:
 
 
 _decoder = msgspec.json.Decoder(ChatBody)
-_RENDERING = ("tools", "reasoning_effort", "thinking", "continue_final_message", "add_generation_prompt",
-              "chat_template_kwargs")  # fmt: skip
+_RENDERING = ("tools", "reasoning_effort", "thinking", "continue_final_message", "chat_template_kwargs")
 
 
 def read_chat(body: bytes) -> ChatAsked:
     """Raises ClientError with the field at fault."""
     asked: ChatBody = decode(_decoder, body)
+    _check_sizes(asked)
     _check_unserved(asked)
     _check_messages(asked.messages)
     n = check_count(asked.n)
     check_total(1, n)
     top = _top_logprobs(asked)
     rendering = {name: value for name in _RENDERING if (value := getattr(asked, name)) not in (None, False)}
+    if asked.add_generation_prompt is not None:
+        rendering["add_generation_prompt"] = asked.add_generation_prompt
     if asked.tools and asked.tool_choice == "none":
         rendering["tool_choice"] = "none"
     extra, sampling = extra_of(asked), sampling_of(asked)
@@ -114,9 +125,11 @@ def read_chat(body: bytes) -> ChatAsked:
         sampling["json_schema"] = _grammar(asked, tools)
     if top is not None:
         extra |= {"return_logprob": True, "top_logprobs_num": top}
+    answer = Asked(model=asked.model, prompt=[], sampling=sampling, max_new=_limit(asked), extra=extra)
+    check_settings([answer], n)
     return ChatAsked(
         rendering={"messages": asked.messages, **rendering},
-        answer=Asked(model=asked.model, prompt=[], sampling=sampling, max_new=_limit(asked), extra=extra),
+        answer=answer,
         n=n,
         top_logprobs=top,
         stream=asked.stream,
@@ -164,6 +177,15 @@ def _calls_in(messages: list[dict[str, Any]]) -> int:
     return sum(len(calls) for calls in found if isinstance(calls, list))
 
 
+def _check_sizes(asked: ChatBody) -> None:
+    check_at_most(len(asked.messages), MAX_MESSAGES, "entries", "messages")
+    check_at_most(len(asked.tools or ()), MAX_TOOLS, "entries", "tools")
+    for name in _RENDERING:
+        if value := getattr(asked, name):
+            large = name in ("tools", "chat_template_kwargs")
+            check_bytes(value, MAX_TOOL_BYTES if large else MAX_FIELD_BYTES, name)
+
+
 def _check_unserved(asked: ChatBody) -> None:
     for name in ("functions", "function_call"):
         if bytes(getattr(asked, name)) not in (b"", b"null", b"[]"):
@@ -193,10 +215,11 @@ def _check_messages(messages: list[dict[str, Any]]) -> None:
             if role != "assistant" or not message.get("tool_calls"):
                 raise invalid(f"{where}: content is missing", f"{where}.content")
         elif isinstance(content, list):
-            for part in content:
+            for index, part in enumerate(content):
                 if not isinstance(part, dict) or part.get("type") != "text" or not isinstance(part.get("text"), str):
                     kind = part.get("type") if isinstance(part, dict) else type(part).__name__
                     raise invalid(f"{where}: only text parts are served, not {str(kind)[:40]!r}", f"{where}.content")
+                content[index] = {"type": "text", "text": part["text"]}  # no other key, such as a URL, goes along
         elif not isinstance(content, str):
             raise invalid(f"{where}: content is text, or a list of text parts", f"{where}.content")
 

@@ -5,7 +5,7 @@ What changes an answer is passed on or refused, never left out in silence.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
@@ -13,6 +13,7 @@ from infctl_daemon.gateway.asked import Asked, Bundle, check_count, check_total,
 from infctl_daemon.gateway.body_json import decode
 from infctl_daemon.gateway.body_sampling import SamplingBody, extra_of, sampling_of
 from infctl_daemon.gateway.errors import invalid
+from infctl_daemon.gateway.sizes import check_settings
 
 MAX_LOGPROBS = 20
 
@@ -46,19 +47,21 @@ def read_completion(body: bytes) -> Bundle:
         raise invalid(f"logprobs must be between 0 and {MAX_LOGPROBS}", "logprobs")
     prompts = _prompts(asked.prompt)
     check_total(len(prompts), each)
-    answers: list[Asked] = []
-    for prompt in prompts:
-        one = Asked(
+    sampling = sampling_of(asked)
+    singles = [
+        Asked(
             model=asked.model,
             prompt=prompt,
-            sampling=sampling_of(asked),
+            sampling=sampling,
             max_new=asked.max_tokens,
-            extra=_extra(asked, compare=each > keep),
+            extra=extra_of(asked, number, len(prompts)) | _logprobs(asked, compare=each > keep),
             may_be_empty=asked.echo,
         )
-        answers += multiply(one, each)
+        for number, prompt in enumerate(prompts)
+    ]
+    check_settings(singles, each)
     return Bundle(
-        answers,
+        [one for single in singles for one in multiply(single, each)],
         stream=asked.stream,
         per_prompt=each,
         keep=keep,
@@ -70,8 +73,8 @@ def read_completion(body: bytes) -> Bundle:
     )
 
 
-def _extra(asked: CompletionBody, *, compare: bool) -> dict[str, Any]:
-    extra = extra_of(asked)
+def _logprobs(asked: CompletionBody, *, compare: bool) -> dict[str, Any]:
+    extra: dict[str, Any] = {}
     if asked.logprobs is not None or compare:
         extra["return_logprob"] = True
         extra["top_logprobs_num"] = asked.logprobs or 0
@@ -84,9 +87,8 @@ def _prompts(prompt: str | list[int | str | list[int]]) -> list[str | list[int]]
     """Text, ids, or a list of either."""
     if isinstance(prompt, str):
         return [prompt]
-    ids = [token for token in prompt if isinstance(token, int)]
-    if len(ids) == len(prompt):
-        return [ids]
+    if {*map(type, prompt)} <= {int}:
+        return [cast("list[int]", prompt)]
     several = [one for one in prompt if not isinstance(one, int)]
     if len(several) != len(prompt) or len({isinstance(one, str) for one in several}) != 1:
         raise invalid("prompt is a text, a list of token ids, or a list of either", "prompt")

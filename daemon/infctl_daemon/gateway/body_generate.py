@@ -1,7 +1,8 @@
 """The body of SGLang's native `POST /generate`: single requests, batches and n > 1, as streams to be run.
 
 Nothing passes that runs client code in an engine (`custom_logit_processor`), nor fields by which one client could
-reach another's request or tie its own to one worker's memory (`rid`, PD bootstrap). The rest travels unchanged.
+reach another's request or tie its own to one worker's memory (`rid`, PD bootstrap), nor those that name an address
+for the worker to contact. Media are checked (`media.py`); the rest travels unchanged.
 """
 
 from __future__ import annotations
@@ -13,15 +14,17 @@ import msgspec
 from infctl_daemon.gateway.asked import Asked, Bundle, check_count, check_total, multiply
 from infctl_daemon.gateway.body_json import decode
 from infctl_daemon.gateway.errors import invalid
+from infctl_daemon.gateway.media import MEDIA_FIELDS, AllowedHosts, checked_media
+from infctl_daemon.gateway.sizes import MAX_FIELDS, check_at_most, check_settings
 
 NEVER_FORWARDED = ("custom_logit_processor",)
 _OURS = frozenset({"rid", "stream", "input_ids", "text", "sampling_params", "bootstrap_host", "bootstrap_port",
                    "bootstrap_room", "routed_dp_rank", "disagg_prefill_dp_rank", "model", "background",
-                   "recovery"})  # fmt: skip
+                   "recovery", "encoder_urls", "encoder_handoff", "http_worker_ipc", "kv_hints"})  # fmt: skip
 # in a batch, a list of these has one entry for each prompt
 _PER_PROMPT = ("return_logprob", "logprob_start_len", "top_logprobs_num", "token_ids_logprob", "lora_path",
                "image_data", "video_data", "audio_data", "session_params", "return_hidden_states", "extra_key",
-               "priority")  # fmt: skip
+               "priority", "cache_salt")  # fmt: skip
 DEFAULT_NEW_TOKENS = 128  # SGLang's own default on /generate
 
 
@@ -37,33 +40,27 @@ class GenerateBody(msgspec.Struct):
 
 
 _decoder = msgspec.json.Decoder(GenerateBody)
-_any = msgspec.json.Decoder(dict[str, Any])
+_fields = msgspec.json.Decoder(dict[str, msgspec.Raw])
+_any = msgspec.json.Decoder()
 
 
-def read_generate(body: bytes) -> Bundle:
+def read_generate(body: bytes, media_hosts: AllowedHosts = ()) -> Bundle:
     """The model's name may be empty. Raises ClientError with the field at fault."""
+    extra = _forwarded(body, media_hosts)
     asked: GenerateBody = decode(_decoder, body)
-    whole = decode(_any, body)
-    for name in NEVER_FORWARDED:
-        if whole.get(name) is not None:
-            raise invalid(f"{name} is never forwarded: it runs client code", name)
     if (asked.text is None) == (asked.input_ids is None):
         raise invalid("exactly one of text and input_ids is needed", "text")
     prompts, batch = _prompts(asked)
+    check_total(len(prompts), 1)
     given = asked.sampling_params
     if isinstance(given, list) and (not batch or len(given) != len(prompts)):
         raise invalid(f"sampling_params has {len(given)} entries for {len(prompts)} prompts", "sampling_params")
-    extra = {} if _OURS.issuperset(whole) else {k: v for k, v in whole.items() if k not in _OURS}
-    if not batch:
-        assert not isinstance(given, list)
-        single, n = _one(asked.model or "", prompts[0], given or {}, extra)
-        return Bundle(multiply(single, n), asked.stream, per_prompt=n, keep=n, listed=n > 1, recovery=asked.recovery)
     singles = [
         _one(
             asked.model or "",
             prompt,
-            dict((given[i] if isinstance(given, list) else given) or {}),
-            _of(extra, i, len(prompts)),
+            (given[i] if isinstance(given, list) else given) or {},
+            _of(extra, i, len(prompts)) if batch else extra,
         )
         for i, prompt in enumerate(prompts)
     ]
@@ -72,8 +69,22 @@ def read_generate(body: bytes) -> Bundle:
         raise invalid("n must be the same for every prompt of a batch", "n")
     (n,) = counts
     check_total(len(prompts), n)
+    check_settings([single for single, _ in singles], n)
     answers = [one for single, _ in singles for one in multiply(single, n)]
-    return Bundle(answers, stream=asked.stream, per_prompt=n, keep=n, listed=True, recovery=asked.recovery)
+    return Bundle(answers, stream=asked.stream, per_prompt=n, keep=n, listed=batch or n > 1, recovery=asked.recovery)
+
+
+def _forwarded(body: bytes, media_hosts: AllowedHosts) -> dict[str, Any]:
+    """Return the fields that only the engine reads. Raises ClientError."""
+    fields = decode(_fields, body)
+    check_at_most(len(fields), MAX_FIELDS, "fields", "body")
+    extra = {name: decode(_any, raw) for name, raw in fields.items() if name not in _OURS}
+    for name in NEVER_FORWARDED:
+        if extra.get(name) is not None:
+            raise invalid(f"{name} is never forwarded: it runs client code", name)
+    for name in MEDIA_FIELDS.keys() & extra.keys():
+        extra[name] = checked_media(name, extra[name], media_hosts)
+    return extra
 
 
 def _prompts(asked: GenerateBody) -> tuple[list[str | list[int]], bool]:
@@ -107,6 +118,8 @@ def _of(extra: dict[str, Any], number: int, total: int) -> dict[str, Any]:
 
 
 def _one(model: str, prompt: str | list[int], sampling: dict[str, Any], extra: dict[str, Any]) -> tuple[Asked, int]:
+    check_at_most(len(sampling), MAX_FIELDS, "fields", "sampling_params")
+    sampling = dict(sampling)
     if "custom_params" in sampling:
         raise invalid("custom_params belong to custom_logit_processor, which is never forwarded", "custom_params")
     sampling.pop("stream_interval", None)  # how often an engine speaks: a long silence would look like a mute worker

@@ -9,7 +9,7 @@ import msgspec
 from infctl_daemon.gateway.errors import invalid
 
 
-def decode(decoder: msgspec.json.Decoder[Any], body: bytes) -> Any:
+def decode(decoder: msgspec.json.Decoder[Any], body: bytes | msgspec.Raw) -> Any:
     """Raises ClientError."""
     try:
         return decoder.decode(body)

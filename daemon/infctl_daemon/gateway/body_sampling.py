@@ -46,6 +46,7 @@ class SamplingBody(msgspec.Struct, kw_only=True):
     session_params: dict[str, Any] | None = None
     priority: int | None = None
     extra_key: str | None = None
+    cache_salt: str | list[str] | None = None
     return_token_ids: bool = False
     recovery: str | None = None
     custom_logit_processor: msgspec.Raw = msgspec.Raw(b"")
@@ -58,7 +59,7 @@ class SamplingBody(msgspec.Struct, kw_only=True):
 _SAMPLING = ("temperature", "top_p", "top_k", "min_p", "presence_penalty", "frequency_penalty", "stop",
              "repetition_penalty", "logit_bias", "stop_token_ids", "stop_regex", "json_schema", "regex",
              "ebnf", "structural_tag")  # fmt: skip
-_BESIDE = ("lora_path", "session_params", "priority", "extra_key")
+_BESIDE = ("lora_path", "session_params", "priority", "extra_key", "cache_salt")
 
 
 def sampling_of(asked: SamplingBody) -> dict[str, Any]:
@@ -83,9 +84,14 @@ def sampling_of(asked: SamplingBody) -> dict[str, Any]:
     return sampling
 
 
-def extra_of(asked: SamplingBody) -> dict[str, Any]:
-    """Fields of the engine's body beside `sampling_params`.
+def extra_of(asked: SamplingBody, number: int = 0, prompts: int = 1) -> dict[str, Any]:
+    """Return the fields of the engine's body beside `sampling_params`, for prompt `number`. Raises ClientError.
 
     Never left out in silence: an answer without the adapter that was asked for is a wrong answer.
     """
-    return {name: value for name in _BESIDE if (value := getattr(asked, name)) is not None}
+    extra = {name: value for name in _BESIDE if (value := getattr(asked, name)) is not None}
+    if isinstance(salts := asked.cache_salt, list):
+        if len(salts) != prompts:
+            raise invalid(f"cache_salt has {len(salts)} entries for {prompts} prompts", "cache_salt")
+        extra["cache_salt"] = salts[number]
+    return extra

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from infctl.domain.ids import is_stream_id, request_of
+from infctl.domain.request import Phase
+from infctl_daemon.gateway.answer import Answer
 from infctl_daemon.gateway.asked import Bundle
 from infctl_daemon.gateway.principal import Principal
 from infctl_daemon.gateway.sse import Form
@@ -23,7 +25,10 @@ PER_TOKEN = 48  # bytes that one id costs here, in its two lists
 
 @dataclass(slots=True, eq=False)
 class Call:
-    """One client's request. `form` makes a fresh one for each response, all with the same response id."""
+    """One client's request. `form` makes a fresh one for each response, all with the same response id.
+
+    `answers` are the responses that show it now. `switch` moves it to another variant of its model, if it can.
+    """
 
     id: str
     who: Principal
@@ -32,6 +37,15 @@ class Call:
     headers: dict[str, str]
     streams: list[Stream]
     kept: bool = False
+    answers: list[Answer] = field(default_factory=list)
+    switch: Callable[[Call], None] | None = None
+
+    @property
+    def unbegun(self) -> bool:
+        """None of its streams has a token or a worker, and all are looking for one."""
+        return all(
+            not one.tokens and one.attempt is None and one.state.phase is Phase.MIGRATING for one in self.streams
+        )
 
     @property
     def over(self) -> bool:
@@ -70,6 +84,7 @@ class Calls:
         call = self.find(stream)
         if call is None or call.id in self._ended or not call.over:
             return
+        call.switch = None  # it holds the request's text
         if not call.kept or not all(one.state.owned for one in call.streams):
             del self._known[call.id]
             return

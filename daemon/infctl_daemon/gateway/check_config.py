@@ -8,7 +8,7 @@ import json
 from infctl.config.gateway import GatewayConfig
 from infctl.domain.ids import check_name
 from infctl_daemon.gateway import access_options, trace_options
-from infctl_daemon.gateway.options import address, max_age, peer_address, shares_port
+from infctl_daemon.gateway.options import address, max_age, media_hosts, peer_address, shares_port
 from infctl_daemon.gateway.peer_tls import try_peer_files
 from infctl_daemon.runtime.console import say
 from infctl_daemon.runtime.etcd_options import find_etcd
@@ -25,6 +25,7 @@ FLAGS = {
     **access_options.FLAGS,
     "stateDir": "state_dir",
     "snapshotMaxAgeSeconds": "snapshot_max_age",
+    "mediaUrlHosts": "media_url_hosts",
     "logLevel": "log_level",
     **trace_options.FLAGS,
 }
@@ -51,6 +52,7 @@ def check(arguments: argparse.Namespace, file: str) -> Checked[GatewayConfig]:
             ),
             lambda config: try_peer_files(config.peer_tls.files()),
             lambda config: max_age(arguments, config),
+            lambda config: media_hosts(arguments, config),
             lambda config: trace_options.find_traces(arguments, config),
             lambda config: find_etcd(arguments, config),
         ),

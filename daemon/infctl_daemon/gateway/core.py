@@ -7,12 +7,13 @@ facts to them and does what they say.
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import os
 import ssl
 import time
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Iterator
-from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import aiohttp
@@ -26,9 +27,10 @@ from infctl.domain.headroom import Carrier
 from infctl.domain.ids import Epoch, engine_rid, is_stream_id, request_of, stream_id
 from infctl.domain.model import Contract, EndpointState, Limits, Role
 from infctl.domain.pairs import Route
-from infctl.domain.replay import FinishHere, plan_replay, replayability
+from infctl.domain.replay import FinishHere, context_needed, plan_replay, replayability
 from infctl.domain.request_events import Break, ErrorType
 from infctl.domain.routing import NoRoute, Wanted, pick, why_not
+from infctl.domain.value import replace
 from infctl.store import stamp
 from infctl.store.keys import Keys
 from infctl.store.records import EndpointRecord, FaultNotice, LaunchLoad
@@ -64,6 +66,7 @@ from infctl_daemon.gateway.stream import Stream
 from infctl_daemon.gateway.suspects import Suspects
 from infctl_daemon.gateway.tell import Tell
 from infctl_daemon.gateway.tempo import Pace, Tempo
+from infctl_daemon.gateway.variants import Variants
 from infctl_daemon.proc.procfs import loopback_id
 from infctl_daemon.runtime.log import about
 from infctl_daemon.runtime.recorder import Recorder
@@ -105,8 +108,11 @@ class Core:
         own_lease: Callable[[], int],
         bounds: Bounds,
         engine_tls: ssl.SSLContext | None = None,
+        renders: aiohttp.ClientSession | None = None,
     ) -> None:
-        """`engine_tls` is for engines at https; `http` speaks it, too."""
+        """`engine_tls` is for engines at https; `http` speaks it, too. So does `renders`, the session for requests that
+        may wait long, and must not take the connections of heartbeats.
+        """
         self.name = name
         self.url = self.peer = ""  # where clients and other gateways reach us, once we listen
         self.loopback = loopback_id()
@@ -135,11 +141,12 @@ class Core:
         fleet.resting = self.breakers.resting
         self.heard = Heard(self.now)
         self.pulse = PulseWatch(limits, self.heartbeat, self._stalled, self.heard.last)
-        self.http = http
+        self.http = renders or http
         self._lull = journal.lull
         self.rounds = Rounds(self.heard, journal.lull)
         self.spares = Spares()
         self.precedents = Precedents(fleet.roster, self.now)
+        self.variants = Variants(fleet)
         self.engines = Engines(fleet, http)
         self.tell = Tell(self, journal, live_lease, fading_lease, own_lease)
         self._engine_tls = engine_tls
@@ -155,7 +162,7 @@ class Core:
 
     def adopt_limits(self, limits: Limits) -> None:
         """Timers for what begins from now on; leases keep their length. Raises ConfigError where they do not fit."""
-        kept = replace(limits, lease_ttl=self.limits.lease_ttl, resume_window=self.limits.resume_window)
+        kept = dataclasses.replace(limits, lease_ttl=self.limits.lease_ttl, resume_window=self.limits.resume_window)
         if problems := kept.problems():
             raise ConfigError("; ".join(sentence for _, sentence in problems))
         self.limits = self.pulse.limits = kept
@@ -250,6 +257,8 @@ class Core:
         )
         if isinstance(way, NoRoute):
             recovery.waits(stream, epoch)
+            if not stream.tokens and (call := self.calls.find(stream.id)) is not None and call.switch is not None:
+                call.switch(call)
             return self._no_worker(epoch, job.asked.model, way)
         found = way.speaker
         record = self.fleet.record(found.launch)
@@ -260,7 +269,7 @@ class Core:
             prompt_tokens=len(job.prompt_ids),
             committed=tuple(stream.tokens),
             eos_ids=frozenset(record.eos_ids),
-            context_length=found.context_length,
+            context_length=min(found.context_length, (way.prefill or found).context_length),
         )
         if isinstance(plan, FinishHere):
             stream._matched = plan.matched
@@ -271,13 +280,14 @@ class Core:
                 return ev.NoWorker(epoch, ErrorType.INVALID_REQUEST, NOT_BY_PAIRS)
             extra = {**extra, **meeting(partner, stream.rid)}
         stream.group, stream.launch, stream.node = found.group, found.launch, found.node
-        stream.revision, stream.tokenizer_digest = found.revision, found.tokenizer_digest
+        stream.revision, job.tokenizer_path = found.revision, record.tokenizer
         stream.engine_version = found.engine_version
         host, port = address(found.url)
         trace = self.traces.asks(stream, epoch) if self.traces is not None else stream.caller.trace
+        body_for = partial(request_body, stream.rid, job.prompt_ids + stream.tokens, job.asked.sampling, plan, extra)
         head = body = b""
         if sent is None:
-            body = request_body(stream.rid, job.prompt_ids + stream.tokens, job.asked.sampling, plan, extra)
+            body = body_for(record.cache_salt)
             head = request_head(f"{host}:{port}", "/generate", self.fleet.api_key(found.launch), len(body), trace)
         attempt = Attempt(self, stream, epoch, found.launch, len(stream.tokens), head, body, record.vocab_size)
         asked = None if sent is None else sent.take()
@@ -291,6 +301,7 @@ class Core:
             count, _ = self.fleet.dispatched.get(launch, (0, 0.0))
             self.fleet.note_dispatch(launch, count + 1, stamp.now_ms())
         if partner is not None:
+            body = body if partner.cache_salt == record.cache_salt else body_for(partner.cache_salt)
             attempt.prefill = PrefillHalf(attempt, partner, body, trace)
         return attempt
 
@@ -311,22 +322,26 @@ class Core:
         overdue = recovering and self.now() - stream.state.searching_since >= stream.state.patience / 2
         pin = stream.bound_for if recovering else stream.caller.pin
         workers = self.fleet.roster()
-        return (workers.undivided(wanted.model) if about_prompt and not pin else workers).route(
-            wanted,
-            self.fleet.crowd.load,
+        route = partial(
+            (workers.undivided(wanted.model) if about_prompt and not pin else workers).route,
+            load=self.fleet.crowd.load,
             pin=pin,
             ignore_caps=recovering and not retry,
             last_resort=not recovering or overdue,
             silent=self.fleet.silent,
             soon=self.fleet.crowd.soon,
         )
+        job = stream.job
+        roomy = context_needed(job.sampling, len(job.prompt_ids), len(stream.tokens))
+        if recovering and roomy > wanted.context_length:
+            way = route(replace(wanted, context_length=roomy))
+            return route(wanted) if isinstance(way, NoRoute) else way
+        return route(replace(wanted, context_length=roomy))
 
     def _wanted_again(self, stream: Stream, exclude: tuple[str, ...], *, recovering: bool, retry: bool) -> Wanted:
         """Return what the worker of a later attempt must be."""
-        job = stream.job
         return replace(
             self.like(stream),
-            context_length=len(job.prompt_ids) + job.sampling.max_new if recovering else 0,
             exclude_launches=frozenset((*exclude, *self.recovery.barred(stream))),
             avoid_node=stream.node if recovering and not retry else "",
         )
@@ -335,6 +350,11 @@ class Core:
         """Return the ready workers that the stream could move to now; full ones count only if it is `urgent`."""
         wanted = self._wanted_again(stream, exclude, recovering=True, retry=False)
         route = self.fleet.roster().route(wanted, self.fleet.crowd.load, ignore_caps=urgent)
+        call = self.calls.find(stream.id) if isinstance(route, NoRoute) else None
+        if call is not None and call.switch is not None and not any(one.tokens for one in call.streams):
+            # without tokens it can be prepared again for another variant
+            wanted = replace(wanted, revision="", tokenizer_digest="", engine_version="")
+            route = self.fleet.roster().route(wanted, self.fleet.crowd.load, ignore_caps=urgent)
         return None if isinstance(route, NoRoute) else route
 
     def tls_for(self, url: str) -> ssl.SSLContext | None:
@@ -348,16 +368,16 @@ class Core:
         bound = stream.contract is not Contract.NONE or self.fleet.has_adapter(job.asked.model, job.adapter)
         return Wanted(
             model=job.asked.model,
-            revision=stream.revision,
+            revision=self.fleet.revisions.resolve(stream.revision, job.tokenizer_path),
             tokenizer_digest=stream.tokenizer_digest,
+            context_length=context_needed(job.sampling, len(job.prompt_ids), len(stream.tokens), at_least=True),
             deterministic=stream.contract is Contract.EXACT,
             adapter=job.adapter if bound else "",
             engine_version=stream.engine_version,
         )
 
-    def any_worker(self, model: str, passed: set[str], pin: str = "") -> EndpointRecord | None:
-        """The least loaded ready worker of a model that is not among `passed`; for work that is no stream."""
-        wanted = Wanted(model=model, exclude_launches=frozenset(passed))
+    def any_worker(self, wanted: Wanted, pin: str = "") -> EndpointRecord | None:
+        """Return the least loaded worker for work that is no stream."""
         able = [e for e in self.fleet.endpoints() if not pin or e.group == pin]
         found = pick(able, wanted, self.fleet.crowd.soon, ignore_caps=True, last_resort=True)
         return None if isinstance(found, NoRoute) else self.fleet.record(found.launch)
@@ -492,7 +512,7 @@ class Core:
         if self.confirm is None:
             stream.feed(event)
         else:
-            self._spawn(self.confirm(stream, event))
+            self.spawn(self.confirm(stream, event))
 
     def worker_suspect(self, launch: str, kind: Break, why: str) -> bool:
         """A connection to the launch failed. True: so did many others, and that is not the workers' doing (R6)."""
@@ -507,7 +527,7 @@ class Core:
         self.muted.looked(launch, loads, [a for a in self._by_launch.get(launch, ()) if a.launch == launch])
         return max(one.timestamp for one in loads) if loads else None
 
-    def _spawn(self, work: Any) -> None:
+    def spawn(self, work: Any) -> None:
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

@@ -1,7 +1,7 @@
-"""From the text of prompts to token ids, while the streams of others go on.
+"""Turns the text of prompts into token ids without pausing other streams.
 
-Kept true: much text is encoded in a thread, by the call that lets go of the interpreter's lock (`encode` keeps it for
-the whole text); a few threads, since an encoding takes far more memory than its text.
+Long text is encoded in a thread, by the batch call, which releases the GIL (`encode` holds it). There are few threads,
+because an encoding takes far more memory than its text.
 """
 
 from __future__ import annotations
@@ -12,20 +12,25 @@ from concurrent.futures import ThreadPoolExecutor
 
 from tokenizers import Tokenizer
 
-from infctl_daemon.gateway.fit import check_length
+from infctl_daemon.gateway.fit import check_length, too_long
+from infctl_daemon.gateway.token_count import LONG, exceeds
 
-LONG = 20_000  # characters; fewer are encoded sooner than a thread is woken
 _threads = ThreadPoolExecutor(4, "encode")
 
 
 async def encode(tokenizer: Tokenizer, texts: Sequence[str], context_length: int) -> list[list[int]]:
-    """The ids of each. Raises ClientError for a text that the context does not hold, before its ids are listed."""
+    """Return the ids of each text. Raises ClientError for one that exceeds the context, before any is encoded whole."""
     aside = sum(map(len, texts)) > LONG
+    if aside:
+        for text in sorted(texts, key=len, reverse=True):
+            if await exceeds(tokenizer, text, context_length):
+                raise too_long(context_length)
+            await asyncio.sleep(0)
     found: list[list[int]] = []
     for text in texts:
         if aside:
             loop = asyncio.get_running_loop()
-            (encoding,) = await loop.run_in_executor(_threads, tokenizer.encode_batch, [text])
+            (encoding,) = await loop.run_in_executor(_threads, tokenizer.encode_batch_fast, [text])
         else:
             encoding = tokenizer.encode(text)
         check_length(len(encoding), context_length)

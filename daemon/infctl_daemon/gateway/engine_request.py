@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from functools import lru_cache
 from typing import Any
 from urllib.parse import urlsplit
@@ -32,9 +33,17 @@ def request_head(host: str, path: str, api_key: str, length: int, trace: TracePa
     ).encode("latin-1")
 
 
-def request_body(rid: str, ids: list[int], sampling: dict[str, Any], plan: Continue, extra: dict[str, Any]) -> bytes:
+def request_body(
+    rid: str, ids: list[int], sampling: dict[str, Any], plan: Continue, extra: dict[str, Any], endpoint_salt: str
+) -> bytes:
     """`sampling` and `extra` are the client's own fields; `plan` has what depends on the tokens so far."""
     sampling = {**sampling, "max_new_tokens": plan.max_new, "min_new_tokens": plan.min_new}
     if plan.logit_bias:
         sampling["logit_bias"] = {str(token): bias for token, bias in plan.logit_bias}
-    return _encode({**extra, "rid": rid, "input_ids": ids, "sampling_params": sampling, "stream": True})
+    body = {**extra, "rid": rid, "input_ids": ids, "sampling_params": sampling, "stream": True}
+    if client_salt := body.pop("cache_salt", None):
+        # Hashed even where the endpoint has no salt: a client must not be able to spell another endpoint's.
+        body["cache_salt"] = "client-" + hashlib.sha256(_encode([endpoint_salt, client_salt])).hexdigest()
+    elif endpoint_salt:
+        body["cache_salt"] = endpoint_salt
+    return _encode(body)

@@ -6,11 +6,16 @@ than tokens), and what a replay must adjust is told apart from what travels unch
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
+from msgspec.structs import replace
+
+from infctl.domain import value
 from infctl.domain.replay import ANSWER_RESERVE, CONTEXT_RESERVE, Sampling
-from infctl_daemon.gateway.asked import Asked, Job
-from infctl_daemon.gateway.errors import invalid
+from infctl.store.records import EndpointRecord
+from infctl_daemon.gateway.asked import Asked, Job, multiply
+from infctl_daemon.gateway.errors import ClientError, invalid
 from infctl_daemon.gateway.logprobs import Logprobs
 
 _NOT_REPLAYABLE_TOP = frozenset({"input_embeds", "image_data", "video_data", "audio_data", "session_params",
@@ -18,7 +23,6 @@ _NOT_REPLAYABLE_TOP = frozenset({"input_embeds", "image_data", "video_data", "au
                                  "return_routed_experts"})  # fmt: skip
 _NOT_REPLAYABLE_SAMPLING = frozenset({"json_schema", "regex", "ebnf", "structural_tag", "stop_regex", "beam_width"})
 _NUMBERS = frozenset({"temperature", "top_p", "min_p", "frequency_penalty", "presence_penalty", "repetition_penalty"})
-MAX_STOPS = 64
 MAX_ALTERNATIVES = 64  # log probabilities beside the chosen one; each costs a tuple a token on the wire
 
 
@@ -26,11 +30,11 @@ def fit(asked: Asked, prompt_ids: list[int], *, context_length: int, vocab_size:
     """Check a request against the model that will serve it. Raises ClientError."""
     if not prompt_ids:
         raise invalid("the prompt is empty", "prompt")
+    check_length(len(prompt_ids), context_length)
     for token in (min(prompt_ids), max(prompt_ids)):
         if not 0 <= token < vocab_size:
             raise invalid(f"token id {token} is outside the vocabulary of {vocab_size}", "prompt")
     room = context_length - ANSWER_RESERVE - len(prompt_ids)
-    check_length(len(prompt_ids), context_length)
     max_new = room if asked.max_new is None else asked.max_new
     if not asked.limit_given:
         max_new = min(max_new, room)  # a default is no wish: it is cut to what fits
@@ -45,15 +49,37 @@ def fit(asked: Asked, prompt_ids: list[int], *, context_length: int, vocab_size:
     sampling = _sampling(asked, max_new, vocab_size, deterministic=deterministic)
     if asked.extra:
         _check_logprobs(asked.extra, vocab_size, len(prompt_ids))
-    stops = _stops(stop) if (stop := asked.sampling.get("stop")) else ()
+    stop = asked.sampling.get("stop") or ()
+    stops = (stop,) if isinstance(stop, str) else tuple(stop)
     return Job(asked, prompt_ids, sampling, stops, Logprobs() if asked.extra.get("return_logprob") else None)
 
 
-def _stops(given: Any) -> tuple[str, ...]:
-    stops = [given] if isinstance(given, str) else given
-    if not isinstance(stops, list) or len(stops) > MAX_STOPS or not all(isinstance(s, str) for s in stops):
-        raise invalid(f"stop takes up to {MAX_STOPS} strings", "stop")
-    return tuple(stops)
+def fit_all(answers: Sequence[Asked], prompt_ids: list[int], record: EndpointRecord, base_seed: int) -> list[Job]:
+    """Check the answers to one prompt, which differ only in their seeds. Raises ClientError.
+
+    A deterministic engine gives every unseeded request the same seed, so several answers get seeds from `base_seed` on.
+    """
+    if len(answers) > 1 and record.deterministic and answers[0].sampling.get("sampling_seed") is None:
+        seeded = replace(answers[0], sampling={**answers[0].sampling, "sampling_seed": base_seed})
+        answers = multiply(seeded, len(answers))
+    first = fit(
+        answers[0],
+        prompt_ids,
+        context_length=record.context_length,
+        vocab_size=record.vocab_size,
+        deterministic=record.deterministic,
+    )
+    jobs = [first]
+    for asked in answers[1:]:
+        sampling = value.replace(first.sampling, seed=asked.sampling.get("sampling_seed"))
+        jobs.append(Job(asked, prompt_ids, sampling, first.stops, None if first.logprobs is None else Logprobs()))
+    return jobs
+
+
+def too_long(context_length: int) -> ClientError:
+    """Return the error for a prompt that was not counted to its end."""
+    message = f"the prompt has more tokens than the context holds: {context_length}"
+    return invalid(message, "prompt", code="context_length_exceeded")
 
 
 def check_length(tokens: int, context_length: int) -> None:
@@ -88,15 +114,15 @@ def _sampling(asked: Asked, max_new: int, vocab_size: int, *, deterministic: boo
     """Only what was given is looked at: most requests name few of the fields."""
     given = asked.sampling
     known: dict[str, Any] = {}
-    for name, value in given.items():
-        if name not in _NUMBERS or value is None:
+    for name, number in given.items():
+        if name not in _NUMBERS or number is None:
             continue
-        if type(value) is not float and (type(value) is not int or value.bit_length() > 64):
+        if type(number) is not float and (type(number) is not int or number.bit_length() > 64):
             raise invalid(f"{name} must be a number", name)
-        if name in ("temperature", "top_p", "min_p") and value < 0:
+        if name in ("temperature", "top_p", "min_p") and number < 0:
             raise invalid(f"{name} must not be negative", name)
         if name not in ("top_p", "min_p"):
-            known[name] = float(value)
+            known[name] = float(number)
     if deterministic and given.get("min_p"):
         raise invalid("min_p ends an engine in deterministic mode (SGLang #33695)", "min_p")
     min_new = given.get("min_new_tokens") or 0
@@ -111,6 +137,8 @@ def _sampling(asked: Asked, max_new: int, vocab_size: int, *, deterministic: boo
     if asked.extra or not _NOT_REPLAYABLE_SAMPLING.isdisjoint(given):
         extras = {n for n in _NOT_REPLAYABLE_TOP & asked.extra.keys() if asked.extra[n]}
         known["extras"] = frozenset(extras | {n for n in _NOT_REPLAYABLE_SAMPLING & given.keys() if given[n]})
+    if asked.max_new is None or not asked.limit_given:
+        known["open_ended"] = True
     seed, ignore_eos = given.get("sampling_seed"), bool(given.get("ignore_eos"))
     return Sampling(max_new, min_new, seed=seed, ignore_eos=ignore_eos, **known)
 

@@ -22,6 +22,7 @@ from infctl.store.records import EndpointRecord, FaultNotice, Generation, PoolSp
 from infctl_daemon.gateway.snapshot import Refused, Snapshot, SnapshotFile
 from infctl_daemon.gateway.table import UNREGISTERED_GRACE, Table, tell
 from infctl_daemon.gateway.vocabulary import Vocabularies
+from infctl_daemon.gateway.witness import Daemons
 from infctl_daemon.runtime.log import about, told
 
 log = structlog.get_logger()
@@ -49,6 +50,8 @@ class Fleet(Table):
         self._cut: set[str] = set()
         self._heard = False
         self._earlier: Snapshot | None = None
+        self._fetching: dict[str, asyncio.Task[None]] = {}  # by tokenizer digest
+        self.daemons: Daemons | None = None  # where tokenizers come from that this host does not have
         self.source = ""
         self.cluster_id = 0
         self.revision = 0
@@ -318,9 +321,43 @@ class Fleet(Table):
                 self.gone_pool(pool)
 
     async def _load_tokenizer(self, record: EndpointRecord) -> None:
-        if self._vocabularies.get(record.tokenizer_digest) is not None:
+        """Load the endpoint's tokenizer from this host, or start fetching it from the endpoint's node."""
+        digest = record.tokenizer_digest
+        if self._vocabularies.get(digest) is not None or digest in self._fetching:
             return
         try:
-            await self._vocabularies.load(record.tokenizer, record.tokenizer_digest)
+            await self._vocabularies.load(record.tokenizer, digest)
         except ConfigError as error:
-            log.error("endpoint.unroutable", **{**about(record), **told(error)})
+            if digest not in self._fetching:
+                self._fetching[digest] = asyncio.create_task(self._fetch_tokenizer(digest, error))
+
+    async def _fetch_tokenizer(self, digest: str, local: ConfigError) -> None:
+        """Try the path and the node of each endpoint with this digest in turn, until one works or none is left."""
+        delay, turn, logged = RETRY_FIRST, 0, False
+        try:
+            while records := [r for r in self.records() if r.tokenizer_digest == digest]:
+                record, turn = records[turn % len(records)], turn + 1
+                try:
+                    await self._try_tokenizer(record)
+                except ConfigError as error:
+                    if not logged and turn > 1:  # the first try may come before the launch's key
+                        logged = True
+                        log.error("endpoint.unroutable", **{**about(record), **told(local)}, fetch=error.message)
+                    await asyncio.sleep(delay)
+                    delay = min(RETRY_MOST, delay * 2)
+                    continue
+                log.info("tokenizer.loaded", **about(record), digest=digest)
+                tell(self.on_room)
+                return
+        finally:
+            del self._fetching[digest]
+
+    async def _try_tokenizer(self, record: EndpointRecord) -> None:
+        """Raises ConfigError."""
+        try:
+            await self._vocabularies.load(record.tokenizer, record.tokenizer_digest)
+        except ConfigError:
+            if self.daemons is None:
+                raise
+            data = await self.daemons.tokenizer(record, self.api_key(record.launch))
+            await self._vocabularies.add(data, f"of node/{record.node}", record.tokenizer_digest)

@@ -5,12 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from tokenizers import Tokenizer
-
 from infctl_daemon.gateway.ask import ask
 from infctl_daemon.gateway.asked import Bundle
 from infctl_daemon.gateway.core import Core
-from infctl_daemon.gateway.order import SurfaceName
+from infctl_daemon.gateway.order import Served, SurfaceName
 from infctl_daemon.gateway.sse import Form
 from infctl_daemon.gateway.surface_chat import ChatForm
 from infctl_daemon.gateway.surface_completion import CompletionForm
@@ -23,17 +21,18 @@ def form_maker(
     surface: SurfaceName,
     bundle: Bundle,
     created: int,
-    tokenizer: Tokenizer,
-    revision: str,
+    served: Served,
     request: str,
 ) -> Callable[[], Form]:
-    """Makes a fresh one for each response to `request`. `created` is in seconds, `revision` the model's."""
+    """Makes a fresh one for each response to `request`. `created` is in seconds."""
+    tokenizer = served.tokenizer
     match surface:
         case SurfaceName.CHAT if bundle.parsing is not None:
-            return partial(ReadForm, bundle, created, tokenizer, partial(ask, core, bundle.model, once=True), request)
+            parse = partial(ask, core, served.record, once=True)
+            return partial(ReadForm, bundle, created, tokenizer, parse, request)
         case SurfaceName.CHAT:
             return partial(ChatForm, bundle, created, tokenizer, request)
         case SurfaceName.COMPLETION:
             return partial(CompletionForm, bundle, created, tokenizer, request)
         case SurfaceName.GENERATE:
-            return partial(GenerateForm, bundle, revision)
+            return partial(GenerateForm, bundle, served.record.revision)

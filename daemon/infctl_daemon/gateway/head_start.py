@@ -13,7 +13,7 @@ import msgspec
 
 from infctl.domain.ids import FIRST, engine_rid
 from infctl.domain.model import Endpoint
-from infctl.domain.replay import Continue
+from infctl.domain.replay import CONTEXT_RESERVE, Continue
 from infctl.domain.routing import NoRoute, choose
 from infctl_daemon.gateway.admission import Place
 from infctl_daemon.gateway.engine_request import address, request_body, request_head
@@ -51,13 +51,16 @@ def head_start(core: Core, order: Order) -> HeadStart | None:
     worker = choose(able, fleet.crowd.load, silent=fleet.silent, soon=fleet.crowd.soon)
     if isinstance(worker, NoRoute) or core.tls_for(worker.url):
         return None
+    record = fleet.record(worker.launch)
+    if record is None or len(job.prompt_ids) + job.sampling.max_new + CONTEXT_RESERVE >= worker.context_length:
+        return None
     host, port = at = address(worker.url)
     if (transport := core.spares.take(at)) is None:
         return None
     sent, sampling = HeadStart(core.new_stream_id(), worker, transport), job.sampling
     rid = engine_rid(sent.stream, FIRST, core.incarnation)
     plan = Continue(sampling.max_new, sampling.min_new, sampling.logit_bias)
-    body = request_body(rid, job.prompt_ids, job.asked.sampling, plan, job.asked.extra)
+    body = request_body(rid, job.prompt_ids, job.asked.sampling, plan, job.asked.extra, record.cache_salt)
     transport.write(request_head(f"{host}:{port}", "/generate", fleet.api_key(worker.launch), len(body)) + body)
     core.after(_settle, core, sent, rid)
     return sent

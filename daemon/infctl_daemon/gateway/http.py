@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 import structlog
@@ -19,23 +19,30 @@ from infctl_daemon.gateway.asked import Bundle
 from infctl_daemon.gateway.body_chat import read_chat
 from infctl_daemon.gateway.body_completion import read_completion
 from infctl_daemon.gateway.body_generate import read_generate
+from infctl_daemon.gateway.caller import Caller, caller_of
 from infctl_daemon.gateway.catalogue import RETURNS
+from infctl_daemon.gateway.chat_size import check_chat
 from infctl_daemon.gateway.connections import Handler, Shortcut
 from infctl_daemon.gateway.core import Core
 from infctl_daemon.gateway.errors import A_BUG, STATUS, ClientError, error_body, invalid
 from infctl_daemon.gateway.gate import Gate
 from infctl_daemon.gateway.head_start import HeadStart, head_start
+from infctl_daemon.gateway.media import AllowedHosts
 from infctl_daemon.gateway.order import Order, Served, SurfaceName
+from infctl_daemon.gateway.prepare import Orders, prepare
 from infctl_daemon.gateway.principal import principal_of
 from infctl_daemon.gateway.readiness import readiness
 from infctl_daemon.gateway.render import render
 from infctl_daemon.gateway.respond import come_back, view_of
-from infctl_daemon.gateway.serve import carry_out, model_of, serve
+from infctl_daemon.gateway.serve import serve
+from infctl_daemon.gateway.sizes import body_limits, check_json, too_large
 
 log = structlog.get_logger()
-MAX_BODY = 8 * 1024 * 1024
+T = TypeVar("T")
+PARSED_ASIDE = 128 * 1024  # bytes: a larger body is parsed in a thread
 CORE = web.AppKey("core", Core)
-LIMIT = web.AppKey("limit", int)
+LIMIT = web.AppKey[int | None]("limit")
+MEDIA_HOSTS = web.AppKey[AllowedHosts]("media_hosts")
 KEEP_ALIVE = web.AppKey("keep_alive", float)
 BODY_SECONDS = web.AppKey("body_seconds", float)
 
@@ -50,6 +57,8 @@ def error_response(error: ClientError) -> web.Response:
         headers["retry-after"] = str(error.retry_after)
     if error.error is ErrorType.UNAUTHORIZED:
         headers["www-authenticate"] = "Bearer"
+    if error.error in (ErrorType.POISON, ErrorType.DEADLINE):
+        headers["x-should-retry"] = "false"  # OpenAI's and Anthropic's clients would retry any 5xx
     return json_response(error.body, error.status, headers)
 
 
@@ -61,8 +70,6 @@ async def typed_errors(request: web.Request, handler: Callable[[web.Request], An
         return response
     except ClientError as error:
         return error_response(error)
-    except web.HTTPRequestEntityTooLarge:
-        return error_response(too_large(request.app[LIMIT]))
     except web.RequestPayloadError:
         return error_response(
             invalid("the body does not have the encoding that its headers name", code="malformed_http")
@@ -79,35 +86,44 @@ async def typed_errors(request: web.Request, handler: Callable[[web.Request], An
         return error_response(ClientError(ErrorType.INTERNAL, A_BUG))
 
 
-def too_large(limit: int) -> ClientError:
-    return ClientError(
-        ErrorType.INVALID_REQUEST, f"the body is larger than {limit} bytes", code="body_too_large", status=413
-    )
+async def _read(request: web.Request, parse: Callable[[bytes], T]) -> T:
+    """Read a request's body within its limits and parse it. Raises ClientError."""
+    limits = body_limits(request.app[LIMIT], request.app[CORE].fleet.roster().longest)
+    body = request._read_bytes = await _body(request, limits.size)  # as `read` does, for who asks again
+
+    def checked() -> T:
+        check_json(body, limits.values)
+        return parse(body)
+
+    return await asyncio.to_thread(checked) if len(body) > PARSED_ASIDE else checked()
 
 
-async def _body(request: web.Request) -> bytes:
-    if (request.content_length or 0) > request.app[LIMIT]:
-        raise too_large(request.app[LIMIT])
-    if request.content.is_eof():  # it came with the head
-        if len(body := request.content.read_nowait()) > request.app[LIMIT]:
-            raise too_large(request.app[LIMIT])
-        request._read_bytes = body  # as `read` does, for who asks again
-        return body
-    seconds = request.app[BODY_SECONDS]
-    try:
-        async with asyncio.timeout(seconds):
-            body = await request.read()
-    except TimeoutError:
-        message = f"the body did not come within {seconds:g} s"
-        raise ClientError(ErrorType.INVALID_REQUEST, message, code="body_too_slow", status=408) from None
-    return body
+async def _body(request: web.Request, limit: int) -> bytes:
+    content, size = request.content, request.content_length or 0
+    chunks = []
+    if size <= limit:
+        chunks.append(content.read_nowait())  # mostly all of it came with the head
+        size = len(chunks[0])
+    if size <= limit and not content.at_eof():
+        seconds = request.app[BODY_SECONDS]
+        try:
+            async with asyncio.timeout(seconds):
+                while size <= limit and (chunk := await content.readany()):
+                    chunks.append(chunk)
+                    size += len(chunk)
+        except TimeoutError:
+            message = f"the body did not come within {seconds:g} s"
+            raise ClientError(ErrorType.INVALID_REQUEST, message, code="body_too_slow", status=408) from None
+    if size > limit:
+        raise too_large(f"is larger than {limit} bytes")
+    return b"".join(chunks)
 
 
-def _served(request: web.Request, model: str) -> Served:
+def _caller(request: web.Request, model: str, recovery: str | None) -> Caller:
     """Raises ClientError, also where the caller's key is not for this model."""
     if not allowance_of(request).limits.allows(model):
         raise ClientError(ErrorType.MODEL_NOT_FOUND, f"this key may not use {model!r}", param="model")
-    return model_of(request.app[CORE], model)
+    return caller_of(request, recovery)
 
 
 def _models(request: web.Request) -> list[str]:
@@ -117,49 +133,52 @@ def _models(request: web.Request) -> list[str]:
 
 
 async def completions(request: web.Request) -> web.StreamResponse:
-    bundle = read_completion(await _body(request))
-    served = _served(request, bundle.model)
-    return await _answer(request, bundle, served, SurfaceName.COMPLETION)
+    return await _answer(request, await _read(request, read_completion), SurfaceName.COMPLETION)
 
 
 async def chat(request: web.Request) -> web.StreamResponse:
     core = request.app[CORE]
-    asked = read_chat(await _body(request))
-    served = _served(request, asked.model)
-    pin = request.headers.get("x-infctl-group", "")
-    ids = await render(core, asked.model, asked.rendering, pin)
-    bundle = asked.bundle(ids, served.record, served.tokenizer)
-    return await _answer(request, bundle, served, SurfaceName.CHAT)
+    asked = await _read(request, read_chat)
+    caller, came_at, size = _caller(request, asked.model, asked.recovery), core.now(), len(await request.read())
+
+    async def for_variant(served: Served) -> Order:
+        await check_chat(asked.rendering, size, served.tokenizer, served.record.context_length)
+        ids = await render(core, served.record, asked.rendering, caller.pin)
+        bundle = asked.bundle(ids, served.record, served.tokenizer)
+        return await prepare(core, caller, SurfaceName.CHAT, came_at, bundle, served)
+
+    return await serve(request, core, Orders(core, asked.model, caller.pin, for_variant), request.app[KEEP_ALIVE])
 
 
 async def generate(request: web.Request) -> web.StreamResponse:
-    bundle = read_generate(await _body(request))
+    bundle = await _read(request, partial(read_generate, media_hosts=request.app[MEDIA_HOSTS]))
     if not bundle.model:
         models = _models(request)
         if len(models) != 1:
             raise invalid(f"name the model: this gateway serves {', '.join(models) or 'none yet'}", "model")
         for asked in bundle.answers:
             asked.model = models[0]
-    served = _served(request, bundle.model)
-    return await _answer(request, bundle, served, SurfaceName.GENERATE)
+    return await _answer(request, bundle, SurfaceName.GENERATE)
 
 
-async def _answer(request: web.Request, bundle: Bundle, served: Served, surface: SurfaceName) -> web.StreamResponse:
-    return await serve(request, request.app[CORE], bundle, served, surface, request.app[KEEP_ALIVE])
+async def _answer(request: web.Request, bundle: Bundle, surface: SurfaceName) -> web.StreamResponse:
+    core, caller = request.app[CORE], _caller(request, bundle.model, bundle.recovery)
+    orders = Orders(core, bundle.model, caller.pin, partial(prepare, core, caller, surface, core.now(), bundle))
+    return await serve(request, core, orders, request.app[KEEP_ALIVE])
 
 
 async def models(request: web.Request) -> web.Response:
     core = request.app[CORE]
     cards = []
     for model in _models(request):
-        record = core.fleet.example(model)
+        lengths = [e.context_length for e in core.fleet.endpoints() if e.model == model]
         cards.append(
             {
                 "id": model,
                 "object": "model",
                 "created": 0,
                 "owned_by": "infctl",
-                "max_model_len": record.context_length if record else None,
+                "max_model_len": min(lengths, default=None),
             }
         )
     return json_response({"object": "list", "data": cards})
@@ -203,10 +222,13 @@ async def resume(request: web.Request) -> web.StreamResponse:
         raise
 
 
-def client_app(core: Core, gate: Gate, max_body: int, keep_alive: float) -> web.Application:
-    app = web.Application(middlewares=[typed_errors, gate.check], client_max_size=max_body)
+def client_app(
+    core: Core, gate: Gate, max_body: int | None, keep_alive: float, media_hosts: AllowedHosts = ()
+) -> web.Application:
+    app = web.Application(middlewares=[typed_errors, gate.check])
     app[BODY_SECONDS] = gate.bounds.body
     app[LIMIT] = max_body
+    app[MEDIA_HOSTS] = media_hosts
     app[KEEP_ALIVE] = keep_alive
     app[CORE] = core
     app.router.add_post("/v1/completions", completions)
@@ -225,7 +247,8 @@ def shortcut(core: Core, gate: Gate, keep_alive: float) -> Shortcut:
 
     def follow(order: Order, sent: HeadStart | None, request: web.Request) -> Awaitable[web.StreamResponse]:
         gate.door.heard(request.protocol)
-        return carry_out(request, core, order, keep_alive, sent)
+        again = partial(prepare, core, order.caller, order.surface, order.came_at, order.bundle)
+        return serve(request, core, Orders(core, order.bundle.model, "", again, order), keep_alive, sent)
 
     def find(data: bytes) -> tuple[RawRequestMessage, Handler] | None:
         try:

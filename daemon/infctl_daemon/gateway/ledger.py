@@ -91,16 +91,17 @@ class Ledger:
 
     def open(self, streams: Sequence[Stream], prompt: Callable[[], PromptRecord], *, sync: bool) -> None:
         """All answers of a request. Behind the streams' own records, so that a prompt never stands alone."""
-        lead, soon = streams[0], sync or streams[0].wanted_elsewhere
+        self.write_prompt(streams[0], prompt, soon=sync or streams[0].wanted_elsewhere)
+        for stream in streams:
+            self.follow(stream, sync=sync, written=0)  # its first tokens may have come already
 
+    def write_prompt(self, lead: Stream, prompt: Callable[[], PromptRecord], *, soon: bool) -> None:
         def value() -> bytes:
             return encode(prompt())
 
         # made when it is sent, unless that may be long: ids take a sixth of the room then
         made = value if self._journal.available else value()
         self._journal.put(self._keys.prompt(lead.id), made, self._lease, lead.fence, soon=soon)
-        for stream in streams:
-            self.follow(stream, sync=sync, written=0)  # its first tokens may have come already
 
     def follow(self, stream: Stream, *, sync: bool, written: int | None = None) -> None:
         """Write from token number `written` on; by default what it has is there already."""

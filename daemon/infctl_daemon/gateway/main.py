@@ -52,6 +52,7 @@ from infctl_daemon.gateway.journal import Journal
 from infctl_daemon.gateway.leases import HeldLease, RotatingLease
 from infctl_daemon.gateway.leaving import DRAIN, leave
 from infctl_daemon.gateway.ledger import JournalSettings, Ledger
+from infctl_daemon.gateway.media import AllowedHosts
 from infctl_daemon.gateway.moves import Moves
 from infctl_daemon.gateway.numbers import Numbers
 from infctl_daemon.gateway.options import add_options, find_settings, read_arguments
@@ -66,6 +67,7 @@ from infctl_daemon.gateway.trace_options import TraceSettings
 from infctl_daemon.gateway.vigil import Vigil
 from infctl_daemon.gateway.vocabulary import Vocabularies
 from infctl_daemon.gateway.wake import Wake
+from infctl_daemon.gateway.witness import Daemons
 from infctl_daemon.runtime import log as logging
 from infctl_daemon.runtime.bearer import Token
 from infctl_daemon.runtime.client_tls import ClientTls
@@ -147,7 +149,8 @@ async def _run(
     access: Access,
     limits: Limits,
     bounds: Bounds,
-    max_body: int,
+    max_body: int | None,
+    media_hosts: AllowedHosts,
     keep_alive: float,
     state_dir: Path,
     snapshot_max_age: float,
@@ -156,7 +159,7 @@ async def _run(
     keys = Keys(cluster)
     store = EtcdStore(etcd.endpoints, tls=etcd.tls)
     file = SnapshotFile(state_dir / f"{re.sub('[^a-zA-Z0-9.-]', '_', name)}.snapshot.json", cluster, snapshot_max_age)
-    fleet = Fleet(store, keys, Vocabularies(), grace=2 * limits.lease_ttl, file=file)
+    fleet = Fleet(store, keys, Vocabularies(state_dir / "tokenizers"), grace=2 * limits.lease_ttl, file=file)
     journal = Journal(store)
     recorder = Recorder("gateway")
     own = HeldLease(store, limits.lease_ttl)
@@ -175,6 +178,9 @@ async def _run(
         aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=256, ssl=engine_tls.context if engine_tls else True)
         ) as http,
+        aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(limit=0, limit_per_host=64, ssl=engine_tls.context if engine_tls else True)
+        ) as renders,
         # a stream shown for another gateway holds its connection to the end: engines are asked apart from them
         aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as between,
     ):
@@ -186,6 +192,7 @@ async def _run(
             own_lease=own.current,
             bounds=bounds,
             engine_tls=engine_tls.context if engine_tls else None,
+            renders=renders,
         )  # fmt: skip
         exporter = _traced(core, traces) if traces is not None else None
         fleet.on_replaced = lambda message: core.tell.announce("store.replaced", "store", "", message, {})
@@ -200,8 +207,9 @@ async def _run(
         )
         gate.door.on_knock = core.rounds.give_way
         core.precedents.keys = gate.keyring.edition
-        known = shortcut(core, gate, keep_alive) if max_body >= LARGEST else None
-        clients = runner(client_app(core, gate, max_body, keep_alive), hurry=core.rounds.hurry, shortcut=known)
+        known = shortcut(core, gate, keep_alive) if max_body is None or max_body >= LARGEST else None
+        app = client_app(core, gate, max_body, keep_alive, media_hosts)
+        clients = runner(app, hurry=core.rounds.hurry, shortcut=known)
         idle = IdleCheck(core, store, keys)
         intents = Intents(core, store, keys, Moves(core), idle)
         core.elsewhere = Elsewhere(core, store, keys)
@@ -215,7 +223,8 @@ async def _run(
         )
         gateways = Others(core, store, keys)
         core.recovery.on_trial = fleet.endpoints_changed.set  # the others are told soon
-        vigil = Vigil(fleet, http, limits.probe, etcd.tls)
+        fleet.daemons = Daemons(http, etcd.tls, access.engine_ca)
+        vigil = Vigil(fleet, http, limits.probe, fleet.daemons)
         admin_tls = ServerTls(access.admin_tls, logger, "the operators' port") if access.admin_tls else None
         side_door = Door(MOST_OPERATORS, access.bounds.head, admin_tls)
         others = runner(peers.app())
@@ -230,6 +239,9 @@ async def _run(
             if only_this_host(peer[0]) and not only_this_host(listen[0]):
                 hint = "gateways on other hosts cannot ask this one: set --peer to this host's private address"
                 log.warning("gateway.peer_is_local", peer=core.peer, hint=hint)
+            if media_hosts is None:
+                hint = "clients can make workers fetch any URL: set mediaUrlHosts in gateway.yaml ([] allows none)"
+                log.warning("gateway.media_urls_open", hint=hint)
             admin_url = await open_port(operators, admin, "--admin", side_door, admin_tls)
             prepare()
             log.info("gateway.listening", gateway=name, url=url, admin=admin_url, endpoints=list(etcd.endpoints))

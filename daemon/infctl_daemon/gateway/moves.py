@@ -14,6 +14,7 @@ import structlog
 from infctl.domain import request_events as ev
 from infctl.domain.model import EndpointState
 from infctl.domain.pairs import route
+from infctl.domain.replay import context_needed
 from infctl.domain.request import RUNNING, movable
 from infctl.domain.routing import NoRoute
 from infctl.store.records import EndpointRecord
@@ -86,9 +87,10 @@ class Moves:
             return Stays("searching", "it has no worker at this moment, and looks for one")
         if not movable(state):
             return Stays("not-recoverable", f"it cannot be continued elsewhere: {stream.contract_reason}")
+        job = stream.job
         wanted = replace(
             self._core.like(stream),
-            context_length=len(stream.job.prompt_ids) + stream.job.sampling.max_new,
+            context_length=context_needed(job.sampling, len(job.prompt_ids), state.committed),
             exclude_launches=frozenset((state.launch,)),
         )
         fleet = self._core.fleet

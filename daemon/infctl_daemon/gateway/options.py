@@ -8,12 +8,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from infctl.config.host_pattern import host_pattern
 from infctl.domain.admission import Bounds
 from infctl.domain.errors import ConfigError
 from infctl.domain.model import Limits
 from infctl_daemon.gateway.access_options import add_access_options, find_access
 from infctl_daemon.gateway.answer import KEEP_ALIVE
-from infctl_daemon.gateway.http import MAX_BODY
 from infctl_daemon.gateway.ledger import JournalSettings
 from infctl_daemon.gateway.snapshot import MAX_AGE, STATE_DIR
 from infctl_daemon.gateway.trace_options import add_trace_options, find_traces
@@ -63,6 +63,11 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         metavar="SECONDS",
         help="older ones are not served from (default 900; 0: never)",
     )
+    parser.add_argument(
+        "--media-url-hosts",
+        metavar="HOSTS",
+        help="comma-separated hosts whose URLs clients may send as media ('' for none; default: any, with a warning)",
+    )
     add_trace_options(parser)
     parser.add_argument("--log-level", choices=["debug", "info", "warning", "error"], help="default: info")
 
@@ -93,7 +98,8 @@ def find_settings(arguments: argparse.Namespace) -> dict[str, Any]:
         "stop_grace": config.stop_grace_seconds if config else STOP_GRACE,
         "limits": config.limits if config else Limits(),
         "bounds": config.admission.to_bounds() if config else Bounds(),
-        "max_body": config.max_body_bytes if config else MAX_BODY,
+        "max_body": config.max_body_bytes if config else None,
+        "media_hosts": media_hosts(arguments, config),
         "keep_alive": config.keep_alive_seconds if config else KEEP_ALIVE,
         "state_dir": Path(arguments.state_dir or (config.state_dir if config else STATE_DIR)).absolute(),
         "snapshot_max_age": max_age(arguments, config),
@@ -109,6 +115,16 @@ def max_age(arguments: argparse.Namespace, config: GatewayConfig | None) -> floa
     if not 0 <= given < float("inf"):
         raise ConfigError(f"--snapshot-max-age: {given:g} is not a number of seconds from 0 on")
     return given
+
+
+def media_hosts(arguments: argparse.Namespace, config: GatewayConfig | None) -> list[str] | None:
+    """Return the allow-list for media URLs, or None if it is not set. Raises ConfigError."""
+    if arguments.media_url_hosts is None:
+        return config.media_url_hosts if config else None
+    try:
+        return [host_pattern(word.strip()) for word in arguments.media_url_hosts.split(",") if word.strip()]
+    except ValueError as error:
+        raise ConfigError(f"--media-url-hosts: {error}") from None
 
 
 def shares_port(arguments: argparse.Namespace, config: GatewayConfig | None) -> bool:

@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
 from msgspec import Struct
 from tokenizers import Tokenizer
 
-from infctl.domain.model import Contract
+from infctl.domain.model import Contract, Endpoint, Variant
 from infctl.store.records import EndpointRecord
 from infctl_daemon.gateway.asked import Bundle, Job
 from infctl_daemon.gateway.caller import Caller
 from infctl_daemon.gateway.wishes import JournalMode
 
 Promise = tuple[Contract, str]  # with the reason where it is less than `exact`
+_STRONGEST_FIRST = (Contract.EXACT, Contract.CONTINUABLE, Contract.RESTART_ONLY, Contract.NONE)
+
+
+def weakest(promises: list[Promise]) -> Promise:
+    return max(promises, key=lambda promise: _STRONGEST_FIRST.index(promise[0])) if len(promises) > 1 else promises[0]
 
 
 class SurfaceName(StrEnum):
@@ -25,10 +31,16 @@ class SurfaceName(StrEnum):
 
 @dataclass(slots=True)
 class Served:
-    """A model as its groups serve it."""
+    """One variant of a model. `record` has the longest context of its `endpoints`, `shortest` is the shortest."""
 
     record: EndpointRecord
     tokenizer: Tokenizer
+    endpoints: Sequence[Endpoint] = ()
+    shortest: int = 0
+
+    @property
+    def variant(self) -> Variant:
+        return self.record.revision, self.record.tokenizer_digest
 
 
 class Order(Struct):

@@ -14,6 +14,7 @@ import msgspec
 
 from infctl.domain.answer_text import AnswerReader, Parsing
 from infctl.domain.tool_calls import Delta
+from infctl.domain.tool_formats import current_name
 from infctl_daemon.gateway.ask import Reply, Unanswered
 
 T = TypeVar("T")
@@ -56,7 +57,7 @@ async def read_rest(reader: AnswerReader, parsing: Parsing, ask: Ask) -> Delta:
         told = await _asked(ask, "/separate_reasoning", body, _separated, deadline)
         out.add(reader.split(told.reasoning_text or "", told.text or "") if told else reader.split("", text))
     if text := reader.unread:
-        question = {"text": text, "tool_call_parser": parsing.calls, "tools": parsing.tools}
+        question = {"text": text, "tool_call_parser": current_name(parsing.calls), "tools": parsing.tools}
         parsed = None
         if _readable(text, parsing.calls):
             parsed = await _asked(ask, "/parse_function_call", question, _parsed, deadline)

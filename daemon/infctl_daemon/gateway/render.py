@@ -11,19 +11,26 @@ from typing import Any
 import msgspec
 
 from infctl.domain.request_events import ErrorType
-from infctl_daemon.gateway.ask import Unanswered, ask
+from infctl.store.records import EndpointRecord
+from infctl_daemon.gateway.ask import TimedOut, Unanswered, ask
 from infctl_daemon.gateway.core import Core
 from infctl_daemon.gateway.errors import ClientError, engine_words, invalid
 
-_answer = msgspec.json.Decoder(dict[str, Any])
+
+class _Rendered(msgspec.Struct):
+    tokens: list[int]
 
 
-async def render(core: Core, model: str, rendering: dict[str, Any], pin: str = "") -> list[int]:
-    """Ids of the chat's prompt. Raises ClientError: the template's own words where it refuses, else `unavailable`."""
+_rendered = msgspec.json.Decoder(_Rendered)
+
+
+async def render(core: Core, like: EndpointRecord, rendering: dict[str, Any], pin: str = "") -> list[int]:
+    """Return the ids of a chat's prompt, from a worker of the same variant as `like`. Raises ClientError."""
     try:
-        reply = await ask(core, model, "/tokenize", rendering, pin, refusals=(400, 422))
+        reply = await ask(core, like, "/tokenize", rendering, pin, refusals=(400, 422))
     except Unanswered as error:
-        raise ClientError(ErrorType.UNAVAILABLE, f"no worker of {model} rendered the chat: {error}") from None
+        kind = ErrorType.DEADLINE if isinstance(error, TimedOut) else ErrorType.UNAVAILABLE
+        raise ClientError(kind, f"no worker of {like.model} rendered the chat: {error}") from None
     if reply.status == 200:
         return _ids(reply.said, reply.group)
     words = engine_words(reply.said)
@@ -33,9 +40,8 @@ async def render(core: Core, model: str, rendering: dict[str, Any], pin: str = "
 
 def _ids(said: bytes, group: str) -> list[int]:
     try:
-        tokens = _answer.decode(said).get("tokens")
+        return _rendered.decode(said).tokens
     except (msgspec.MsgspecError, ValueError):
-        tokens = None
-    if not isinstance(tokens, list) or not all(type(token) is int for token in tokens):
-        raise ClientError(ErrorType.INTERNAL, f"{group} rendered the chat to something that is no list of ids")
-    return tokens
+        raise ClientError(
+            ErrorType.INTERNAL, f"{group} rendered the chat to something that is no list of ids"
+        ) from None

@@ -49,6 +49,7 @@ async def respond(
     headers = call.headers
     if positions is not None:
         headers = {**headers, "x-infctl-position": ".".join(map(str, positions))}
+    call.answers.append(answer)
     try:
         for one, part, position in zip(call.streams, parts, positions or [0] * len(parts), strict=True):
             one.show(part, position)
@@ -63,6 +64,7 @@ async def respond(
         raise
     finally:
         # a client that is gone ends up here by cancellation
+        call.answers.remove(answer)
         answer.release()
         call.streams[0].core.partings.take(partial(_leave, call.streams, answer))
 

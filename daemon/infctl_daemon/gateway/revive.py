@@ -7,11 +7,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
 from infctl.domain import request as machine
 from infctl.domain import request_events as ev
 from infctl.domain.admission import Priority
 from infctl.domain.ids import Epoch, request_of
 from infctl.domain.model import Contract
+from infctl.domain.replay import ANSWER_RESERVE, CONTEXT_RESERVE
 from infctl.domain.request import TERMINAL, Phase
 from infctl.domain.request_events import ErrorType
 from infctl.domain.trace_context import read_traceparent
@@ -27,7 +30,7 @@ from infctl_daemon.gateway.kept import KeptAnswer
 from infctl_daemon.gateway.order import Served
 from infctl_daemon.gateway.principal import Principal
 from infctl_daemon.gateway.script import Unreadable, read_back
-from infctl_daemon.gateway.serve import detokenizer_of, model_of, recovery_header
+from infctl_daemon.gateway.serve import detokenizer_of, pin, recovery_header
 from infctl_daemon.gateway.stream import Stream
 from infctl_daemon.gateway.wishes import JournalMode, Wishes
 
@@ -70,8 +73,12 @@ def revive(core: Core, records: Sequence[StreamRecord], script: PromptRecord, an
     Raises ClientError where no group serves its model now, Unreadable where what was kept makes no request.
     """
     lead = records[0]
-    served = model_of(core, lead.model, lead.tokenizer_digest)
-    surface, bundle, jobs = read_back(script, served.record)
+    began = next((record for record in records if record.revision), lead)
+    served = core.variants.of_stream(began, ended=all(answer.whole for answer in answers))
+    # It was admitted under the limits of that time; whether a worker has room for it now is a matter of routing.
+    admitted = max(one.prompt_tokens + max(one.max_tokens + ANSWER_RESERVE, CONTEXT_RESERVE + 1) for one in records)
+    limit = max(admitted, served.record.context_length)
+    surface, bundle, jobs = read_back(script, replace(served.record, context_length=limit))
     if len(jobs) != len(records):
         raise Unreadable(f"{len(records)} of {len(jobs)} answers were kept")
     streams = [
@@ -81,7 +88,7 @@ def revive(core: Core, records: Sequence[StreamRecord], script: PromptRecord, an
     named = request_of(lead.stream) or lead.stream
     promises = [(stream.contract, stream.contract_reason) for stream in streams]
     headers = {"x-infctl-request-id": named, "x-infctl-recovery": recovery_header(promises)}
-    form = form_maker(core, surface, bundle, script.created, served.tokenizer, served.record.revision, named)
+    form = form_maker(core, surface, bundle, script.created, served, named)
     call = Call(named, streams[0].caller.who, bundle, form, headers, streams, kept=True)
     return Revived(core, call, records, script.sync)
 
@@ -115,7 +122,7 @@ def _stream(
     stream.started_ms = started
     stream.allowed = (deadline - started) / 1000.0
     stream.chain = tuple(record.chain[:-1])
-    stream.revision, stream.tokenizer_digest = record.revision, record.tokenizer_digest
+    pin(stream, served)
     stream.engine_version = record.engine_version
     if job.logprobs is not None:
         job.logprobs.restore(answer.logprobs, answer.about_prompt)

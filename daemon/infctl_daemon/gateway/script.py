@@ -17,7 +17,7 @@ from infctl.store.records import EndpointRecord
 from infctl.store.stream_records import Prompt, PromptRecord
 from infctl_daemon.gateway.asked import Asked, Bundle, Job, multiply
 from infctl_daemon.gateway.errors import ClientError
-from infctl_daemon.gateway.fit import fit
+from infctl_daemon.gateway.fit import fit_all
 from infctl_daemon.gateway.order import SurfaceName
 
 MOST_ANSWERS = 100  # their records change hands in one transaction
@@ -25,6 +25,7 @@ MOST_IDS = 64 * 1024  # of all prompts: half a megabyte in the store
 MOST_LISTED = 64  # log probabilities of one token
 MOST_LISTED_PROMPT = 8 * 1024  # and of all tokens of a prompt
 MOST_BYTES = 512 * 1024  # of all else that the client asked for
+DEFAULT_SEED = 42  # SGLang's own in deterministic mode; older gateways counted from it and stored no seed
 
 
 class Unreadable(Exception):
@@ -104,15 +105,8 @@ def read_back(script: PromptRecord, record: EndpointRecord) -> tuple[SurfaceName
 
 def _jobs(prompt: Prompt, answers: int, record: EndpointRecord) -> list[Job]:
     """Raises ClientError and MsgspecError."""
-    jobs = []
-    for asked in multiply(replace(msgspec.convert(prompt.asked, Asked), prompt=prompt.ids), answers):
-        job = fit(
-            asked,
-            prompt.ids,
-            context_length=record.context_length,
-            vocab_size=record.vocab_size,
-            deterministic=record.deterministic,
-        )
+    asked = replace(msgspec.convert(prompt.asked, Asked), prompt=prompt.ids)
+    jobs = fit_all(multiply(asked, answers), prompt.ids, record, DEFAULT_SEED)
+    for job in jobs:
         job.text = prompt.text
-        jobs.append(job)
     return jobs

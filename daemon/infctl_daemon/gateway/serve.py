@@ -6,112 +6,74 @@ import time
 from collections.abc import Container
 from functools import partial
 
+import structlog
 from aiohttp import web
 
 from infctl.domain import request_events as ev
 from infctl.domain.model import Contract
 from infctl.domain.request_events import ErrorType
 from infctl.store.records import EndpointRecord
-from infctl_daemon.gateway.admission import Place
-from infctl_daemon.gateway.asked import Bundle, Job
-from infctl_daemon.gateway.caller import caller_of
+from infctl_daemon.gateway.asked import Job
 from infctl_daemon.gateway.calls import Call
 from infctl_daemon.gateway.core import Core
 from infctl_daemon.gateway.detok import Detokenizer
-from infctl_daemon.gateway.encode import encode
 from infctl_daemon.gateway.errors import A_BUG, ClientError, invalid
-from infctl_daemon.gateway.fit import fit
 from infctl_daemon.gateway.forms import form_maker
 from infctl_daemon.gateway.head_start import HeadStart
 from infctl_daemon.gateway.joining import Bound
-from infctl_daemon.gateway.order import Order, Promise, Served, SurfaceName
+from infctl_daemon.gateway.order import Order, Promise, Served, SurfaceName, weakest
+from infctl_daemon.gateway.prepare import Orders
 from infctl_daemon.gateway.respond import respond
-from infctl_daemon.gateway.script import hindrance, script_of
+from infctl_daemon.gateway.script import script_of
+from infctl_daemon.gateway.stream import Stream
 from infctl_daemon.gateway.wishes import JournalMode
 
-_PROMISES = (Contract.EXACT, Contract.CONTINUABLE, Contract.RESTART_ONLY, Contract.NONE)
-
-
-def model_of(core: Core, model: str, tokenizer_digest: str = "") -> Served:
-    """`tokenizer_digest`: of what was generated before; a model may have been renewed since, and say other words.
-
-    Raises ClientError when no ready group serves the model, or nobody here reads those tokens.
-    """
-    record = core.fleet.example(model)
-    tokenizer = core.fleet.tokenizer(tokenizer_digest or record.tokenizer_digest) if record else None
-    if record is None or tokenizer is None:
-        if not core.fleet.serves(model):
-            raise ClientError(ErrorType.MODEL_NOT_FOUND, f"no pool serves {model!r}", param="model")
-        raise ClientError(ErrorType.UNAVAILABLE, f"no ready group serves {model} now")
-    return Served(record, tokenizer)
-
-
-async def _jobs(bundle: Bundle, served: Served) -> list[Job]:
-    """Raises ClientError with the field at fault."""
-    record, tokenizer = served.record, served.tokenizer
-    texts = [asked.prompt for asked in bundle.answers[:: bundle.per_prompt] if isinstance(asked.prompt, str)]
-    encoded = iter(await encode(tokenizer, texts, record.context_length))
-    jobs: list[Job] = []
-    ids: list[int] = []
-    for number, asked in enumerate(bundle.answers):
-        prompt = asked.prompt
-        if number % bundle.per_prompt == 0:
-            ids = next(encoded) if isinstance(prompt, str) else prompt
-        job = fit(
-            asked,
-            ids,
-            context_length=record.context_length,
-            vocab_size=record.vocab_size,
-            deterministic=record.deterministic,
-        )
-        if bundle.echo:
-            job.text = prompt if isinstance(prompt, str) else str(tokenizer.decode(ids, skip_special_tokens=True))
-        jobs.append(job)
-    return jobs
+log = structlog.get_logger()
 
 
 async def serve(
-    request: web.Request, core: Core, bundle: Bundle, served: Served, surface: SurfaceName, keep_alive: float
+    request: web.Request, core: Core, orders: Orders, keep_alive: float, sent: HeadStart | None = None
 ) -> web.StreamResponse:
-    """Examine the bundle, and run every answer of it. Raises ClientError before the response has begun."""
-    caller, came_at = caller_of(request, bundle.recovery), core.now()
-    jobs = await _jobs(bundle, served)
-    promises = [core.promise(job) for job in jobs]
-    if caller.wishes.recovery_required:
-        _require(promises)
-    mode = caller.wishes.journal or (core.ledger.settings.mode if caller.wishes.resume else JournalMode.OFF)
-    why_not = "journal-off" if mode is JournalMode.OFF else hindrance(bundle, jobs, _weakest(promises)[0])
-    order = Order(caller, surface, served, bundle, jobs, promises, mode, why_not, came_at)
-    core.precedents.learn(request, order)
-    return await carry_out(request, core, order, keep_alive)
+    """Run every answer of a request. `sent`: what a worker has already. Raises ClientError."""
+    while True:
+        order = await orders.best()
+        if request.body_exists and _only_variant(core, order):  # one that followed a precedent has none
+            core.precedents.learn(request, order)
+        try:
+            return await _carry_out(request, core, orders, order, keep_alive, sent)
+        except ClientError as error:
+            # Headers mean that it was admitted: the engines then refused it, and another variant may still have room.
+            refused = error.error is ErrorType.OVERLOADED and error.headers and not order.caller.wishes.key
+            if not (refused and orders.reject(error)):
+                raise
+        sent = None
 
 
-async def carry_out(
-    request: web.Request, core: Core, order: Order, keep_alive: float, sent: HeadStart | None = None
+def _only_variant(core: Core, order: Order) -> bool:
+    found = core.variants.of(order.bundle.model)
+    return len(found) == 1 and found[0] is order.served
+
+
+async def _carry_out(
+    request: web.Request, core: Core, orders: Orders, order: Order, keep_alive: float, sent: HeadStart | None
 ) -> web.StreamResponse:
-    """`sent`: what a worker has of it already. Raises ClientError before the response has begun."""
-    caller, surface, served, bundle, jobs = order.caller, order.surface, order.served, order.bundle, order.jobs
-    mode, why_not = _journalled(core, order)
-    first = mode is JournalMode.SYNC
+    caller = order.caller
+    _journalled(core, order)
     parent = core.new_stream_id() if sent is None else sent.stream
     if core.leaving:
         raise ClientError(ErrorType.UNAVAILABLE, "this gateway stops")
     bound: Bound | None = None
     if caller.wishes.key and core.joining is not None:
-        shown = await core.joining.join(request, caller, parent, keep_alive, stream=bundle.stream)
+        shown = await core.joining.join(request, caller, parent, keep_alive, stream=order.bundle.stream)
         if isinstance(shown, web.StreamResponse):
             return shown
         bound = shown
     # no stream is written before: one that never gets a worker costs the store nothing
-    tokens = sum(len(job.prompt_ids) for job in jobs[:: bundle.per_prompt])
-    adapter = jobs[0].adapter
-    if adapter and not (all(job.adapter == adapter for job in jobs) and core.fleet.has_adapter(bundle.model, adapter)):
-        adapter = ""
-    place = Place(bundle.model, caller.pin, adapter)
     let_in = False
     try:
-        caller = caller.claiming(jobs)
-        await core.admission.enter(place, caller.wishes.priority, len(jobs), tokens, core.allowed(caller))
+        caller = caller.claiming(order.jobs)
+        order = await orders.admit(order)
+        mode, why_not = _journalled(core, order)
         if core.leaving:
             raise ClientError(ErrorType.UNAVAILABLE, "this gateway stops")
         let_in = True
@@ -120,6 +82,13 @@ async def carry_out(
             caller.claim.give_up()
         if not let_in and bound is not None and core.joining is not None:
             core.joining.release(bound)
+    surface, served, bundle, jobs, first = (
+        order.surface,
+        order.served,
+        order.bundle,
+        order.jobs,
+        mode is JournalMode.SYNC,
+    )
     streams = [
         core.admit(
             f"{parent}{number:02x}" if len(jobs) > 1 else parent,
@@ -139,6 +108,7 @@ async def carry_out(
             core.ledger.open(streams, partial(script, sync=sync), sync=sync)
 
     for stream in streams:
+        pin(stream, served)
         stream.shows_meta = surface is SurfaceName.GENERATE
         stream.head_start = sent
         stream.journal = mode
@@ -155,9 +125,10 @@ async def carry_out(
         headers = {"x-infctl-request-id": parent, "x-infctl-recovery": recovery_header(order.promises)}
         if resume and why_not:
             headers["x-infctl-recovery"] += f"; no-takeover={why_not}"
-        form = form_maker(core, surface, bundle, created, served.tokenizer, served.record.revision, parent)
+        form = form_maker(core, surface, bundle, created, served, parent)
         kept = resume or bool(caller.wishes.key) or mode is not JournalMode.OFF
         call = Call(parent, caller.who, bundle, form, headers, streams, kept=kept)
+        call.switch = partial(_switch, core, orders, created)
         core.calls.add(call)
         for stream in streams:
             if stream.attempt is None and stream.error is None:  # else it was told, or its end is in a moment
@@ -167,6 +138,51 @@ async def carry_out(
             stream.feed(ev.GatewayFailed(A_BUG))  # or their workers would go on for nobody
         raise
     return await respond(request, call, keep_alive, stream=bundle.stream)
+
+
+def pin(stream: Stream, served: Served) -> None:
+    """Tie a stream to the variant that its prompt was made for."""
+    stream.revision, stream.tokenizer_digest = served.variant
+    stream.job.tokenizer_path = served.record.tokenizer
+
+
+def _switch(core: Core, orders: Orders, created: int, call: Call) -> None:
+    """Start preparing a request that has no token yet for another variant, because its own has no worker."""
+    if not orders.switching and call.unbegun and orders.others():
+        orders.switching = True
+        core.spawn(_restart(core, orders, created, call))
+
+
+async def _restart(core: Core, orders: Orders, created: int, call: Call) -> None:
+    try:
+        order = await orders.other()
+    except ClientError as error:
+        for stream in call.streams if call.unbegun else ():
+            stream.feed(ev.NoWorker(stream.state.epoch, error.error, error.message))
+        return
+    finally:
+        orders.switching = False
+    if order is None or not call.unbegun:
+        return
+    orders.current = order
+    call.bundle = order.bundle
+    call.form = form_maker(core, order.surface, order.bundle, created, order.served, call.id)
+    for stream, job, promise in zip(call.streams, order.jobs, order.promises, strict=True):
+        stream.job, stream.detok, stream.engine_version = job, detokenizer_of(job, order.served), ""
+        stream.contract, stream.contract_reason = promise
+        pin(stream, order.served)
+        core.tell.record(stream)
+    for answer in call.answers:
+        answer.restart(call.form(), [(stream.id, stream.job) for stream in call.streams])
+    lead, caller = call.streams[0], order.caller
+    if lead.journal is not JournalMode.OFF:
+        resume, sync = caller.wishes.resume, lead.journal is JournalMode.SYNC
+        script = script_of(
+            call.id, order.surface, created, order.bundle, order.jobs, resume=resume, sync=sync, trace=caller.trace
+        )
+        core.ledger.write_prompt(lead, lambda: script, soon=True)
+    log.info("stream.variant_changed", request_id=call.id, revision=order.served.record.revision)
+    core.recovery.look()
 
 
 def _journalled(core: Core, order: Order) -> tuple[JournalMode, str]:
@@ -204,19 +220,7 @@ def _ends(job: Job, record: EndpointRecord) -> Container[int]:
     return sampling.stop_token_ids | set(special)
 
 
-def _weakest(promises: list[Promise]) -> Promise:
-    return max(promises, key=lambda promise: _PROMISES.index(promise[0])) if len(promises) > 1 else promises[0]
-
-
 def recovery_header(promises: list[Promise]) -> str:
     """What the client may rely on: the weakest promise among the answers."""
-    contract, why = _weakest(promises)
+    contract, why = weakest(promises)
     return contract.value + (f"; reason={why}" if why and contract is not Contract.EXACT else "")
-
-
-def _require(promises: list[Promise]) -> None:
-    """Raises ClientError where an answer could not be continued on another worker."""
-    contract, why = _weakest(promises)
-    if contract not in (Contract.EXACT, Contract.CONTINUABLE):
-        message = f"recovery is required, and this request could not be continued on another worker: {why}"
-        raise invalid(message, "recovery", code="recovery_impossible")

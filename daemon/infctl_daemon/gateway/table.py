@@ -19,6 +19,7 @@ from tokenizers import Tokenizer
 
 from infctl.domain.company import Company
 from infctl.domain.model import Endpoint, EndpointState, Role
+from infctl.domain.revisions import Revisions
 from infctl.domain.roster import Roster
 from infctl.store.records import EndpointRecord, FaultNotice, Generation, PoolSpec, Secret
 from infctl_daemon.gateway.crowd import Crowd
@@ -71,7 +72,7 @@ class Table:
         self.on_room: Callable[[], None] = lambda: None
         self.resting: Callable[[], Set[str]] = frozenset
         self._roster: tuple[object, Roster] | None = None  # and what of it changes with time alone
-        self._examples: dict[str, EndpointRecord] = {}
+        self.revisions = Revisions()
         self._models: list[str] | None = None
 
     # what routing sees
@@ -80,7 +81,6 @@ class Table:
         resting, limits = self.resting(), self.crowd.limits
         moment = resting, self.doubts.barred(), self._vocabularies.count, limits
         if self._roster is None or self._roster[0] != moment:
-            self._examples.clear()
             roster = Roster([self._now(record, resting) for record in self._records.values() if self._routable(record)])
             self._roster = (*moment[:3], dict(limits)), roster
         return self._roster[1]
@@ -91,6 +91,8 @@ class Table:
     def _now(self, record: EndpointRecord, resting: Set[str]) -> Endpoint:
         """What has failed too often lately, or is only held, is the last resort."""
         view, launch = self._views[record.group], record.launch
+        if (revision := self.revisions.resolve(record.revision, record.tokenizer)) != view.revision:
+            view = replace(view, revision=revision)
         if (limit := self.crowd.limits.get(launch)) is not None:
             view = replace(view, max_running=limit, max_queued=0, gateways=1)
         if view.state is EndpointState.READY and (launch in self._quarantine or launch in resting):
@@ -138,17 +140,6 @@ class Table:
     def recovery_tokens(self, model: str) -> int:
         """What its pool allows to be prefilled again at once; 0: what the largest group holds."""
         return max((p.recovery_tokens for p in self._pools.values() if p.model == model), default=0)
-
-    def example(self, model: str) -> EndpointRecord | None:
-        """Some routable endpoint of the model: what a prompt is checked against."""
-        roster = self.roster()
-        if model not in self._examples:
-            routable = (self._records[e.group] for e in roster.endpoints if e.model == model)
-            found = min(routable, key=lambda r: (r.context_length, not r.deterministic), default=None)
-            if found is None:
-                return None  # clients may name what they like: only what there is is remembered
-            self._examples[model] = found
-        return self._examples[model]
 
     def record(self, launch: str) -> EndpointRecord | None:
         return self._launches.get(launch)
@@ -270,6 +261,7 @@ class Table:
             self._forget_launch(before.launch)
         self._records[record.group] = self._launches[record.launch] = record
         self._views[record.group] = self._view(record)
+        self.revisions.learn(record.revision, record.legacy_revision, record.tokenizer)
         if until == FOREVER:
             self.doubts.settle(record.launch)
             self._over.discard(record.launch)

@@ -19,7 +19,6 @@ from typing import Protocol
 import aiohttp
 import structlog
 
-from infctl.ports.tls import TlsFiles
 from infctl.store.records import EndpointRecord
 from infctl_daemon.gateway.witness import Daemons, Word
 from infctl_daemon.runtime.log import about
@@ -128,12 +127,12 @@ class Vigil:
     """Probes every doubted launch about once a second, and forgets those whose time is over."""
 
     def __init__(
-        self, fleet: Doubted, http: aiohttp.ClientSession, timeout: float, tls: TlsFiles | None = None
+        self, fleet: Doubted, http: aiohttp.ClientSession, timeout: float, daemons: Daemons | None = None
     ) -> None:
         self._fleet = fleet
         self._http = http
         self.timeout = timeout
-        self._daemons = Daemons(http, tls)
+        self._daemons = daemons or Daemons(http)
         self._slots = asyncio.Semaphore(AT_ONCE)
 
     async def run(self) -> None:

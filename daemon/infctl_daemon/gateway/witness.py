@@ -1,6 +1,7 @@
 """Asks the daemon of a launch whether it still serves: the second opinion on a worker that the store is silent about.
+Also fetches its tokenizer.
 
-Kept true: only a clear answer of the right daemon about the right launch is evidence; whatever else comes, or nothing,
+Only a clear answer of the right daemon about the right launch is evidence; whatever else comes, or nothing,
 says nothing at all. Over is for good: a launch that was ended is never the one that serves again (R1).
 """
 
@@ -10,17 +11,22 @@ import ipaddress
 import os
 import ssl
 from enum import Enum
+from pathlib import Path
 from urllib.parse import urlsplit
 
 import aiohttp
 import msgspec
 import structlog
 
+from infctl.domain.errors import ConfigError
 from infctl.domain.tls_failure import explain
 from infctl.ports.tls import TlsFiles
 from infctl.store.records import EndpointRecord
 
 MOST_BYTES = 16 * 1024
+TOKENIZER_BYTES = 256 * 1024 * 1024
+TOKENIZER_SECONDS = 60.0
+CONNECT_SECONDS = 5.0
 log = structlog.get_logger()
 
 
@@ -44,9 +50,12 @@ _decoder = msgspec.json.Decoder(_Serving)
 
 
 class Daemons:
-    """`tls` are our certificates, shown to daemons that ask for them."""
+    """`tls` are our certificates, shown to daemons that ask for them. A daemon may use its engines' certificate, which
+    `engine_ca` has signed.
+    """
 
-    def __init__(self, http: aiohttp.ClientSession, tls: TlsFiles | None = None) -> None:
+    def __init__(self, http: aiohttp.ClientSession, tls: TlsFiles | None = None, engine_ca: Path | None = None) -> None:
+        self._engine_ca = engine_ca
         self._http = http
         self._tls = tls or TlsFiles()
         self._mark: tuple[float, ...] = ()
@@ -58,15 +67,8 @@ class Daemons:
         if not api_key or not _reachable(record):
             return Word.NONE
         url = f"{record.read_api}/v1/groups/{record.group}/launches/{record.launch}/serving"
-        headers = {"authorization": f"Bearer {api_key}"}
         try:
-            encrypted = self._certificates() if url.startswith("https://") else True
-            async with self._http.get(
-                url, headers=headers, timeout=aiohttp.ClientTimeout(total=timeout), allow_redirects=False, ssl=encrypted
-            ) as answer:
-                if answer.status != 200 or not 0 < (answer.content_length or 0) <= MOST_BYTES:
-                    return Word.NONE
-                said = _decoder.decode(await answer.read())
+            said = _decoder.decode(await self._get(url, api_key, timeout, MOST_BYTES))
         except (TimeoutError, aiohttp.ClientError, OSError, ValueError, msgspec.MsgspecError) as error:
             known = explain(str(error), f"the daemon of node/{record.node}")
             if known is not None and known.reason != self._said:
@@ -75,11 +77,42 @@ class Daemons:
             return Word.NONE
         return _word(said, record)
 
+    async def tokenizer(self, record: EndpointRecord, api_key: str) -> bytes:
+        """Fetch an endpoint's `tokenizer.json` from its daemon. Raises ConfigError."""
+        why = "its read API cannot be reached from other hosts" if api_key else "the launch's key is not known yet"
+        if api_key and _reachable(record):
+            url = f"{record.read_api}/v1/tokenizers/{record.tokenizer_digest}"
+            try:
+                return await self._get(url, api_key, TOKENIZER_SECONDS, TOKENIZER_BYTES)
+            except (TimeoutError, aiohttp.ClientError, OSError, ValueError) as error:
+                why = str(error) or type(error).__name__
+        raise ConfigError(f"node/{record.node} gave no tokenizer: {why}", reason="TokenizerMissing")
+
+    async def _get(self, url: str, api_key: str, timeout: float, most_bytes: int) -> bytes:
+        """Return the body of a 200. Raises ValueError for any other response, and what aiohttp raises."""
+        async with self._http.get(
+            url,
+            headers={"authorization": f"Bearer {api_key}"},
+            timeout=aiohttp.ClientTimeout(total=timeout, sock_connect=CONNECT_SECONDS),
+            allow_redirects=False,
+            ssl=self._certificates() if url.startswith("https://") else True,
+        ) as answer:
+            if answer.status != 200:
+                raise ValueError(f"status {answer.status}")
+            body = bytearray()
+            async for chunk in answer.content.iter_any():
+                body += chunk
+                if len(body) > most_bytes:
+                    raise ValueError(f"more than {most_bytes} bytes")
+            return bytes(body)
+
     def _certificates(self) -> ssl.SSLContext:
         """Made anew when the files have changed. Raises OSError."""
-        mark = tuple(os.stat(path).st_mtime for path in self._tls.paths)
+        mark = tuple(os.stat(path).st_mtime for path in (*self._tls.paths, self._engine_ca) if path)
         if self._context is None or mark != self._mark:
             context = ssl.create_default_context(cafile=str(self._tls.ca) if self._tls.ca else None)
+            if self._engine_ca:
+                context.load_verify_locations(self._engine_ca)
             if self._tls.cert and self._tls.key:
                 context.load_cert_chain(self._tls.cert, self._tls.key)
             self._context, self._mark = context, mark

@@ -1,0 +1,25 @@
+"""An older daemon's revision stands for a content revision only where nothing says that it may be a fine-tune."""
+
+import pytest
+
+from infctl.domain.revisions import Revisions
+
+OLD, BASE, TUNED = ("sizes", "", "/base"), ("base", "sizes", "/base"), ("tuned", "sizes", "/tuned")
+
+
+@pytest.mark.parametrize(
+    ("seen", "running", "stored"),
+    [
+        ([OLD, BASE, TUNED], "base", "base"),
+        ([OLD, TUNED], "sizes", "sizes"),
+        ([BASE], "base", "base"),
+        ([BASE, TUNED], "base", "sizes"),
+        ([OLD, BASE, ("overwritten", "sizes", "/base")], "sizes", "sizes"),
+    ],
+)
+def test_what_a_stream_of_the_old_base_model_may_continue_on(seen, running, stored):
+    revisions = Revisions()
+    for endpoint in seen:
+        revisions.learn(*endpoint)
+    assert (revisions.resolve("sizes", "/base"), revisions.resolve_stored("sizes")) == (running, stored)
+    assert revisions.resolve_stored("base") == "base"
