@@ -16,7 +16,7 @@ from infctl.domain.value import value
 # (both held by the conformance suite)
 CONTEXT_RESERVE = 6
 ANSWER_RESERVE = 2
-USEFUL_ANSWER = 4096  # tokens that an open-ended request should have room for, if any worker has it
+USEFUL_ANSWER = 1024  # tokens: an open-ended request prefers the workers that have room for so many
 NEARLY_ALL = 0.95  # of its first token limit: an open-ended answer that got this far may end on a smaller worker
 
 

@@ -209,6 +209,25 @@ async def test_a_request_goes_where_it_fits_and_asks_for_no_more_than_that(stage
         assert len(last["input_ids"]) + last["sampling_params"]["max_new_tokens"] == engine.record.context_length - 2
 
 
+async def test_a_chat_without_a_limit_prefers_room_and_takes_a_small_group_over_waiting(stage: Stage) -> None:
+    small, large = await stage.add(context_length=200), await stage.add(max_running=1, max_queued=0)
+    assert (await stage.post("/v1/chat/completions", CHAT))[0] == 200 and not small.generated
+    _, task = await begin(stage, large, 1)
+    assert (await stage.post("/v1/chat/completions", CHAT))[0] == 200 and len(small.generated) == 1
+    large.flowing.set()
+    await task
+
+
+async def test_a_chat_that_loses_its_worker_is_rendered_again_for_the_other_variant(stage: Stage) -> None:
+    old = await stage.add()
+    old.hold()
+    chat = asyncio.create_task(stage.post("/v1/chat/completions", {**CHAT, "max_tokens": 2, "n": 2}))
+    await until(lambda: len(old.generated) == 2, 10, "both answers are on it")
+    new = await stage.add(stage.reversed, revision="new")
+    await stage.kill(old)
+    assert texts((await chat)[1]) == [WORD * 2] * 2 and len(new.rendered) == 1 and readable(new)
+
+
 async def test_a_request_without_a_limit_is_recovered_on_a_smaller_worker(stage: Stage) -> None:
     first, second = await stage.add(context_length=4096), await stage.add(context_length=4000)
     seen, task = await begin(stage, first, 3, max_tokens=None)

@@ -73,5 +73,11 @@ OVERSIZED: dict[str, tuple[str, Callable[[], bytes], str]] = {
     "stop string": (COMPLETION, lambda: _body(prompt="x", stop="a" * MB), FIELD),
     "stop ids": (COMPLETION, lambda: _body(prompt="x", stop_token_ids=[300] * MB), FIELD),
     "logit_bias": (COMPLETION, lambda: _body(prompt="x", n=128, logit_bias=_bias(250_000)), FIELD),
+    "image for 128 answers": (
+        GENERATE,
+        lambda: _body(text="x", image_data="A" * 4 * MB, sampling_params={"n": 128}),
+        FIELD,
+    ),
+    "max_tokens": (COMPLETION, lambda: _body(prompt=[TEXT * 1000] * 200, max_tokens=10**6), CONTEXT),
     "cache_salt": (CHAT, lambda: _chat(cache_salt="x" * MB), FIELD),
 }

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from infctl.domain.ids import is_stream_id, request_of
+from infctl.domain.model import Variant
 from infctl.domain.request import Phase
 from infctl_daemon.gateway.answer import Answer
 from infctl_daemon.gateway.asked import Bundle
@@ -38,7 +39,7 @@ class Call:
     streams: list[Stream]
     kept: bool = False
     answers: list[Answer] = field(default_factory=list)
-    switch: Callable[[Call], None] | None = None
+    switch: Callable[[Call, Variant], None] | None = None
 
     @property
     def unbegun(self) -> bool:

@@ -7,6 +7,7 @@ from typing import Any
 
 from tokenizers import Tokenizer
 
+from infctl_daemon.gateway.body_chat import ChatAsked
 from infctl_daemon.gateway.errors import invalid
 from infctl_daemon.gateway.fit import too_long
 from infctl_daemon.gateway.token_count import LONG, exceeds
@@ -16,16 +17,18 @@ OPTIONAL_CONTEXTS = 3
 OPTIONAL_TOKENS = 32_768  # at least
 
 
-async def check_chat(rendering: dict[str, Any], body_size: int, tokenizer: Tokenizer, context_length: int) -> None:
+async def check_chat(chat: ChatAsked, body_size: int, tokenizer: Tokenizer, context_length: int) -> None:
     """Raise ClientError if the chat's text alone exceeds the context. `body_size` is in bytes."""
-    if body_size <= context_length:
+    rendering = chat.rendering
+    new = max(0, chat.answer.max_new or 0) if body_size > LONG else 0  # a short chat gets an error with exact counts
+    if body_size <= context_length - new:
         return
-    room = context_length - len(rendering["messages"])  # every template adds a token or more to a message
+    room = context_length - new - len(rendering["messages"])  # every template adds a token or more to a message
     if room <= 0:
-        raise too_long(context_length)
+        raise too_long(context_length, new)
     certain, optional = await asyncio.to_thread(_texts, rendering) if body_size > LONG else _texts(rendering)
     if await exceeds(tokenizer, certain, room):
-        raise too_long(context_length)
+        raise too_long(context_length, new)
     limit = max(OPTIONAL_TOKENS, OPTIONAL_CONTEXTS * context_length)
     if await exceeds(tokenizer, optional, limit):
         message = f"reasoning, tool calls and other fields beside the content of messages have more than {limit} tokens"

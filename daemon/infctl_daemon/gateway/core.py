@@ -39,7 +39,7 @@ from infctl_daemon.gateway.asked import MAX_STREAMS, Job
 from infctl_daemon.gateway.attempt import Attempt
 from infctl_daemon.gateway.breakers import Breakers
 from infctl_daemon.gateway.caller import Caller
-from infctl_daemon.gateway.calls import Calls
+from infctl_daemon.gateway.calls import Call, Calls
 from infctl_daemon.gateway.chronicle import Chronicle
 from infctl_daemon.gateway.detok import Detokenizer
 from infctl_daemon.gateway.dossier import Dossiers
@@ -257,8 +257,10 @@ class Core:
         )
         if isinstance(way, NoRoute):
             recovery.waits(stream, epoch)
-            if not stream.tokens and (call := self.calls.find(stream.id)) is not None and call.switch is not None:
-                call.switch(call)
+            if recovering and not retry and (call := self._switchable(stream)) and call.switch:
+                other = self.alternative(stream, exclude, urgent=True)
+                if other is not None and other.speaker.variant != (stream.revision, stream.tokenizer_digest):
+                    call.switch(call, other.speaker.variant)
             return self._no_worker(epoch, job.asked.model, way)
         found = way.speaker
         record = self.fleet.record(found.launch)
@@ -331,12 +333,14 @@ class Core:
             silent=self.fleet.silent,
             soon=self.fleet.crowd.soon,
         )
-        job = stream.job
-        roomy = context_needed(job.sampling, len(job.prompt_ids), len(stream.tokens))
-        if recovering and roomy > wanted.context_length:
-            way = route(replace(wanted, context_length=roomy))
-            return route(wanted) if isinstance(way, NoRoute) else way
-        return route(replace(wanted, context_length=roomy))
+        roomy = context_needed(stream.job.sampling, len(stream.job.prompt_ids), len(stream.tokens))
+        if roomy > max(wanted.context_length, workers.shortest):
+            way = route(replace(wanted, context_length=roomy), last_resort=False)
+            if isinstance(way, Route) and (
+                recovering or self.fleet.silent.get(way.speaker.launch, 0) < way.speaker.queue
+            ):
+                return way
+        return route(wanted)
 
     def _wanted_again(self, stream: Stream, exclude: tuple[str, ...], *, recovering: bool, retry: bool) -> Wanted:
         """Return what the worker of a later attempt must be."""
@@ -350,12 +354,15 @@ class Core:
         """Return the ready workers that the stream could move to now; full ones count only if it is `urgent`."""
         wanted = self._wanted_again(stream, exclude, recovering=True, retry=False)
         route = self.fleet.roster().route(wanted, self.fleet.crowd.load, ignore_caps=urgent)
-        call = self.calls.find(stream.id) if isinstance(route, NoRoute) else None
-        if call is not None and call.switch is not None and not any(one.tokens for one in call.streams):
-            # without tokens it can be prepared again for another variant
+        if isinstance(route, NoRoute) and self._switchable(stream):
             wanted = replace(wanted, revision="", tokenizer_digest="", engine_version="")
             route = self.fleet.roster().route(wanted, self.fleet.crowd.load, ignore_caps=urgent)
         return None if isinstance(route, NoRoute) else route
+
+    def _switchable(self, stream: Stream) -> Call | None:
+        """Return the stream's request if it has no token yet, so that it can be prepared again for another variant."""
+        call = None if stream.tokens else self.calls.find(stream.id)
+        return call if call and call.switch and not any(one.tokens for one in call.streams) else None
 
     def tls_for(self, url: str) -> ssl.SSLContext | None:
         """What a connection to an engine at `url` is made with."""

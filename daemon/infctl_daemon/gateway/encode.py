@@ -18,13 +18,13 @@ from infctl_daemon.gateway.token_count import LONG, exceeds
 _threads = ThreadPoolExecutor(4, "encode")
 
 
-async def encode(tokenizer: Tokenizer, texts: Sequence[str], context_length: int) -> list[list[int]]:
-    """Return the ids of each text. Raises ClientError for one that exceeds the context, before any is encoded whole."""
+async def encode(tokenizer: Tokenizer, texts: Sequence[str], context_length: int, new: int = 0) -> list[list[int]]:
+    """Return the ids of each text. Raises ClientError for one that leaves no room for `new` tokens."""
     aside = sum(map(len, texts)) > LONG
     if aside:
         for text in sorted(texts, key=len, reverse=True):
-            if await exceeds(tokenizer, text, context_length):
-                raise too_long(context_length)
+            if await exceeds(tokenizer, text, context_length - max(0, new)):
+                raise too_long(context_length, new)
             await asyncio.sleep(0)
     found: list[list[int]] = []
     for text in texts:

@@ -76,10 +76,11 @@ def fit_all(answers: Sequence[Asked], prompt_ids: list[int], record: EndpointRec
     return jobs
 
 
-def too_long(context_length: int) -> ClientError:
-    """Return the error for a prompt that was not counted to its end."""
-    message = f"the prompt has more tokens than the context holds: {context_length}"
-    return invalid(message, "prompt", code="context_length_exceeded")
+def too_long(context_length: int, new: int) -> ClientError:
+    """Return the error for a prompt that was not counted to its end. `new` is the client's limit on new tokens."""
+    what = f"the prompt and {new} new tokens are" if new > 0 else "the prompt is"
+    param = "max_tokens" if 2 * new > context_length else "prompt"
+    return invalid(f"{what} more than the context of {context_length} tokens", param, code="context_length_exceeded")
 
 
 def check_length(tokens: int, context_length: int) -> None:

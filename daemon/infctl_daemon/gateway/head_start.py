@@ -52,7 +52,7 @@ def head_start(core: Core, order: Order) -> HeadStart | None:
     if isinstance(worker, NoRoute) or core.tls_for(worker.url):
         return None
     record = fleet.record(worker.launch)
-    if record is None or len(job.prompt_ids) + job.sampling.max_new + CONTEXT_RESERVE >= worker.context_length:
+    if record is None or len(job.prompt_ids) + job.sampling.max_new + CONTEXT_RESERVE >= order.served.shortest:
         return None
     host, port = at = address(worker.url)
     if (transport := core.spares.take(at)) is None:

@@ -142,8 +142,12 @@ async def chat(request: web.Request) -> web.StreamResponse:
     caller, came_at, size = _caller(request, asked.model, asked.recovery), core.now(), len(await request.read())
 
     async def for_variant(served: Served) -> Order:
-        await check_chat(asked.rendering, size, served.tokenizer, served.record.context_length)
-        ids = await render(core, served.record, asked.rendering, caller.pin)
+        await check_chat(asked, size, served.tokenizer, served.record.context_length)
+        try:
+            async with asyncio.timeout_at(came_at + core.allowed(caller)):
+                ids = await render(core, served.record, asked.rendering, caller.pin)
+        except TimeoutError:
+            raise ClientError(ErrorType.DEADLINE, "the request's deadline passed while it was rendered") from None
         bundle = asked.bundle(ids, served.record, served.tokenizer)
         return await prepare(core, caller, SurfaceName.CHAT, came_at, bundle, served)
 

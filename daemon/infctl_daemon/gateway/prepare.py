@@ -45,7 +45,9 @@ async def prepare(
 async def _jobs(bundle: Bundle, served: Served) -> list[Job]:
     record, tokenizer, each = served.record, served.tokenizer, bundle.per_prompt
     prompts = [asked.prompt for asked in bundle.answers[::each]]
-    encoded = iter(await encode(tokenizer, [one for one in prompts if isinstance(one, str)], record.context_length))
+    texts = [one for one in prompts if isinstance(one, str)]
+    new = min((asked.max_new or 0) * asked.limit_given for asked in bundle.answers) if texts else 0
+    encoded = iter(await encode(tokenizer, texts, record.context_length, new) if texts else ())
     jobs: list[Job] = []
     tokens = 0
     for prompt in prompts:
@@ -127,29 +129,27 @@ class Orders:
         return order
 
     def reject(self, error: ClientError) -> bool:
-        """Rule out the current variant, if another one is left to try; return whether there is."""
-        if self.current is None or not self.others(self._pin):
-            return False
-        self._made[self.current.served.variant] = error.with_traceback(None)
-        return True
+        """Rule out the current variant, and return whether another one is left to try."""
+        if self.current is not None:
+            self._made[self.current.served.variant] = error.with_traceback(None)
+        return not all(self.refused(one.variant) for one in self._core.variants.of(self._model, self._pin))
 
-    def others(self, pin: str = "") -> list[Served]:
-        """Return the variants beside the current one that have not refused the request."""
-        current = self.current and self.current.served.variant
-        found = [one for one in self._core.variants.of(self._model, pin) if one.variant != current]
-        return [one for one in found if not isinstance(self._made.get(one.variant), ClientError)]
+    def refused(self, variant: Variant) -> bool:
+        return isinstance(self._made.get(variant), ClientError)
 
-    async def other(self) -> Order | None:
-        """Return an order of another variant that can replace the current one in a response. Raises ClientError."""
-        for served in self.others():
-            made = await self._make(served)
-            if isinstance(made, ClientError):
-                if made.error is ErrorType.UNAVAILABLE:
-                    del self._made[served.variant]  # worth another try
-            elif self.current is not None and _terms(made) == _terms(self.current):
-                return made
-            else:
-                self._made[served.variant] = invalid("this revision would change what the client was promised")
+    async def for_variant(self, variant: Variant) -> Order | None:
+        """Return the variant's order if it can replace the current one in a response. Raises ClientError."""
+        served = next((one for one in self._core.variants.of(self._model) if one.variant == variant), None)
+        if served is None or self.current is None:
+            return None
+        made = await self._make(served)
+        if isinstance(made, ClientError):
+            if made.error is ErrorType.UNAVAILABLE:
+                self._made.pop(variant, None)  # worth another try
+        elif _terms(made) == _terms(self.current):
+            return made
+        else:
+            self._made[variant] = invalid("this revision would change what the client was promised")
         return None
 
     def _has_room(self, order: Order) -> bool:
@@ -169,7 +169,7 @@ class Orders:
             if isinstance(made, ClientError):
                 unfit += [e.launch for e in served.endpoints]
             elif made is not None:
-                needed = max(context_needed(job.sampling, len(job.prompt_ids)) for job in made.jobs)
+                needed = max(context_needed(job.sampling, len(job.prompt_ids), at_least=True) for job in made.jobs)
                 if needed > served.shortest:
                     unfit += [e.launch for e in served.endpoints if e.context_length < needed]
         return Place(self._model, self._pin, adapter, frozenset(unfit))

@@ -10,7 +10,7 @@ import structlog
 from aiohttp import web
 
 from infctl.domain import request_events as ev
-from infctl.domain.model import Contract
+from infctl.domain.model import Contract, Variant
 from infctl.domain.request_events import ErrorType
 from infctl.store.records import EndpointRecord
 from infctl_daemon.gateway.asked import Job
@@ -146,16 +146,16 @@ def pin(stream: Stream, served: Served) -> None:
     stream.job.tokenizer_path = served.record.tokenizer
 
 
-def _switch(core: Core, orders: Orders, created: int, call: Call) -> None:
+def _switch(core: Core, orders: Orders, created: int, call: Call, variant: Variant) -> None:
     """Start preparing a request that has no token yet for another variant, because its own has no worker."""
-    if not orders.switching and call.unbegun and orders.others():
+    if not orders.switching and call.unbegun and not orders.refused(variant):
         orders.switching = True
-        core.spawn(_restart(core, orders, created, call))
+        core.spawn(_restart(core, orders, created, call, variant))
 
 
-async def _restart(core: Core, orders: Orders, created: int, call: Call) -> None:
+async def _restart(core: Core, orders: Orders, created: int, call: Call, variant: Variant) -> None:
     try:
-        order = await orders.other()
+        order = await orders.for_variant(variant)
     except ClientError as error:
         for stream in call.streams if call.unbegun else ():
             stream.feed(ev.NoWorker(stream.state.epoch, error.error, error.message))

@@ -29,6 +29,7 @@ MAX_STOP_LENGTH = 4096
 MAX_FIELD_BYTES = 64 * KIB
 # Each answer is a request of its own to a worker, so these count once for each answer.
 MAX_SETTINGS_BYTES = 8 * MIB
+MAX_MEDIA_BYTES = 128 * MIB
 MAX_PROMPT_TOKENS = 16_000_000
 
 _LARGE_FIELDS = {
@@ -92,7 +93,7 @@ def check_bytes(value: Any, limit: int, param: str) -> int:
 
 def check_settings(prompts: Sequence[Asked], each: int) -> None:
     """Check every field that goes to a worker beside the prompt. Each prompt has `each` answers. Raises ClientError."""
-    total = 0
+    total = media = 0
     for asked in prompts:
         check_at_most(len(asked.model), MAX_NAME, "characters", "model")
         _check_stops(asked.sampling.get("stop") or [])
@@ -101,7 +102,10 @@ def check_settings(prompts: Sequence[Asked], each: int) -> None:
         for name, value in chain(asked.sampling.items(), asked.extra.items()):
             if len(name) > MAX_NAME:
                 check_at_most(len(name), MAX_NAME, "characters in its name", name[:40])
-            if type(value) in (str, list, dict) and not (name in _BOUND_BY_BODY and value is asked.extra.get(name)):
+            if name in _BOUND_BY_BODY and value is asked.extra.get(name):
+                media += each * len(msgspec.json.encode(value)) if len(prompts) * each > 1 else 0
+                check_at_most(media, MAX_MEDIA_BYTES, "bytes in all answers together", name)
+            elif type(value) in (str, list, dict):
                 total += each * check_bytes(value, _LARGE_FIELDS.get(name, MAX_FIELD_BYTES), name)
         if total > MAX_SETTINGS_BYTES:
             message = f"the settings of all answers together have more than {MAX_SETTINGS_BYTES} bytes"

@@ -28,7 +28,9 @@ async def exceeds(tokenizer: Tokenizer, text: str, limit: int) -> bool:
     """Return whether `text` has more than `limit` tokens. False may also mean that it is close to the limit."""
     if len(text) * (1 if text.isascii() else 4) <= limit:  # a token has at least one byte
         return False
-    size = min(LONGEST_PIECE, max(SHORTEST_PIECE, PIECE_TOKENS * len(text) // max(1, limit)))
+    if limit <= 0:
+        return True
+    size = min(LONGEST_PIECE, max(SHORTEST_PIECE, PIECE_TOKENS * len(text) // limit))
     size -= size % LEAD_IN  # long runs of one character merge in powers of two
     starts = list(range(0, len(text), size))
     random.shuffle(starts)
