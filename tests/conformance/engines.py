@@ -46,6 +46,7 @@ _COMMON = [
 ]  # fmt: skip
 _SGLANG = [
     "--device", "cpu", "--attention-backend", "torch_native", "--sampling-backend", "pytorch",
+    "--dtype", "float32",  # in bfloat16 a continuation may differ from the uninterrupted run by rounding
     "--mem-fraction-static", "0.1", "--max-total-tokens", "20000", "--dist-timeout", "60",
 ]  # fmt: skip
 
@@ -58,6 +59,12 @@ def command(kind: str, model: Path, port: int, more: Sequence[str] = ()) -> list
     return [str(SGLANG_PYTHON), "-m", "sglang.launch_server", *tail, *_SGLANG]
 
 
+def other_architectures() -> str:
+    """List SGLang's model modules except Llama's. An engine starts sooner when it does not import them."""
+    modules = SGLANG_PYTHON.parents[1].glob("lib/python*/site-packages/sglang/srt/models/*.py")
+    return ",".join(module.stem for module in modules if module.stem != "llama")
+
+
 def environment(*, diagnostics: bool) -> dict[str, str]:
     """What the real engine needs on a CPU machine; harmless for the other."""
     env = {
@@ -66,6 +73,8 @@ def environment(*, diagnostics: bool) -> dict[str, str]:
         "SGLANG_NCCL_SO_PATH": "/nonexistent",
         "SGLANG_CPU_OMP_THREADS_BIND": "0|1",
         "HF_HUB_OFFLINE": "1",
+        "TORCHDYNAMO_DISABLE": "1",  # these cases are about answers; tests/faults meets the first-use compiles
+        "SGLANG_DISABLED_MODEL_ARCHS": other_architectures(),
         "TOKENIZERS_PARALLELISM": "false",
     }
     for name in DIAGNOSTICS:
@@ -92,6 +101,11 @@ class Engine:
     @property
     def url(self) -> str:
         return f"{'https' if self.trust else 'http'}://127.0.0.1:{self.port}"
+
+    @property
+    def old(self) -> bool:
+        """Tell whether this is SGLang 0.5.23. The simulator behaves as 1.0.1."""
+        return self.kind == "sglang" and os.environ.get("SGLANG") == "0.5.23"
 
     @property
     def alive(self) -> bool:

@@ -62,7 +62,13 @@ class Stream:
 
     @property
     def finish(self) -> Any:
-        return self.last["meta_info"]["finish_reason"]
+        return finish_of(self.last)
+
+
+def finish_of(frame: dict[str, Any]) -> Any:
+    """Return the finish reason of a frame or an answer, without the key that only SGLang 1.0 has."""
+    reason = frame["meta_info"]["finish_reason"]
+    return reason and {key: value for key, value in reason.items() if key != "ignored_stop"}
 
 
 OnFrame = Callable[[int], Awaitable[None]]

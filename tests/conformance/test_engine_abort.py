@@ -7,7 +7,7 @@ import time
 import httpx
 
 from tests.conformance.engines import MAX_QUEUED, MAX_RUNNING, Engine
-from tests.conformance.streams import Stream, body, call, fresh_rid, loads, quiet, stream, until
+from tests.conformance.streams import Stream, body, call, finish_of, fresh_rid, loads, quiet, stream, until
 
 ABORTED = {"type": "abort", "message": "Aborted", "status_code": None, "err_type": None}
 CUT = ["id", "finish_reason", "weight_version", "e2e_latency", "weight_versions", "completion_tokens"]
@@ -138,7 +138,7 @@ async def test_live_rid_is_refused(engine: Engine):
     assert seen[0].json() == {"error": {"message": message}}
     assert got.finish == ABORTED
     again = await call(engine, body(rid, max_new=2, stream=False))
-    assert again.json()["meta_info"]["finish_reason"] == {"type": "length", "length": 2}
+    assert finish_of(again.json()) == {"type": "length", "length": 2}
 
 
 async def test_refused_stream_aborts_the_live_one_of_that_rid_two_seconds_later(engine: Engine):

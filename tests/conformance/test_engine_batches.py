@@ -6,7 +6,7 @@ import httpx
 import pytest
 
 from tests.conformance.engines import MAX_QUEUED, MAX_RUNNING, Engine
-from tests.conformance.streams import Stream, body, call, fresh_rid, quiet, stream
+from tests.conformance.streams import Stream, body, call, finish_of, fresh_rid, quiet, stream
 
 PAIR = [[70, 71, 72], [80, 81, 82]]
 
@@ -43,7 +43,7 @@ async def test_frames_of_a_batch_carry_their_index(engine: Engine):
     assert set(frames) == {0, 1}
     for index, rid in enumerate((one, two)):
         assert all(f["meta_info"]["id"] == rid for f in frames[index])
-        assert frames[index][-1]["meta_info"]["finish_reason"] == {"type": "length", "length": 6}
+        assert finish_of(frames[index][-1]) == {"type": "length", "length": 6}
         assert frames[index][-1]["output_ids"] == await alone(engine, PAIR[index], 6)
     assert got.raw.count(b"data: [DONE]") == 1
     assert got.done
@@ -84,10 +84,14 @@ async def test_each_prompt_has_its_own_parameters(engine: Engine):
     assert "output_top_logprobs" not in two["meta_info"]
 
 
-async def test_zero_answers_mean_one(engine: Engine):
+async def test_zero_answers_are_refused(engine: Engine):
+    """To 0.5.23 they mean one."""
     for n in (0, -1):
         answer = await call(engine, batch(fresh_rid("zero"), ids=PAIR[0], n=n))
-        assert answer.json()["output_ids"] == await alone(engine, PAIR[0], 4)
+        if engine.old:
+            assert answer.json()["output_ids"] == await alone(engine, PAIR[0], 4)
+        else:
+            assert answer.json() == {"error": {"message": f"n must be an integer in [1, 4096], got {n}."}}
 
 
 async def test_no_prompts(engine: Engine):
@@ -111,14 +115,19 @@ async def test_ids_that_cannot_be(engine: Engine, rid: list[str], message: str):
     assert got.done
 
 
-async def test_one_prompt_too_long_spoils_a_whole_batch_and_one_line_of_a_stream(engine: Engine):
-    ids = [PAIR[0], [50] * 4090]
+async def test_one_prompt_too_long_spoils_a_whole_batch(engine: Engine):
+    """In a stream, 0.5.23 refuses only that prompt."""
+    ids = [PAIR[0], [50] * 4091]
     answer = await call(engine, batch(fresh_rid("long"), ids=ids))
     assert answer.status_code == 400
-    assert answer.json()["error"]["message"].startswith("Input length (4090 tokens) exceeds")
-    frames = by_index(await stream(engine, batch(fresh_rid("long"), ids=ids, stream=True)))
-    assert frames[0][-1]["meta_info"]["finish_reason"] == {"type": "length", "length": 4}
-    assert frames[1][-1]["meta_info"]["finish_reason"]["status_code"] == 400
+    assert answer.json()["error"]["message"].startswith("Input length (4091 tokens) exceeds")
+    got = await stream(engine, batch(fresh_rid("long"), ids=ids, stream=True))
+    if engine.old:
+        frames = by_index(got)
+        assert finish_of(frames[0][-1]) == {"type": "length", "length": 4}
+        assert finish_of(frames[1][-1])["status_code"] == 400
+    else:
+        assert [frame["error"]["code"] for frame in got.frames] == [400]
 
 
 async def test_a_burst_counts_against_the_queue_before_anything_of_it_runs(engine: Engine):
@@ -126,7 +135,7 @@ async def test_a_burst_counts_against_the_queue_before_anything_of_it_runs(engin
     await quiet(engine)
     ids = [[90, i] for i in range(MAX_RUNNING + MAX_QUEUED + 2)]
     frames = by_index(await stream(engine, batch(fresh_rid("burst"), ids=ids, stream=True, max_new=2)))
-    ends = [frames[i][-1]["meta_info"]["finish_reason"] for i in range(len(ids))]
+    ends = [finish_of(frames[i][-1]) for i in range(len(ids))]
     assert ends[:MAX_QUEUED] == [{"type": "length", "length": 2}] * MAX_QUEUED
     assert ends[MAX_QUEUED:] == [{"type": "abort", "status_code": 503, "message": "The request queue is full."}] * (
         len(ids) - MAX_QUEUED
@@ -140,7 +149,6 @@ async def test_a_burst_counts_against_the_queue_before_anything_of_it_runs(engin
 @pytest.mark.parametrize(
     "wrong",
     [
-        {"rid": ["a"], "input_ids": [70, 71]},
         {"input_ids": [70, 71], "sampling_params": [{"max_new_tokens": 2}]},
         {"input_ids": PAIR, "sampling_params": [{"max_new_tokens": 2}]},
     ],
@@ -160,3 +168,7 @@ async def test_different_numbers_of_answers_are_refused(engine: Engine):
     answer: httpx.Response = await call(engine, request)
     message = "The parallel_sample_num should be the same for all samples in sample params."
     assert (answer.status_code, answer.json()) == (400, {"error": {"message": message}})
+
+
+async def test_a_list_of_ids_for_one_prompt_is_refused(engine: Engine):
+    assert (await call(engine, {"rid": ["a"], "input_ids": [70, 71]})).status_code == (500 if engine.old else 400)

@@ -2,8 +2,10 @@
 
 from typing import Any
 
+import pytest
+
 from tests.conformance.engines import CONTEXT, Engine
-from tests.conformance.streams import Stream, body, call, stream
+from tests.conformance.streams import Stream, body, call, finish_of, stream
 
 
 async def said(engine: Engine, n: int) -> dict[str, Any]:
@@ -42,7 +44,7 @@ async def test_no_tokens_asked_for(engine: Engine):
     answer = await call(engine, body(max_new=0, stream=False))
     got = answer.json()
     assert (got["text"], got["output_ids"]) == ("", [])
-    assert got["meta_info"]["finish_reason"] == {"type": "length", "length": 0}
+    assert finish_of(got) == {"type": "length", "length": 0}
     assert got["meta_info"]["completion_tokens"] == 0
 
 
@@ -73,6 +75,8 @@ async def test_ignore_eos_ignores_stop_tokens_as_well(engine: Engine):
     position, _, ids = await visible(engine, 40)
     got = await stream(engine, body(max_new=position + 4, stop_token_ids=[ids[position]], ignore_eos=True))
     reached(got, {"type": "length", "length": position + 4})
+    if not engine.old:
+        assert got.last["meta_info"]["finish_reason"]["ignored_stop"] == {"position": position + 1}
 
 
 async def test_stop_string_is_cut_out_of_the_text(engine: Engine):
@@ -119,16 +123,10 @@ async def test_min_new_tokens_keeps_the_stop_token_from_being_said(engine: Engin
     assert ids[position] not in got.ids
 
 
-async def test_answer_is_cut_short_two_places_before_the_context_ends(engine: Engine):
-    """prompt + max_new_tokens may fill the context; what is given ends two tokens earlier, as `length`."""
-    room = 12
-    prompt = [(7 * i) % 200 + 20 for i in range(CONTEXT - room)]
-    got = await stream(engine, body(max_new=room, ids=prompt))
-    reached(got, {"type": "length", "length": room - 2})
-    assert len(got.ids) == room - 2
-
-
-async def test_null_max_new_tokens_means_up_to_the_context(engine: Engine):
+@pytest.mark.parametrize("max_new", [12, None])
+async def test_an_answer_may_fill_the_context(engine: Engine, max_new: int | None):
+    """0.5.23 ends it two tokens earlier."""
     prompt = [(7 * i) % 200 + 20 for i in range(CONTEXT - 12)]
-    got = await stream(engine, body(max_new=None, ids=prompt))
-    reached(got, {"type": "length", "length": 10})
+    got = await stream(engine, body(max_new=max_new, ids=prompt))
+    reached(got, {"type": "length", "length": 10 if engine.old else 12})
+    assert len(got.ids) == got.finish["length"]

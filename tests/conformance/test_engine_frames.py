@@ -48,8 +48,8 @@ async def test_values_of_the_meta_info(engine: Engine):
     got = await stream(engine, body(rid, max_new=5, ids=[40, 41, 42]))
     last = got.last["meta_info"]
     assert last["id"] == rid
-    assert last["finish_reason"] == {"type": "length", "length": 5}
-    assert list(last["finish_reason"]) == ["type", "length"]
+    assert got.finish == {"type": "length", "length": 5}
+    assert list(last["finish_reason"]) == ["type", "length", *([] if engine.old else ["ignored_stop"])]
     assert last["prompt_tokens"] == 3
     assert last["completion_tokens"] == 5
     assert last["weight_version"] == REVISION

@@ -61,7 +61,6 @@ async def test_output_lists_grow_with_the_ids(engine: Engine):
     [
         ({}, LISTS),
         ({"top_logprobs_num": 0, "token_ids_logprob": []}, LISTS),
-        ({"top_logprobs_num": -1}, LISTS),
         ({"top_logprobs_num": 2}, LISTS + TOPS),
         ({"token_ids_logprob": [40, 41]}, LISTS + IDS),
         ({"top_logprobs_num": 1, "token_ids_logprob": [40]}, LISTS + TOPS + IDS),
@@ -72,6 +71,15 @@ async def test_keys_and_their_place(engine: Engine, fields: dict[str, Any], keys
     got = await stream(engine, asking(5, **fields))
     assert list(got.frames[1]["meta_info"]) == head + TAIL
     assert list(meta(got)) == [*head, "weight_versions", *TAIL, "e2e_latency"]
+
+
+@pytest.mark.parametrize(
+    "fields", [{"top_logprobs_num": -1}, {"top_logprobs_num": 10**6}, {"logprob_start_len": -2}], ids=str
+)
+async def test_counts_out_of_range_are_refused(engine: Engine, fields: dict[str, Any]):
+    if engine.old:
+        pytest.skip("0.5.23 does not check them, and its scheduler may crash")
+    assert "must be an integer" in (await stream(engine, asking(5, **fields))).last["error"]["message"]
 
 
 async def test_without_return_logprob_the_other_fields_mean_nothing(engine: Engine):

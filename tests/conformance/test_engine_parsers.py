@@ -31,11 +31,11 @@ async def ask(engine: Engine, path: str, **body: Any) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("parser", "text", "content", "calls"),
     [
-        ("qwen25", "No call.", "No call.", []),
-        ("qwen25", f"So.\n{GOOD}\n{GOOD}", "So.", [(1, "wait", '{"a": 1}')] * 2),
-        ("qwen25", GOOD.replace("wait", "fly"), "", []),
-        ("qwen25", GOOD[:-20], "", []),
-        ("qwen25", GOOD.replace("{", "", 1), "", []),
+        ("qwen", "No call.", "No call.", []),
+        ("qwen", f"So.\n{GOOD}\n{GOOD}", "So.", [(1, "wait", '{"a": 1}')] * 2),
+        ("qwen", GOOD.replace("wait", "fly"), "", []),
+        ("qwen", GOOD[:-20], "", []),
+        ("qwen", GOOD.replace("{", "", 1), "", []),
         ("qwen3_coder", f"So.\n{CODER}", "So.\n", [(0, "look", '{"where": "here", "far": 3}')]),
     ],
 )
@@ -46,7 +46,7 @@ async def test_calls_in_a_text(engine: Engine, parser: str, text: str, content: 
 
 
 async def test_without_tools_there_are_no_calls(engine: Engine):
-    told = await ask(engine, "/parse_function_call", text=GOOD, tools=[], tool_call_parser="qwen25")
+    told = await ask(engine, "/parse_function_call", text=GOOD, tools=[], tool_call_parser="qwen")
     assert told == {"normal_text": GOOD, "calls": []}
 
 

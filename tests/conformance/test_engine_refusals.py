@@ -69,18 +69,6 @@ REFUSED = [
         {"max_new_tokens": 2, "min_new_tokens": 5},
         "min_new_tokens must be in [0, max_new_tokens(2)], got 5.",
     ),
-    (
-        {"input_ids": [50] * CONTEXT},
-        {"max_new_tokens": 1},
-        f"The input ({CONTEXT} tokens) is longer than the model's context length ({CONTEXT} tokens).",
-    ),
-    (
-        {"input_ids": [50] * 4000},
-        {"max_new_tokens": 97},
-        f"Requested token count exceeds the model's maximum context length of {CONTEXT} tokens. You requested a "
-        "total of 4097 tokens: 4000 tokens from the input messages and 97 tokens for the completion. Please reduce "
-        "the number of tokens in the input messages or the completion to fit within the limit.",
-    ),
 ]
 
 
@@ -99,22 +87,35 @@ async def test_refused_request_is_an_error_frame_in_a_stream_and_400_otherwise(
     assert answer.json() == {"error": {"message": message}}
 
 
-async def test_prompt_in_the_last_six_places_is_refused_by_the_scheduler(engine: Engine):
-    """It fits the context and is refused later: HTTP 200 and an abort frame with a status code."""
-    message = (
-        f"Input length ({CONTEXT - 6} tokens) exceeds the maximum allowed length ({CONTEXT - 6} tokens). "
-        "Use a shorter input or enable --allow-auto-truncate."
-    )
-    prompt = [50] * (CONTEXT - 6)
-    got = await stream(engine, body(max_new=1, ids=prompt))
-    assert got.status == 200
-    finish = {"type": "abort", "message": message, "status_code": 400, "err_type": "BadRequestError"}
-    assert got.finish == finish
-    assert got.last["meta_info"]["prompt_tokens"] == 1
-    assert got.done
-    answer = await call(engine, body(max_new=1, ids=prompt, stream=False))
+@pytest.mark.parametrize(
+    ("prompt", "max_new", "message", "old_message"),
+    [
+        (CONTEXT, 1, "Input length (4096 tokens) exceeds", "The input (4096 tokens) is longer than"),
+        (CONTEXT - 5, 1, "Input length (4091 tokens) exceeds the maximum allowed length (4090 tokens).", None),
+        (4000, 97, "Requested token count exceeds the model's maximum context length", None),
+    ],
+)
+async def test_a_request_beyond_the_context_is_refused(
+    engine: Engine, prompt: int, max_new: int, message: str, old_message: str | None
+):
+    answer = await call(engine, body(max_new=max_new, ids=[50] * prompt, stream=False))
     assert answer.status_code == 400
-    assert answer.json() == {"error": {"message": message}}
+    said = answer.json()["error"]["message"]
+    assert said.startswith(old_message or message if engine.old else message)
+    assert engine.old or "This model's maximum context length is" in said
+    got = await stream(engine, body(max_new=max_new, ids=[50] * prompt))
+    by_scheduler = engine.old and prompt == CONTEXT - 5  # an abort frame instead of an error frame
+    assert (got.finish if by_scheduler else got.last["error"])["message"] == said
+    assert got.status == 200 and got.done
+
+
+async def test_the_limits_that_the_engine_reports_are_those_that_it_applies(engine: Engine):
+    async with engine.client() as client:
+        info = (await client.get("/server_info")).json()
+    assert (info.get("max_req_len"), info["max_req_input_len"]) == (None if engine.old else CONTEXT, CONTEXT - 6)
+    longest = info["max_req_input_len"] - engine.old  # 0.5.23's limit is exclusive
+    assert (await call(engine, body(max_new=1, ids=[50] * longest, stream=False))).status_code == 200
+    assert (await call(engine, body(max_new=1, ids=[50] * (longest + 1), stream=False))).status_code == 400
 
 
 async def test_unknown_keys_of_the_body_are_ignored(engine: Engine):

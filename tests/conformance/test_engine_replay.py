@@ -55,8 +55,23 @@ async def test_other_streams_beside_it_change_nothing(engine: Engine, whole: tup
     assert got[0].ids == got[2].ids == ids[:24]
 
 
-async def test_a_warm_seed_is_not_kept_without_deterministic_mode(engine: Engine):
-    """sampling_seed is accepted and means nothing: two runs of 24 tokens at temperature 1 differ."""
-    request = {"temperature": 1.0, "sampling_seed": 7, "max_new": 24}
-    one, two = [(await stream(engine, body(**request))).ids for _ in range(2)]
-    assert one != two
+async def test_a_seed_repeats_and_continues_a_sample_without_deterministic_mode(engine: Engine):
+    """0.5.23 ignores the seed."""
+
+    async def sample(seed: int | None, ids: list[int]) -> list[int]:
+        return (await stream(engine, body(max_new=27 - len(ids), ids=ids, temperature=1.0, sampling_seed=seed))).ids
+
+    prompt = [70, 71, 72]
+    one = await sample(7, prompt)
+    assert (await sample(7, prompt) == one) is not engine.old
+    assert (await sample(7, prompt + one[:5]) == one[5:]) is not engine.old
+    assert await sample(8, prompt) != one
+    assert await sample(None, prompt) != await sample(None, prompt)
+
+
+async def test_a_cache_salt_has_a_prefix_cache_of_its_own(engine: Engine):
+    async def cached(salt: str) -> int:
+        answer = await call(engine, body(max_new=1, ids=list(range(60, 80)), stream=False) | {"cache_salt": salt})
+        return int(answer.json()["meta_info"]["cached_tokens"])
+
+    assert [await cached(salt) for salt in ("a", "a", "b")] == [0, 19, 0]

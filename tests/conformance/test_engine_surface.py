@@ -177,7 +177,8 @@ async def test_loads_move_and_count_while_decoding(engine: Engine):
 async def test_loads_shape(engine: Engine):
     async with engine.client() as client:
         got = (await client.get("/v1/loads")).json()
-    assert list(got) == ["timestamp", "version", "accelerator", "num_accelerators", "loads"]
+    new = [] if engine.old else ["process_start_time"]
+    assert list(got) == ["timestamp", "version", "accelerator", "num_accelerators", *new, "loads"]
     assert got["num_accelerators"] == 2
     assert len(got["loads"]) == 1
     assert got["loads"][0]["dp_rank"] == 0

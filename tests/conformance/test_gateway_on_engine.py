@@ -141,7 +141,8 @@ async def test_a_chat_is_rendered_and_answered_as_by_the_engine(engine: Engine, 
         await fresh(engine)
         async with client(engine.url) as ai:
             own = await ai.chat.completions.create(**asked, extra_body={"ignore_eos": True})
-        assert own.choices[0].message.content == expected["text"]
+        # SGLang shows special tokens in any chat with tools, a gateway only where a parser needs them
+        assert re.sub(r"<\|\w+\|>", "", own.choices[0].message.content or "") == expected["text"]
         assert own.usage and own.usage.prompt_tokens == len(ids)
 
 

@@ -32,6 +32,13 @@ def test_prompt_longer_than_the_memory_is_refused(start_sim: Start):
         assert answer.status_code == expected, length
 
 
+def test_the_memory_and_a_speculative_reserve_limit_the_length_of_a_request(start_sim: Start):
+    sim = start_sim("--max-total-tokens", "100", "--speculative-algorithm", "EAGLE", "--sim-decode-seconds", "0")
+    for max_new, expected in ((6, 200), (7, 400)):
+        body = {"input_ids": [300] * 90, "sampling_params": {**GREEDY, "max_new_tokens": max_new}}
+        assert httpx.post(sim.url + "/generate", json=body, timeout=20).status_code == expected, max_new
+
+
 def test_a_step_costs_more_in_a_large_batch(start_sim: Start):
     sim = start_sim("--sim-decode-seconds", "0", "--sim-decode-seconds-each", "0.01")
 

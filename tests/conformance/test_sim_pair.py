@@ -13,6 +13,7 @@ import pytest
 
 from infctl.adapters.free_port import free_port
 from tests.conformance.sims import GREEDY, Sim, launch, wait_ready
+from tests.conformance.streams import finish_of
 
 LOST = 0.5
 TRANSFER = 3.0  # long enough to be seen, and to be cut off
@@ -78,7 +79,7 @@ async def test_a_pair_says_what_one_engine_says_and_needs_a_room(pair: Pair) -> 
     first, whole = await asyncio.gather(post(prefill, 7, port), post(decode, 7, port))
     assert whole.json()["output_ids"] == expected and len(expected) == 20
     assert first.json()["output_ids"] == expected[:1]
-    assert first.json()["meta_info"]["finish_reason"] == {"type": "length", "length": 0}
+    assert finish_of(first.json()) == {"type": "length", "length": 0}
     for half in (prefill, decode):
         refused = await post(half, None, port)
         assert refused.status_code == 400 and "without bootstrap room id" in refused.text

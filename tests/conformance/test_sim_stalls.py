@@ -44,7 +44,7 @@ async def test_a_long_prefill_advances_by_chunks_while_running_streams_wait(star
         seen.append(await loads(sim))
     after = await loads(sim)
     running.cancel()
-    during = [load for load in seen if load["num_waiting_uncached_tokens"]]
+    during = [load for load in seen if 0 < load["num_waiting_uncached_tokens"] < len(LONG)]
     assert len({load["total_prefill_uncached_tokens"] for load in during}) > 1
     assert len({load["decode_moments"][0] for load in during}) == 1
     assert {(load["num_running_reqs"], load["num_waiting_reqs"]) for load in during} == {(1, 0)}

@@ -142,3 +142,19 @@ def test_text_without_a_window_is_the_text_with_one(vocab: Vocabulary, tokenizer
         assert short.push([token], None) == long.push([token], None)
     end = {"type": "length", "length": 1}
     assert short.push([300], end) == long.push([300], end)
+
+
+@pytest.mark.parametrize(
+    ("config", "context"),
+    [
+        ({"text_config": {"model_type": "sim_text"}}, 2048),
+        ({"seq_length": 512, "max_position_embeddings": 256}, 512),
+        ({"llm_config": {"max_position_embeddings": 256}}, 256),
+        ({"max_position_embeddings": 256, "rope_scaling": {"factor": 4.0}}, 1024),
+        ({"max_position_embeddings": 256, "rope_scaling": {"factor": 4.0, "rope_type": "llama3"}}, 256),
+    ],
+)
+def test_the_context_length_is_derived_as_sglang_does(tmp_path: Path, config: dict, context: int):
+    write_model(tmp_path)
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    assert Vocabulary(tmp_path).context == context

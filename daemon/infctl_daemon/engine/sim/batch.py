@@ -45,7 +45,9 @@ def plan(body: dict[str, Any], limits: Limits) -> Plan:
         prompts = [{"text": t} for t in ([text] if isinstance(text, str) else text or [])]
     samples = _samples(given)
     if single and samples == 1:
-        if isinstance(given, list) or isinstance(body.get("rid"), list):
+        if isinstance(body.get("rid"), list):
+            raise Refused("rid should be a string for a single request.")
+        if isinstance(given, list):
             raise Crashed
         return Plan([admit(body, limits)], True, [])
     if isinstance(given, list) and len(given) != len(prompts):
@@ -71,12 +73,15 @@ def plan(body: dict[str, Any], limits: Limits) -> Plan:
 
 
 def _samples(given: Any) -> int:
-    """How many answers each prompt gets; 0 and less mean one."""
+    """Return how many samples each prompt gets."""
     several = given if isinstance(given, list) else [given or {}]
-    counts = {params.get("n") or 1 for params in several} or {1}
+    counts = {1 if params.get("n") is None else params["n"] for params in several} or {1}
     if len(counts) > 1:
         raise Refused("The parallel_sample_num should be the same for all samples in sample params.")
-    return max(1, int(counts.pop()))
+    count = int(counts.pop())
+    if not 1 <= count <= 4096:
+        raise Refused(f"n must be an integer in [1, 4096], got {count}.")
+    return count
 
 
 def _rids(rid: Any, count: int) -> list[str]:

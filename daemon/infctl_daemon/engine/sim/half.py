@@ -18,6 +18,7 @@ from weakref import WeakValueDictionary
 
 from infctl_daemon.engine.sim.argv import Options
 from infctl_daemon.engine.sim.engine import Engine, Live
+from infctl_daemon.engine.sim.request import by_length
 from infctl_daemon.engine.sim.stream import Whole
 
 FAKE_HOST = "2.2.2.2"
@@ -132,7 +133,7 @@ class Half:
                     partner.write(_DIGEST.pack(_digest(live)))
                     async with asyncio.timeout(_WAITING):
                         await meeting.taken
-                live.answer.finish = {"type": "length", "length": 0}
+                live.answer.finish = by_length(0)
         except TimeoutError:
             return f"Prefill bootstrap failed for request rank=0 req.rid={live.request.rid!r} req.bootstrap_room={room}"
         finally:

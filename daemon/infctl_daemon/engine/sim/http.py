@@ -131,6 +131,8 @@ class Surface:
                 return json_reply(frames.malformed(str(error), f"{request.method} {request.path}"), 400)
             except text.BadRequest as error:
                 return json_reply(frames.bad_request(str(error)), 400)
+            except parsers.RemovedParser as error:
+                return json_reply(frames.openai_error(str(error), 400), 400)
             except Contract as error:
                 return json_reply(frames.encode({"error": str(error)}), 400)
             except web.HTTPException as error:

@@ -16,6 +16,7 @@ from infctl_daemon.engine.sim.tokens import Vocabulary
 
 VERSION = "1.0.1"
 """The SGLang whose answers these are."""
+_STARTED = round(time.time(), 2)
 
 
 def loads(
@@ -69,6 +70,7 @@ def loads(
         "version": VERSION,
         "accelerator": None,
         "num_accelerators": options.world,
+        "process_start_time": _STARTED,
         "loads": [load] if now.timestamp else [],
     }
 

@@ -19,8 +19,6 @@ from typing import Any
 from infctl_daemon.engine.sim.logprobs import Wanted
 from infctl_daemon.engine.sim.lora import Adapters, LoraError
 
-_POISON = -2
-
 
 class Refused(Exception):
     """A well-formed request that the engine will not run (SGLang's ValueError)."""
@@ -121,8 +119,10 @@ def _logs(body: dict[str, Any], limits: Limits) -> Wanted | None:
     if not body.get("return_logprob"):
         return None
     start, top = body.get("logprob_start_len"), body.get("top_logprobs_num") or 0
-    if isinstance(start, list) or isinstance(top, list):
-        start, top = _POISON, 0  # a list for one prompt reaches the scheduler and ends it
+    if isinstance(top, list) or not 0 <= top <= limits.vocab:
+        raise Refused(f"top_logprobs must be an integer in [0, {limits.vocab}], got {top!r}.")
+    if isinstance(start, list) or (start is not None and start < -1):
+        raise Refused(f"logprob_start_len must be an integer >= -1, got {start!r}.")
     return Wanted(-1 if start is None else start, top, tuple(ids), body["return_text_in_logprobs"])
 
 

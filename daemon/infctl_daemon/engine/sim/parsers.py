@@ -10,6 +10,7 @@ import json
 import re
 from typing import Any
 
+from infctl.domain.tool_formats import current_name
 from infctl_daemon.engine.sim.schema import Malformed
 
 _TAGGED = re.compile(r"<tool_call>\n(.*?)\n</tool_call>", re.DOTALL)
@@ -17,14 +18,21 @@ _FUNCTION = re.compile(r"<function=([^>]*)>(.*?)(?:</function>|$)", re.DOTALL)
 _PARAMETER = re.compile(r"<parameter=([^>]*)>\n?(.*?)\n?</parameter>", re.DOTALL)
 
 
+class RemovedParser(Exception):
+    """The name of a parser that SGLang no longer has."""
+
+
 def parse_function_call(body: Any) -> dict[str, Any]:
-    """Raises `Malformed`."""
+    """Raises `Malformed` or `RemovedParser`."""
     text = _text(body)
+    parser = body.get("tool_call_parser")
+    if isinstance(parser, str) and current_name(parser) != parser:
+        raise RemovedParser(f"{parser} was removed in SGLang 1.0; use {current_name(parser)}")
     tools = [tool["function"] for tool in body.get("tools") or []]
     content, calls = text, []
-    if tools and body.get("tool_call_parser") in ("qwen", "qwen25") and "<tool_call>\n" in text:
+    if tools and parser == "qwen" and "<tool_call>\n" in text:
         content, calls = text.partition("<tool_call>\n")[0].strip(), _tagged(text, [tool["name"] for tool in tools])
-    if tools and body.get("tool_call_parser") == "qwen3_coder" and "<tool_call>" in text:
+    if tools and parser == "qwen3_coder" and "<tool_call>" in text:
         content, calls = text.partition("<tool_call>")[0], _functions(text, {tool["name"]: tool for tool in tools})
     return {"normal_text": content, "calls": calls}
 

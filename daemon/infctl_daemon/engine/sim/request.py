@@ -17,14 +17,19 @@ _NO_ROOM = "Out of memory even after retracting all other requests in the decode
 Decode = Callable[[Sequence[int]], str]
 
 
+def by_length(length: int, ignored_stop: int | None = None) -> Finish:
+    """Return the finish reason `length`. `ignored_stop` is where the output would have ended without `ignore_eos`."""
+    return {"type": "length", "length": length, "ignored_stop": ignored_stop and {"position": ignored_stop}}
+
+
 class Request:
     """A request that waits or runs. `params` is what `intake.Generate.params` made."""
 
     __slots__ = (
-        "_banned", "_decode", "_eos_every", "_hold", "_ignore_eos", "_longest", "_max_new", "_min_new", "_missing",
-        "_salt", "_stop_ids", "_stops", "_taste", "_vocab", "_words", "aborted", "adapter", "asked", "cached", "every",
-        "features", "ids", "input_logs", "opened", "out", "out_of_memory", "output_logs", "plain", "retractions", "rid",
-        "sent", "space", "state", "to_prefill", "trim",
+        "_banned", "_decode", "_eos_every", "_hold", "_ignore_eos", "_ignored", "_longest", "_max_new", "_min_new",
+        "_missing", "_salt", "_stop_ids", "_stops", "_taste", "_vocab", "_words", "aborted", "adapter", "asked",
+        "cached", "every", "features", "ids", "input_logs", "opened", "out", "out_of_memory", "output_logs", "plain",
+        "retractions", "rid", "sent", "space", "state", "to_prefill", "trim",
     )  # fmt: skip
 
     def __init__(
@@ -62,6 +67,7 @@ class Request:
         self._min_new: int = params["min_new"]
         self._ignore_eos: bool = params["ignore_eos"]
         self._stop_ids = frozenset() if self._ignore_eos else frozenset(params["stop_ids"]) | vocab.eos
+        self._ignored = frozenset(params["stop_ids"]) | vocab.eos if self._ignore_eos else frozenset()
         self._banned = frozenset(params["stop_ids"]) | vocab.eos if self._min_new else frozenset()
         self._stops: list[str] = params["stops"]
         self._longest = max((len(s) for s in self._stops), default=0)
@@ -101,7 +107,7 @@ class Request:
     def step(self, wrong: bool) -> Finish | None:
         """Says one more token; the reason when it was the last one."""
         if self._max_new == 0:
-            return {"type": "length", "length": 0}
+            return by_length(0)
         banned = self._banned if len(self.out) < self._min_new else ()
         salt = self._salt ^ (0x5EED if wrong else 0)
         first = self._forced(self.state) if not banned else None
@@ -165,7 +171,8 @@ class Request:
         if token in self._stop_ids and len(self.out) >= self._min_new:
             return {"type": "stop", "matched": token}
         if len(self.out) >= self._max_new:
-            return {"type": "length", "length": self._max_new}
+            stops = (position for position, one in enumerate(self.out, 1) if one in self._ignored)
+            return by_length(self._max_new, next(stops, None))
         return None
 
     def due(self) -> bool:

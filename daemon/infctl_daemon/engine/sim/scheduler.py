@@ -267,13 +267,10 @@ class Scheduler:
 
     def _check(self, sequence: Request) -> None:
         """What ends the real engine ends this one."""
-        asked = sequence.asked
         if not sequence.ids:
             raise RuntimeError("a prompt without tokens")
         if self._options.poison_token in sequence.ids:
             raise RuntimeError("a poisonous prompt")
-        if asked is not None and (asked.start < -1 or asked.top > self._vocab.size):
-            raise RuntimeError(f"log probabilities that the engine cannot give: {asked}")
 
     def _make_room(self, steps: int) -> None:
         """Retracts who does not fit; what even alone does not fit is ended."""
