@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncIterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -216,9 +216,9 @@ async def test_a_legacy_answer_binds_only_the_model_that_it_can_be_about(world: 
 
 async def test_an_adopted_launch_carries_the_legacy_answer_over_to_its_content_revision(world: World) -> None:
     await put_legacy_answer(world)
-    adopted = world.canary("a", RIGHT, revision=world.model.legacy, legacy_exact=False)
+    adopted = world.canary("a", RIGHT, revision=world.model.legacy, content="", legacy="")
     adopted.resume(RIGHT, world.store, KEYS)
-    assert await adopted.answer(5.0) == adopted.expected
+    await adopted.carry_over(replace(world.model, revision=world.model.legacy, legacy_exact=False))
     assert await world.check("b", WRONG, legacy_exact=False) is not None
 
 

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from infctl.domain.answers import Answers, Verdict, Voice
-from infctl.domain.errors import EngineError, Rejected, StoreError
+from infctl.domain.errors import InfctlError, Rejected, StoreError
 from infctl.domain.model import Role
 from infctl.ports.store import Store
 from infctl.store.keys import Keys
@@ -59,13 +59,16 @@ class Canary:
     role: Role = Role.UNIFIED
     _known: tuple[Store, str] | None = None
 
-    async def _generate(self, timeout: float) -> tuple[int, ...]:
+    async def _prompt(self) -> list[int]:
         if self.input_ids is None:
             ids = await asyncio.to_thread(identity.encode, self.model.tokenizer, self.pool.canary_prompt)
             self.input_ids = [i for i in ids if not self.model.vocab_size or i < self.model.vocab_size] or [1]
+        return self.input_ids
+
+    async def _generate(self, timeout: float) -> tuple[int, ...]:
         # the name shares no beginning with any stream's: the engine aborts by prefix
         rid = f"canary-{os.urandom(8).hex()}"
-        answer = await self.engine.generate(self.input_ids, self.tokens, rid, timeout)
+        answer = await self.engine.generate(await self._prompt(), self.tokens, rid, timeout)
         if answer.weight_version and answer.weight_version != self.model.revision:
             why = f"weight version {answer.weight_version!r}, expected {self.model.revision!r}"
             raise Rejected(why, reason="WrongRevision")
@@ -130,20 +133,25 @@ class Canary:
             message += f"; refused: {', '.join(f'group/{v.group}' for v in known.refused)}"
         self.say(kind, f"pool/{self.pool.name}", message=message, group=voice.group, revision=self.model.published)
 
-    async def _look_again(self) -> None:
-        """Adopt the pool's answer if it has been confirmed since; until then ours stands.
+    async def carry_over(self, model: Identity) -> None:
+        """Take the completed identity of a launch that an older daemon started, and file the launch's answer under
+        its content revision, where new launches look. If that fails, their own answers start a new record."""
+        self.model = model
+        if self._known is None or not self.expected:
+            return
+        store, key = self._known
+        voice = Voice(self.group or self.node, self.expected, now_text())
+        with contextlib.suppress(InfctlError):
+            await self._prompt()
+            await known_answer.tell(store, key, self._question, voice, self._operators(), f"node/{self.node}")
 
-        A launch from an older daemon also files its answer under its content revision, where new launches look.
-        """
+    async def _look_again(self) -> None:
+        """Adopt the pool's answer if it has been confirmed since; until then ours stands."""
         if self._known is None:
             return
         store, key = self._known
-        with contextlib.suppress(StoreError, EngineError, TimeoutError):
+        with contextlib.suppress(StoreError):
             known = await known_answer.look(store, key, self._question, LOOK_TIMEOUT)
-            if known is None and self.model.published != self.model.revision:
-                voice = Voice(self.group or self.node, self.expected, now_text())
-                told = known_answer.tell(store, key, self._question, voice, self._operators(), f"node/{self.node}")
-                known = (await asyncio.wait_for(told, LOOK_TIMEOUT)).answers
             if known is not None and known.confirmed:
                 self._adopt(known)
 

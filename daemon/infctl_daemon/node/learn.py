@@ -70,8 +70,8 @@ async def _learn_content(launch: Launch) -> None:
     )
     with contextlib.suppress(TimeoutError, OSError):
         launch.model = await asyncio.wait_for(work, CONTENT_DEADLINE)
-        if launch.canary is not None:
-            launch.canary.model = launch.model
+        if launch.canary is not None and launch.model.content:
+            await launch.canary.carry_over(launch.model)
 
 
 def _contents(launch: Launch, settings: engine_settings.Settings) -> list[str]:
