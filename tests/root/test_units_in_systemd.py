@@ -15,6 +15,7 @@ from infctl.store.codec import decode, encode
 from infctl.store.keys import Keys
 from infctl.store.records import EndpointRecord, FaultNotice, GroupSpec, PoolSpec
 from tests.support.etcd import BINARIES, live_etcd, store_on
+from tests.support.hub import hub_serving
 from tests.support.noded import model, until
 from tests.support.real_systemd import PROJECT, RealSystemd
 
@@ -155,10 +156,10 @@ async def test_stopping_the_daemon_leaves_what_it_started_running(systemd: RealS
 
 
 async def test_a_group_is_supervised_from_within_the_unit(systemd: RealSystemd, tmp_path: Path) -> None:
-    """Nothing of the hardening is in the way: from the spec to the endpoint, over a restart of the unit that no engine
-    notices, and from a death to its notice."""
-    path = model(systemd.shared / "model").relative_to(systemd.shared)
-    async with live_etcd(BINARIES[0], tmp_path) as etcd, store_on(etcd.endpoint) as store:
+    """The hardening allows a download, a launch, a restart of the unit that no engine notices, and a fault notice."""
+    async with live_etcd(BINARIES[0], tmp_path) as etcd, store_on(etcd.endpoint) as store, hub_serving("a/b") as hub:
+        hub.push(model(tmp_path / "model"), {})
+        drop_in(systemd, NODED, f"Environment=HF_ENDPOINT={hub.url}")
         configured(systemd, NODE_YAML, etcd.endpoint, node="n1")
         systemd.run("systemctl", "start", NODED)
         keys = Keys("default")
@@ -167,7 +168,7 @@ async def test_a_group_is_supervised_from_within_the_unit(systemd: RealSystemd, 
             pool="p",
             node="n1",
             engine="sim",
-            model_path=f"/srv/shared/{path}",
+            model_path=hub.repo,
             tp=2,
             max_running=4,
             max_queued=4,
