@@ -28,7 +28,6 @@ class Roster:
         self.endpoints = endpoints
         self.whole = all(e.role is Role.UNIFIED for e in endpoints)
         self.shortest = min((e.context_length for e in endpoints), default=0)
-        self.longest = max((e.context_length for e in endpoints), default=0)
         self.mixed = len({(e.model, e.variant) for e in endpoints}) > len({e.model for e in endpoints})
         self._serving: dict[tuple[object, ...], Able] = {}
         self._able: dict[tuple[object, ...], Able] = {}

@@ -6,6 +6,7 @@ import base64
 import gzip
 import json
 from collections.abc import AsyncIterator, Iterable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -54,7 +55,13 @@ async def test_a_compressed_body_counts_as_decompressed(stage: Stage) -> None:
         assert (await stage.post(COMPLETION, data, **{"content-encoding": "gzip"}))[0] == expected
 
 
-async def test_a_million_tokens_fit_as_text_as_ids_and_as_a_chat(stage: Stage) -> None:
+async def test_a_million_tokens_fit_as_text_as_ids_and_as_a_chat(tmp_path: Path) -> None:
+    async with staged(tmp_path) as stage:  # a gateway of its own: the context raises its limits for good
+        await _send_a_million_tokens(stage)
+        await stage.clear()
+
+
+async def _send_a_million_tokens(stage: Stage) -> None:
     engine = await stage.add(context_length=2**20, vocab_size=200_000)
     text = "<|assistant|>" * 1_040_000  # 13 MB
     for path, body in (

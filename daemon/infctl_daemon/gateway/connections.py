@@ -7,6 +7,7 @@ logs it with a traceback: that may be a prompt, and anyone could fill a disk wit
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
@@ -182,6 +183,21 @@ class _Connection(web.RequestHandler):
             begun = Begun(_result(begin(super()._handle_request(*args))))
             begun.begin()  # it waits already: whoever cancels this task cancels the handler
             return begun
+
+    async def finish_response(
+        self, request: web.BaseRequest, resp: web.StreamResponse, start_time: float | None
+    ) -> tuple[web.StreamResponse, bool]:
+        """Also discard the unread rest of a compressed body: aiohttp would inflate it without yielding to the loop."""
+        result = await super().finish_response(request, resp, start_time)
+        rest = request.content
+        if request._message.compression and not rest.is_eof():
+            with contextlib.suppress(TimeoutError, web.RequestPayloadError, ConnectionError):
+                async with asyncio.timeout(self._lingering_time):
+                    async for _ in rest.iter_any():
+                        await asyncio.sleep(0)
+            if not rest.is_eof():
+                self.force_close()
+        return result
 
     def handle_error(
         self,

@@ -88,11 +88,11 @@ async def typed_errors(request: web.Request, handler: Callable[[web.Request], An
 
 async def _read(request: web.Request, parse: Callable[[bytes], T]) -> T:
     """Read a request's body within its limits and parse it. Raises ClientError."""
-    limits = body_limits(request.app[LIMIT], request.app[CORE].fleet.roster().longest)
+    limits = body_limits(request.app[LIMIT], request.app[CORE].fleet.longest_context)
     body = request._read_bytes = await _body(request, limits.size)  # as `read` does, for who asks again
 
     def checked() -> T:
-        check_json(body, limits.values)
+        check_json(body, limits)
         return parse(body)
 
     return await asyncio.to_thread(checked) if len(body) > PARSED_ASIDE else checked()

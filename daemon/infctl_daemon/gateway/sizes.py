@@ -16,8 +16,10 @@ from infctl_daemon.gateway.media import MEDIA_FIELDS
 KIB, MIB = 1024, 1024 * 1024
 MAX_BODY = 8 * MIB
 BYTES_PER_TOKEN = 24  # of a body that fills the context: `\uXXXX` takes six bytes for each letter
+ASSUMED_CONTEXT = 2**20  # until a group was seen, so that a long request is told to retry and not refused
 MAX_VALUES = 1_500_000  # about 40 bytes each once decoded
 MAX_OBJECTS = 300_000  # strings, arrays and objects: up to 200 bytes each once decoded
+MAX_KEYS = 65_536  # of one object with scalar values, such as `logit_bias`
 MAX_DEPTH = 128
 MAX_FIELDS = 256
 MAX_MESSAGES = 32_768
@@ -37,30 +39,33 @@ _LARGE_FIELDS = {
     **dict.fromkeys(("logit_bias", "positional_embed_overrides"), 4 * MIB),
 }
 _BOUND_BY_BODY = frozenset({*MEDIA_FIELDS, "input_embeds"})
-_NOT_STRUCTURE = bytes(set(range(256)) - set(b'"[]{},'))
+_NOT_STRUCTURE = bytes(set(range(256)) - set(b'"[]{},:'))
 _NESTING = dict(zip(b"[{]}", (1, 1, -1, -1), strict=True))
 
 
 class BodyLimits(NamedTuple):
-    """The most bytes (after decompression) and JSON values that a body may have."""
+    """The most bytes (after decompression) and JSON values that a body may have, and numbers in one array."""
 
     size: int
     values: int
+    array: int
 
 
 def body_limits(configured: int | None, context_length: int) -> BodyLimits:
-    """Return limits that admit a prompt of `context_length` tokens. `configured` is `maxBodyBytes`, if set."""
+    """Return limits that admit a prompt of `context_length` tokens (0: not known yet). `configured`: `maxBodyBytes`."""
+    context_length = context_length or ASSUMED_CONTEXT
     size = configured or max(MAX_BODY, BYTES_PER_TOKEN * context_length)
-    return BodyLimits(size, max(MAX_VALUES, context_length + MAX_OBJECTS, (configured or 0) // 6))
+    values = max(MAX_VALUES, context_length + MAX_OBJECTS, (configured or 0) // 6)
+    return BodyLimits(size, values, max(MAX_OBJECTS, context_length))
 
 
 def too_large(what: str) -> ClientError:
     return ClientError(ErrorType.INVALID_REQUEST, f"the body {what}", code="body_too_large", status=413)
 
 
-def check_json(body: bytes, max_values: int) -> None:
+def check_json(body: bytes, limits: BodyLimits) -> None:
     """Refuse JSON that is too deep or has too many values, without decoding it. Raises ClientError."""
-    if len(body) <= MAX_OBJECTS and body.count(b"[") + body.count(b"{") <= MAX_DEPTH:
+    if len(body) <= MAX_KEYS and body.count(b"[") + body.count(b"{") <= MAX_DEPTH:
         return
     marks = body.replace(b"\\\\", b"").replace(b'\\"', b"").translate(None, _NOT_STRUCTURE)
     objects = marks.count(b'"') // 2
@@ -69,9 +74,14 @@ def check_json(body: bytes, max_values: int) -> None:
         objects += marks.count(b"[") + marks.count(b"{")
     if objects > MAX_OBJECTS:
         raise too_large(f"has more than {MAX_OBJECTS} strings, arrays and objects")
-    if marks.count(b",") >= max_values:
-        raise too_large(f"has more than {max_values} values")
-    brackets = marks.translate(None, b",")[: 2 * MAX_OBJECTS]
+    if marks.count(b",") >= limits.values:
+        raise too_large(f"has more than {limits.values} values")
+    if b":," * MAX_KEYS in marks:
+        raise too_large(f"has an object with more than {MAX_KEYS} keys")
+    if b"," * limits.array in marks:
+        message = f"an array has more than {limits.array} entries, which is more than any context holds"
+        raise invalid(message, code="context_length_exceeded")
+    brackets = marks.translate(None, b",:")[: 2 * MAX_OBJECTS]
     if max(accumulate(map(_NESTING.__getitem__, brackets)), default=0) > MAX_DEPTH:
         raise invalid(f"the body is nested deeper than {MAX_DEPTH} levels", code="malformed_json")
 

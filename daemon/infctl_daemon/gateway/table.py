@@ -73,6 +73,7 @@ class Table:
         self.resting: Callable[[], Set[str]] = frozenset
         self._roster: tuple[object, Roster] | None = None  # and what of it changes with time alone
         self.revisions = Revisions()
+        self.longest_context = 0  # ever seen: limits on bodies must not shrink while a group restarts
         self._models: list[str] | None = None
 
     # what routing sees
@@ -261,6 +262,7 @@ class Table:
             self._forget_launch(before.launch)
         self._records[record.group] = self._launches[record.launch] = record
         self._views[record.group] = self._view(record)
+        self.longest_context = max(self.longest_context, record.context_length)
         self.revisions.learn(record.revision, record.legacy_revision, record.tokenizer)
         if until == FOREVER:
             self.doubts.settle(record.launch)
