@@ -187,7 +187,7 @@ class LocalCluster:
                 continue
             state = self.layout.gateway_state
             argv = [*program("infctl-gateway", "infctl_daemon.gateway.main"), *common(process), "--name", name]
-            argv += ["--listen", self._address(process), "--admin", "127.0.0.1:0"]
+            argv += ["--listen", self._address(process), "--admin", "127.0.0.1:0", "--media-url-hosts", ""]
             argv += ["--state-dir", str(state.with_name(state.name + name.removeprefix(GATEWAY)))]
             self.book.spawn(process, argv, self.layout.logs / f"{process}.log")
 
