@@ -14,7 +14,7 @@ from infctl_daemon.engine.identity import Identity
 from infctl_daemon.engine.probe import Parsers
 from infctl_daemon.node import learn as module
 from infctl_daemon.node.endpoint import record
-from infctl_daemon.node.learn import adapters_of, learn_parsers, learn_version
+from infctl_daemon.node.learn import adapters_of, learn_parsers, learn_settings, learn_version
 
 FOUND = Parsers("qwen3", "qwen25")
 
@@ -89,3 +89,13 @@ async def test_a_group_is_called_deterministic_only_with_the_version_that_makes_
     context: Any = SimpleNamespace(node="n", read_api="", advertise="h")
     written = record(context, asked, 1, "ready")
     assert (written.engine_version, written.deterministic) == (version, exact)
+
+
+async def test_an_engine_whose_settings_cannot_be_read_serves_and_shares_no_kv() -> None:
+    async def settings(timeout: float) -> dict[str, Any]:
+        return {}
+
+    asked = launch()
+    asked.name, asked.model, asked.engine.settings = "a-1", None, settings
+    assert await learn_settings(asked, 1.0)
+    assert (asked.token_limit, asked.engine.cache_salt) == (0, "a-1")

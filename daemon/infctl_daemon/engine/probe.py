@@ -152,11 +152,12 @@ class Engine:
         return data
 
     async def settings(self, timeout: float) -> dict[str, Any]:
-        """Return the engine's resolved settings. They may hold its keys: never log or store them. Raises NotReady."""
+        """Return the engine's resolved settings, or {} if it answers with an error. Raises NotReady.
+
+        They may hold its keys: never log or store them.
+        """
         status, data = await self._ask("GET", "/server_info", timeout, fresh=True)
-        if status != 200 or not isinstance(data, dict):
-            raise NotReady(f"/server_info: status {status}")
-        return data
+        return data if status == 200 and isinstance(data, dict) else {}
 
     async def loads(self, timeout: float = 0.5) -> Loads:
         """`/v1/loads`. Raises NotReady: no answer within half a second is a blocked HTTP loop."""

@@ -251,6 +251,8 @@ class Executor:
                 if version and seen >= launch.spec.ranks_per_host:
                     hosts.say(self._context, launch, hosts.LOADED)
                     if not hosts.waiting(self._context, launch) and await learn_settings(launch, SETTINGS_TIMEOUT):
+                        if not launch.token_limit:
+                            self._warn(launch, "launch.warning", "the engine reports no token limit; using config.json")
                         launch.tree.loading = False
                         await launches.record(self._context, launch)
                         await self._warm_up(launch)

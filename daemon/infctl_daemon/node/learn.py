@@ -44,12 +44,17 @@ async def learn_version(launch: Launch) -> None:
 
 
 async def learn_settings(launch: Launch, timeout: float) -> bool:
-    """Set the launch's token limit and cache salt. Return False if the engine did not answer within `timeout`."""
+    """Set the launch's token limit and cache salt. Return False if the engine did not answer within `timeout`.
+
+    An engine that answers with an error can still serve: its limit is then 0, which means that of config.json.
+    """
     assert launch.engine is not None
     await _learn_content(launch)
     try:
         settings = await launch.engine.settings(timeout)
-        if engine_settings.shares_kv(settings):
+        if not settings:
+            launch.engine.cache_salt = launch.name  # it may have shared storage, so let it share with nobody
+        elif engine_settings.shares_kv(settings):
             contents = await asyncio.wait_for(asyncio.to_thread(_contents, launch, settings), max(timeout, 60.0))
             launch.engine.cache_salt = engine_settings.cache_salt(settings, contents)
     except (NotReady, TimeoutError):
