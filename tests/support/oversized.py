@@ -38,13 +38,17 @@ def _noise(size: int) -> str:
     return base64.b64encode(random.Random(0).randbytes(size * 3 // 4)).decode()
 
 
+def _words(count: int) -> str:
+    return " ".join(random.Random(0).choices([*TEXT.split(), "a", "worker", "and", "stream", "never"], k=count))
+
+
 def _bias(count: int) -> dict[str, int]:
     return dict.fromkeys(map(str, range(count)), 1)
 
 
 OVERSIZED: dict[str, tuple[str, Callable[[], bytes], str]] = {
     "message of 8 MB": (CHAT, lambda: _chat(messages=[user(TEXT * 500_000)]), CONTEXT),
-    "message of 1 MB": (CHAT, lambda: _chat(messages=[user(TEXT * 62_500)]), CONTEXT),
+    "180,000 random words": (CHAT, lambda: _chat(messages=[user(_words(180_000))]), CONTEXT),
     "message with an emoji": (CHAT, lambda: _chat(messages=[user("x"), user(TEXT * 500_000 + "😀")]), CONTEXT),
     "30,000 messages": (CHAT, lambda: _chat(messages=[user(TEXT * 10)] * 30_000), CONTEXT),
     "40,000 messages": (CHAT, lambda: _chat(messages=[user("")] * 40_000), FIELD),
