@@ -58,14 +58,14 @@ async def begin(
 
 
 async def begin_elsewhere(stage: Stage, engine: Engine, **fields: Any) -> tuple[Seen, asyncio.Task[Seen]]:
-    """As `begin`, at a second gateway."""
+    """As `begin` without a token, at a second gateway."""
     url, admin = await stage.cluster.spawn_gateway("gw2", "gw2", stage.command)
 
     async def routes() -> bool:
         return engine.record.launch in (await stage.cluster.get(admin + "/v1/status"))["routable"]
 
     await until(routes, 10, "the second gateway routes")
-    return await begin(stage, engine, 3, url, **fields)
+    return await begin(stage, engine, 0, url, **fields)
 
 
 async def kill_second_gateway(stage: Stage, task: asyncio.Task[Seen]) -> None:
@@ -138,12 +138,16 @@ async def test_a_stream_without_tokens_changes_its_variant_and_one_with_tokens_w
 
 
 async def test_a_takeover_keeps_variant_and_salt(stage: Stage) -> None:
-    other, own = await stage.add(), await stage.add(stage.reversed, revision="new", cache_salt="weights")
-    seen, task = await begin_elsewhere(stage, own, cache_salt="tenant")
+    lost, own = await stage.add(), await stage.add(stage.reversed, revision="new", cache_salt="weights")
+    seen, task = await begin_elsewhere(stage, lost, cache_salt="tenant")
+    own.hold(3)
+    await stage.kill(lost)  # before its first token, so the stored prompt has to change too
+    await until(lambda: len(seen.ids) == 3, 10, "it runs on the other variant")
+    other = await stage.add()
     await kill_second_gateway(stage, task)
     own.flowing.set()
     await come_back(stage.cluster.url, seen)
-    assert (seen.text, seen.error, other.generated) == (WORD * 10, None, [])
+    assert (seen.text, seen.error, other.generated) == (WORD * 10, None, []) and readable(own)
     first, second = own.generated
     assert first["cache_salt"] == second["cache_salt"] != "weights"
 
