@@ -29,5 +29,6 @@ async def wait_for_stopped_rank(launch: Launch, interval: float) -> str:
     loop, stopped = asyncio.get_running_loop(), Stopped()
     while not (evidence := stopped.evidence(loop.time())):
         await beat(interval)
-        stopped = stopped.seen(stopped_ranks(launch), loop.time())
+        if launch.checked:  # until it has loaded, the load deadline applies
+            stopped = stopped.seen(stopped_ranks(launch), loop.time())
     return evidence
