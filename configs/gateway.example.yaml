@@ -60,7 +60,7 @@ connections:                        # of clients; all of these are the defaults
   mostPerAddress: 0                 # 0: as many
 
 limits:
-  stallSeconds: 2                   # no token for this long, and an unmoved heartbeat: frozen
+  stallSeconds: 2                   # no token for this long, and an unmoved heartbeat: stalled
   requestDeadlineSeconds: 600
   detachGraceSeconds: 15            # not longer than resumeWindow
   resumeWindowSeconds: 120
