@@ -3,9 +3,12 @@
 import asyncio
 import json
 import time
+from pathlib import Path
 
 import httpx
+from tokenizers import Tokenizer
 
+from infctl_daemon.engine.sim.model import write_model
 from tests.conformance.sims import BODY, GREEDY, Sim, Start
 
 
@@ -58,3 +61,12 @@ async def test_several_tokens_a_turn_are_frames_of_their_own(start_sim: Start):
         frames[engine.url] = [json.loads(line[6:])["output_ids"] for line in lines if line.startswith("data: {")]
     assert frames[sim.url] == frames[plain.url]
     assert len(frames[sim.url]) == 23
+
+
+def test_truncation_in_the_tokenizer_file_does_not_shorten_a_prompt(start_sim: Start, tmp_path: Path):
+    write_model(tmp_path)
+    tokenizer = Tokenizer.from_file(str(tmp_path / "tokenizer.json"))
+    tokenizer.enable_truncation(4)
+    tokenizer.save(str(tmp_path / "tokenizer.json"))
+    sim = start_sim("--model-path", str(tmp_path))
+    assert httpx.post(sim.url + "/tokenize", json={"prompt": " the" * 10}, timeout=20).json()["count"] == 10

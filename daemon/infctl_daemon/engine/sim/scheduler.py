@@ -14,6 +14,7 @@ from collections import deque
 from pathlib import Path
 from typing import Any
 
+from infctl_daemon.engine import digests
 from infctl_daemon.engine.sim.argv import Options
 from infctl_daemon.engine.sim.board import Board, Loads
 from infctl_daemon.engine.sim.kv import Memory, to_retract
@@ -45,7 +46,7 @@ class Scheduler:
         self._vocab = Vocabulary(folder)
         self._tokenizer_path = str(folder / "tokenizer.json")
         self._tokenizer: Any = None
-        start = origin(options.random_seed, options.weight_version)
+        start = origin(options.random_seed, _weights_name(folder, options.weight_version))
         self._memory = Memory(options.max_total_tokens, start, keep=options.radix_cache)
         self._waiting: deque[Request] = deque()
         self._running: list[Request] = []
@@ -316,3 +317,8 @@ class Scheduler:
             self._running = [s for s in self._running if id(s) not in gone]
             for sequence in done:
                 self._memory.remember(sequence)
+
+
+def _weights_name(folder: Path, weight_version: str) -> str:
+    """Return what selects the simulated weights. Both revisions of the same files select the same ones."""
+    return digests.legacy_revision(folder) if weight_version == digests.content_revision(folder) else weight_version

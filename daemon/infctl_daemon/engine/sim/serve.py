@@ -66,6 +66,8 @@ class Main:
         options = self.options
         vocab = Vocabulary(Path(options.model_path))
         tokenizer = Tokenizer.from_file(str(Path(options.model_path) / "tokenizer.json"))
+        tokenizer.no_truncation()  # SGLang ignores both settings of tokenizer.json
+        tokenizer.no_padding()
         loop = asyncio.get_running_loop()
         self._spawn(loop.create_task(self._relay()))
         await self.engine.ready.wait()
