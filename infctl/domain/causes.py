@@ -13,7 +13,7 @@ from enum import StrEnum
 
 
 class Kind(StrEnum):
-    """The classes of evidence (R6), and the two kinds of ends that are no evidence of a fault in service."""
+    """Where a fault showed, and the two kinds of exit that are no fault of a serving engine."""
 
     PROCESS = "process"
     PROGRESS = "progress"
@@ -199,9 +199,9 @@ def named(word: str) -> Cause:
 
 @dataclass(frozen=True, slots=True)
 class Evidence:
-    """What was seen of one end or of one doubt. `exit_code` is 0…255, or minus the signal; None where nobody knows.
+    """What was seen when a launch ended. `exit_code` is 0…255, or minus the signal; None where nobody knows.
 
-    `output`: the engine's last lines; `oom_kills`: those of its cgroup since it began; `bad`: classes of evidence.
+    `output`: the engine's last lines; `oom_kills`: those of its cgroup since it began.
     """
 
     ordered: Cause | None = None
@@ -213,11 +213,6 @@ class Evidence:
     xid: int | None = None
     start_reason: str = ""
     start_failed: bool = False
-    wrong_answer: bool = False
-    shed: bool = False
-    timed_out: bool = False
-    cut: bool = False
-    bad: frozenset[Kind] = frozenset()
 
 
 def argument_error(seen: Evidence) -> str:
@@ -230,7 +225,7 @@ def argument_error(seen: Evidence) -> str:
 
 
 def classify(seen: Evidence) -> Cause:
-    """The most definite cause that the evidence carries: an order, then what is known, then what is only noticed."""
+    """Return the most definite cause that the evidence supports."""
     if seen.ordered is not None:
         return seen.ordered
     if seen.xid is not None:
@@ -244,16 +239,4 @@ def classify(seen: Evidence) -> Cause:
         if any(words in said for words in _DEVICE_FULL):
             return Cause.DEVICE_OUT_OF_MEMORY
         return Cause.ARGUMENTS_REFUSED if seen.starting and argument_error(seen) else Cause.CRASH
-    if seen.wrong_answer:
-        return Cause.CANARY_FAILED
-    if len(seen.bad) >= 2:
-        if Kind.PROGRESS in seen.bad:
-            return Cause.HANG
-        return Cause.HOST_LOST if Kind.MEMBERSHIP in seen.bad else Cause.TIMEOUT
-    if seen.shed:
-        return Cause.OVERLOADED
-    if seen.cut:
-        return Cause.CONNECTION_CUT
-    if seen.timed_out or seen.bad:
-        return Cause.TIMEOUT
     return Cause.OTHER

@@ -20,10 +20,9 @@ class Role(StrEnum):
 
 
 class EndpointState(StrEnum):
-    """Which endpoint gets new work; the streams that any of them has go on.
+    """Which endpoint gets new requests.
 
-    One class of evidence (R6) makes it suspect, where it seems to stand still and may only be busy: the last resort.
-    Or it makes it unfit, where what it gives is no good: it gets nothing.
+    A suspect one is stalled and may only be busy, so it is its pool's last resort (R6). An unfit one gets none.
     """
 
     READY = "ready"

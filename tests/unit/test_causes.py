@@ -49,12 +49,6 @@ def test_every_cause_has_its_traits() -> None:
         (Evidence(start_failed=True, start_reason="ModelMissing"), Cause.MODEL_MISSING),
         (Evidence(start_failed=True, start_reason="WrongRevision"), Cause.WEIGHTS_WRONG),
         (Evidence(start_failed=True, start_reason="InvalidConfig"), Cause.ARGUMENTS_REFUSED),
-        (Evidence(wrong_answer=True, shed=True), Cause.CANARY_FAILED),
-        (Evidence(bad=frozenset({Kind.PROGRESS, Kind.DATA_PATH})), Cause.HANG),
-        (Evidence(bad=frozenset({Kind.DATA_PATH})), Cause.TIMEOUT),
-        (Evidence(shed=True, timed_out=True), Cause.OVERLOADED),
-        (Evidence(cut=True), Cause.CONNECTION_CUT),
-        (Evidence(timed_out=True), Cause.TIMEOUT),
         (Evidence(), Cause.OTHER),
     ],
 )
@@ -89,11 +83,6 @@ EVIDENCE = st.builds(
     xid=st.none() | st.integers(0, 200),
     start_reason=st.sampled_from(["", "PortTaken", "?"]),
     start_failed=st.booleans(),
-    wrong_answer=st.booleans(),
-    shed=st.booleans(),
-    timed_out=st.booleans(),
-    cut=st.booleans(),
-    bad=st.frozensets(st.sampled_from(Kind)),
 )
 
 
