@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import signal
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -66,6 +67,8 @@ async def test_a_draining_group_in_doubt_stays_draining_and_is_not_ready_when_it
             await until(lambda: reason_is(cluster, Reason.STANDS_STILL), 60, "its health is in doubt")
             assert await state_is(cluster, "draining"), "no doubt takes that back"
             assert await cluster.faults() == [] and not draining.done()
+            _, page, _ = await cluster.cli("describe", "group/a")
+            assert re.search(r"Stalled +the launch is ended in 4m\d\ds unless it recovers", page), page
 
             code, out, err = await cluster.cli("undrain", "group/a")
             assert (code, out) == (0, "group/a undrained\n"), err

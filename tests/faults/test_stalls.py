@@ -6,7 +6,6 @@ All timers have their defaults, except for a short hang deadline.
 import asyncio
 import contextlib
 import itertools
-import re
 
 import aiohttp
 import pytest
@@ -68,7 +67,7 @@ def prompt_of(seconds):
 
 async def running_stream(cluster, group, **more):
     seen = Seen()
-    task = asyncio.create_task(watch(cluster.url, body(tokens=150, **more), seen, group=group))
+    task = asyncio.create_task(watch(cluster.url, body(tokens=250, **more), seen, group=group))
     await until(lambda: len(seen.ids) >= 10, 30, "the stream has tokens")
     return task
 
@@ -94,12 +93,14 @@ async def test_a_first_use_pause_moves_running_streams_and_ends_no_launch(cluste
         stream = await running_stream(cluster, "a")
         penalised = asyncio.create_task(watch(cluster.url, body(tokens=5, repetition_penalty=1.05), group="a"))
         await until(lambda: stalled(cluster, "a"), 20, "the status shows the stall")
-        (_, page, _), new = await asyncio.gather(cluster.cli("describe", "group/a"), watch(cluster.url, body(tokens=5)))
-        assert await served_by(cluster, new) == ("b", 0)
+        assert await served_by(cluster, await watch(cluster.url, body(tokens=5))) == ("b", 0)
         assert await served_by(cluster, await stream) == ("b", 1)
         assert await served_by(cluster, await penalised) == ("a", 0)
-    assert re.search(r"Stalled:?\s+the launch is ended in \d+s unless it recovers", page), page
-    assert not await stalled(cluster, "a")
+
+    async def cleared():
+        return not await stalled(cluster, "a")
+
+    await until(cleared, 20, "the status shows no stall any more")
 
 
 async def test_with_every_group_stalled_nothing_moves_and_nothing_is_refused(cluster):

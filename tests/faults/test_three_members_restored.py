@@ -86,7 +86,7 @@ async def _restored(binary: EtcdBinary, folder: Path, token: str) -> None:
             await store.put(f"w/{n}", b"old")
         snapshot = folder / "snapshot"
         await asyncio.to_thread(etcdctl, "--endpoints", etcds.endpoints[0], "snapshot", "save", str(snapshot))
-        keeper = LeaseKeeper(store, 3)
+        keeper = LeaseKeeper(store, 10)  # it must not run out on a busy machine before the restore
         await keeper.start()
         for n in range(20):
             last = await store.put("w/lease" if n == 10 else f"w/{n}", b"new", lease=keeper.lease_id if n == 10 else 0)

@@ -94,8 +94,8 @@ async def test_while_the_store_is_away_values_wait_and_then_go_out():
         journal.put("/k", b"2", lambda: lease.id)
         assert journal.lag == 1
         store.unavailable = False
-        await until(lambda: journal.lag == 0, 20, "everything written")
-    assert journal.available and (await store.get("/k")).value == b"2"
+        await until(lambda: journal.lag == 0 and journal.available, 20, "everything written")
+    assert (await store.get("/k")).value == b"2"
 
 
 async def test_a_value_without_a_lease_waits_and_does_not_hold_up_others():

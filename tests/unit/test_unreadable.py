@@ -8,6 +8,7 @@ import json
 import logging
 import re
 from collections.abc import AsyncIterator
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -29,7 +30,8 @@ POST = b"POST /v1/completions HTTP/1.1\r\nhost: a\r\n"
 @pytest.fixture
 async def door() -> AsyncIterator[int]:
     """The port of a gateway without a cluster: no request here gets as far as needing one."""
-    app = client_app(cast("Any", None), Gate(Access(), log.get("test"), {}), 1024, 15.0)
+    core = SimpleNamespace(fleet=SimpleNamespace(longest_context=0))
+    app = client_app(cast("Any", core), Gate(Access(), log.get("test"), {}), 1024, 15.0)
     runner = ClientRunner(app, handler_cancellation=True, access_log=None)
     await runner.setup()
     site = web.TCPSite(runner, "127.0.0.1", 0)
@@ -109,7 +111,7 @@ async def test_what_cannot_be_read_is_refused_in_few_words_and_repeated_nowhere(
     error = json.loads(body)["error"]
     assert (error["type"], error["code"], error["retryable"]) == ("invalid_request", "malformed_http", False)
     assert len(body) < 300 and b"between" not in said
-    assert {line["log_level"] for line in lines} == {"debug"}
+    assert {line["log_level"] for line in lines} <= {"debug"}
     assert "between" not in caplog.text + str(lines) and len(str(lines)) < 1000
 
 

@@ -231,7 +231,7 @@ def _advise(
         )
     if status.phase in WAITS_FOR_HOSTS and name not in look.snapshot.holds:
         hosts.advise(page, name, parts)
-    if suspected:
+    if suspected and not status.kill_at:
         page.step("A gateway lost this launch on the data path, and its daemon has not confirmed a fault: is the way "
                   "between them whole?", *follow)  # fmt: skip
     pool = look.snapshot.pools.get(spec.pool)
