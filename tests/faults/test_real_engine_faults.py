@@ -29,6 +29,7 @@ from infctl.store.codec import decode, encode
 from infctl.store.records import EndpointRecord, FaultNotice, Secret, StreamRecord
 from infctl_daemon.proc import ended, ports
 from infctl_daemon.proc.kill import STUCK_AFTER
+from tests.conformance.engines import other_architectures
 from tests.support import exits_quietly
 from tests.support.cluster import Cluster, running
 from tests.support.freezer import Freezer, a_freezer, freezers
@@ -67,7 +68,8 @@ async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clus
         "modelPath": engine.model_path,
         "maxRunning": engine.max_running,
         "maxQueued": engine.max_queued,
-        "env": {**engine.env, "PYTHONPATH": str(quiet)},
+        "env": {**engine.env, "PYTHONPATH": str(quiet), "SGLANG_DISABLED_MODEL_ARCHS": other_architectures()},
+        "health": {"warmup": False},  # minutes for each relaunch of two ranks on two cores; test_real_model has it
         "drain": {"handOverSeconds": 0.1},  # while the stream still runs, on a fast machine as well
     }
     # it loads for a minute before it binds its port: not one of those that other daemons here choose meanwhile
