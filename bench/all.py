@@ -1,8 +1,9 @@
-"""Every measurement once, as short as it gets, several beside each other: whether they still run, not how fast.
+"""Smoke test: runs every benchmark once with `--quick`, several at a time.
 
-`python -m bench.run all --quick`. Only what no slowness explains makes it fail: a bench that does not fit the code any
-more. Figures never do: beside each other they mean nothing. What gave up waiting, or has not ended when the time is
-over, is told and no failure either.
+`python -m bench.run all`
+
+It fails only on errors that a slow machine cannot cause, such as an ImportError. Timeouts are reported but do not fail
+it, and the figures are ignored.
 """
 
 from __future__ import annotations
@@ -19,33 +20,33 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from bench.envelope import envelope
+from bench.report import make_report
 
 SECONDS = 90.0
 AT_ONCE = 3
-TAIL = 2000  # characters of what a bench said last
-# the shortest first, so that most of them have their turn on a slow machine, too
+TAIL = 2000  # characters of stderr to report
+# shortest first, so that most of them run even on a slow machine
 EACH = ("frames", "gateway", "sim_frames", "start", "bursts", "cli", "journal", "metrics", "scale", "gpu",
         "takeover", "streams", "recovery --only ranks", "recovery --only crowd", "targets",
-        "overload", "oversized", "noded", "tui", "store")  # fmt: skip
-SAID = re.compile(r"^[\w.]*(Error|Exception|Interrupt)\b")  # the last line of a traceback
-# what is wrong with a program; but something that is missing (None) may just not have come in time
+        "overload", "routing", "oversized", "noded", "tui", "store", "serve")  # fmt: skip
+EXCEPTION = re.compile(r"^[\w.]*(Error|Exception|Interrupt)\b")  # the last line of a traceback
+# errors that indicate a bug, unless they are about None, which may be a result that came too late
 BUGS = ("ImportError", "ModuleNotFoundError", "SyntaxError", "NameError", "UnboundLocalError", "AttributeError",
         "TypeError")  # fmt: skip
 
 
 async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
-    """`quick` is how it always is."""
+    """Run all benchmarks, always in quick mode."""
     until = time.monotonic() + SECONDS
     places = asyncio.Semaphore(AT_ONCE)
     found = await asyncio.gather(*(_one(name, places, until) for name in EACH))
-    return envelope(dict(zip(EACH, found, strict=True)), ["infctl"])
+    return make_report(dict(zip(EACH, found, strict=True)), ["infctl"])
 
 
 async def _one(name: str, places: asyncio.Semaphore, until: float) -> dict[str, Any]:
     async with places:
         if time.monotonic() > until:
-            importlib.import_module(f"bench.{name.split()[0]}")  # that much is always looked at
+            importlib.import_module(f"bench.{name.split()[0]}")  # at least check that it imports
             return {"state": "no time left"}
         began = time.monotonic()
         command = (sys.executable, "-m", "bench.run", *name.split(), "--quick", "--json")
@@ -63,22 +64,22 @@ async def _one(name: str, places: asyncio.Semaphore, until: float) -> dict[str, 
 
 
 async def _stop(process: asyncio.subprocess.Process) -> None:
-    """As Ctrl-C does, so that it ends what it has started."""
+    """Send SIGINT, so that the benchmark stops the processes it started."""
     with contextlib.suppress(ProcessLookupError):
         os.kill(process.pid, signal.SIGINT)
     try:
-        await asyncio.wait_for(process.communicate(), 60.0)  # a whole cluster, beside others
+        await asyncio.wait_for(process.communicate(), 60.0)  # stopping a cluster is slow under load
     except TimeoutError:
         process.kill()
         await process.wait()
 
 
 def judge(code: int, out: bytes, told: bytes) -> dict[str, Any]:
-    """What became of one bench: `state` is ok, broken or gave up, `why` what it said last."""
+    """Classify one run: `state` is "ok", "broken" or "gave up", and `why` is the tail of its stderr."""
     if not code and out.strip():
         return {"state": "ok"}
     text = told.decode(errors="replace")
-    said = [line for line in (raw.lstrip(" |") for raw in text.splitlines()) if SAID.match(line)]
+    said = [line for line in (raw.lstrip(" |") for raw in text.splitlines()) if EXCEPTION.match(line)]
     bug = bool(said) and said[-1].startswith(BUGS) and "NoneType" not in said[-1]
     return {"state": "broken" if bug else "gave up", "why": text[-TAIL:]}
 

@@ -1,8 +1,7 @@
-"""Clients of any router that note when frames came: N streams in a process of their own, bytes are counted, not read.
+"""A client process for any router that opens N streams and records when frames arrive, without parsing them.
 
-It prints `open` once each stream has `--frames`. Then a line on stdin says when a worker was hurt (monotonic seconds)
-and how long to wait for the streams at most; once all of them went on, or are cut, it prints one JSON object.
-`Arrivals` is its handle, `pause` what a stream stood still around the fault.
+It prints `open` once every stream has `--frames` frames, then reads the time of the fault (monotonic seconds) and a
+timeout from stdin. When all streams have resumed or closed, or the timeout expires, it prints the results as JSON.
 """
 
 from __future__ import annotations
@@ -18,11 +17,11 @@ from typing import Any
 
 FRAME = b"data: {"
 TOGETHER = 100  # new requests at once
-MORE = 15  # frames behind the fault: the streams have gone on
+MORE = 15  # frames after the fault that show a stream has resumed
 
 
 class Arrivals:
-    """The process of the clients."""
+    """A handle on the client process."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self._process = process
@@ -38,7 +37,7 @@ class Arrivals:
         frames: int,
         prompt: int = 64,
     ) -> Arrivals:
-        """Raises TimeoutError where the streams do not begin."""
+        """Start the clients and wait until their streams flow. Raises TimeoutError."""
         words = ["--port", str(port), "--streams", str(streams), "--frames", str(frames), "--prompt", str(prompt)]
         words += ["--body", json.dumps(body), "--headers", json.dumps(headers)]
         pipe = asyncio.subprocess.PIPE
@@ -49,15 +48,15 @@ class Arrivals:
             async with asyncio.timeout(90):
                 assert process.stdout is not None
                 if await process.stdout.readline() != b"open\n":
-                    raise RuntimeError("the clients ended before their streams began")
+                    raise RuntimeError("the client process exited before its streams started")
         except BaseException:
             await clients.close()
             raise
         return clients
 
-    async def hurt(self, at: float, patience: float) -> list[dict[str, Any]]:
-        """Of each stream: `sent`, `times` (monotonic seconds) and whether it was `cut`."""
-        out, _ = await self._process.communicate(f"{at!r} {patience}\n".encode())
+    async def after_fault(self, at: float, timeout_s: float) -> list[dict[str, Any]]:
+        """Report the fault's time; return each stream's `sent`, `times` (monotonic seconds) and `cut`."""
+        out, _ = await self._process.communicate(f"{at!r} {timeout_s}\n".encode())
         found: list[dict[str, Any]] = json.loads(out)
         return found
 
@@ -67,20 +66,20 @@ class Arrivals:
             await self._process.wait()
 
 
-def pause(times: Sequence[float], hurt_at: float) -> float | None:
-    """Seconds that a stream stood still around `hurt_at`, less its usual step; None: it never went on.
+def pause(times: Sequence[float], fault_at: float) -> float | None:
+    """Return a stream's gap at the fault in seconds, minus its median ITL, or None if it never resumed.
 
-    What was under way still arrives, so the pause may begin a moment later.
+    Frames in flight still arrive, so the gap may start slightly after the fault.
     """
-    if sum(at > hurt_at for at in times) < MORE:
+    if sum(at > fault_at for at in times) < MORE:
         return None
-    steps = sorted(b - a for a, b in pairwise(times) if b <= hurt_at)
+    steps = sorted(b - a for a, b in pairwise(times) if b <= fault_at)
     usual = steps[len(steps) // 2]
-    return max(b - a for a, b in pairwise(times) if b > hurt_at and a <= hurt_at + 2 * usual) - usual
+    return max(b - a for a, b in pairwise(times) if b > fault_at and a <= fault_at + 2 * usual) - usual
 
 
 class Reader(asyncio.Protocol):
-    """`times` has one for each read that brought frames."""
+    """One stream. `times` has an entry for each read that contained frames."""
 
     def __init__(self, request: bytes) -> None:
         self.request = request
@@ -102,12 +101,12 @@ class Reader(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self.lost = True
 
-    def went_on(self, since: float) -> bool:
+    def resumed(self, since: float) -> bool:
         return self.lost or (len(self.times) > MORE and self.times[-MORE] > since)
 
 
 def request(args: argparse.Namespace, number: int) -> bytes:
-    """A prompt of its own for each, so that no cache has it."""
+    """Build a request with a unique prompt, to avoid prefix cache hits."""
     prompt = [300 + number % 200, 300 + number // 200, *(300 + n * 7 % 200 for n in range(args.prompt - 2))]
     raw = json.dumps({**json.loads(args.body), "prompt": prompt}).encode()
     head = "".join(f"{name}: {value}\r\n" for name, value in json.loads(args.headers).items())
@@ -129,9 +128,9 @@ async def serve(args: argparse.Namespace) -> None:
     while any(len(reader.times) < args.frames and not reader.lost for reader in readers):  # noqa: ASYNC110
         await asyncio.sleep(0.02)
     print("open", flush=True)
-    hurt_at, patience = map(float, (await loop.run_in_executor(None, sys.stdin.readline)).split())
-    until = hurt_at + patience
-    while time.monotonic() < until and not all(one.went_on(hurt_at) for one in readers):  # noqa: ASYNC110
+    fault_at, timeout_s = map(float, (await loop.run_in_executor(None, sys.stdin.readline)).split())
+    until = fault_at + timeout_s
+    while time.monotonic() < until and not all(one.resumed(fault_at) for one in readers):  # noqa: ASYNC110
         await asyncio.sleep(0.05)
     found = [{"sent": one.sent, "times": one.times, "cut": one.lost and b"[DONE]" not in one.tail} for one in readers]
     print(json.dumps(found))
@@ -141,8 +140,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     for name in ("--port", "--streams", "--frames", "--prompt"):
         parser.add_argument(name, type=int, required=True)
-    parser.add_argument("--body", required=True, help="JSON, without the prompt")
-    parser.add_argument("--headers", required=True, help="JSON")
+    parser.add_argument("--body", required=True, help="request body as JSON, without the prompt")
+    parser.add_argument("--headers", required=True, help="request headers as JSON")
     asyncio.run(serve(parser.parse_args()))
 
 

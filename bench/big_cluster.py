@@ -1,5 +1,6 @@
-"""Records of a large cluster as its daemons and gateways write them: 1,000 nodes with eight GPUs each, a group on each,
-20,000 running streams, ten gateways, and the events of some minutes. `Size` says how much of it.
+"""Generates the etcd records of a large cluster, as its daemons and gateways would write them.
+
+By default: 1,000 nodes with eight GPUs and one group each, 20,000 running streams, ten gateways and 2,000 events.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ def everything(k: Keys, size: Size) -> Iterator[tuple[str, Record]]:
 
 
 def node(k: Keys, n: int) -> Iterator[tuple[str, Record]]:
-    """A host, and the group that has all of its GPUs."""
+    """Yield the records of one node and of the group that uses all its GPUs."""
     name, group, at = f"n{n:04}", f"g{n:04}", now_text()
     lease = NodeLease(node=name, boot_id="b" * 36, incarnation="i" * 16, address="http://10.0.0.1:8070", started_at=at)
     yield k.node_lease(name), lease
@@ -95,7 +96,7 @@ def launch_of(n: int) -> str:
 
 
 def node_status(k: Keys, n: int, turn: int = 0) -> tuple[str, Record]:
-    """`turn`: a GPU of it looks otherwise each time."""
+    """Build a node's status. One GPU is degraded for each odd `turn`."""
     name, at = f"n{n:04}", now_text()
     gpus = []
     for index in range(GPUS):
@@ -123,7 +124,7 @@ def node_status(k: Keys, n: int, turn: int = 0) -> tuple[str, Record]:
 
 def group_status(k: Keys, n: int, turn: int = 0) -> tuple[str, Record]:
     group, at = f"g{n:04}", now_text()
-    conditions = [Condition(type=t, status="True", reason="Answers", message="as it should be", since=at)
+    conditions = [Condition(type=t, status="True", reason="Answers", message="the check passed", since=at)
                   for t in ("Live", "Progressing", "ModelServed", "AnswersRight", "Ready")]  # fmt: skip
     status = GroupStatus(group=group, node=f"n{n:04}", phase="ready", generation=3, launch=launch_of(n), pid=4000 + n,
                          processes=GPUS + 3, restarts=turn, conditions=conditions, updated_at=at)  # fmt: skip
@@ -131,7 +132,7 @@ def group_status(k: Keys, n: int, turn: int = 0) -> tuple[str, Record]:
 
 
 def gateway(k: Keys, n: int, size: Size, turn: int = 0) -> tuple[str, Record]:
-    """It has streams on every group."""
+    """Build the record of a gateway that has streams on every group."""
     name, at = f"gw{n}", now_text()
     each = max(1, size.streams // max(1, size.gateways * size.nodes))
     loads = {
@@ -148,7 +149,7 @@ def gateway(k: Keys, n: int, size: Size, turn: int = 0) -> tuple[str, Record]:
 
 
 def stream(k: Keys, n: int, size: Size, turn: int = 0) -> tuple[str, Record]:
-    """`turn`: how often its record was written anew."""
+    """Build a stream's record after `turn` migrations."""
     made = stream_record(n, now_text())
     group = n % size.nodes
     changed = {
@@ -164,6 +165,6 @@ def stream(k: Keys, n: int, size: Size, turn: int = 0) -> tuple[str, Record]:
 
 def event(k: Keys, n: int) -> tuple[str, Record]:
     moved = EventRecord(at=now_text(), kind="stream.resumed", subject=f"stream/r{n:026}", actor=f"gateway/gw{n % 10}",
-                        reason="process-exited", fault_id="f1", message="goes on elsewhere",
+                        reason="process-exited", fault_id="f1", message="stream resumed",
                         fields={"frozen_ms": 80 + n % 40, "replayed_tokens": 900})  # fmt: skip
     return k.event(f"e{n:08}"), moved

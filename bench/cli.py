@@ -1,7 +1,7 @@
-"""The command line against 20,000 running streams in etcd: time and memory of the whole process.
+"""Measures the time and memory of CLI commands with 20,000 running streams in etcd.
 
-Records only, of the size that gateways write. `cpu_ms` is what a busy machine hardly changes; `rss_mb` is the largest
-resident size. Output goes to a file.
+The streams are only records, of realistic size. `cpu_ms` barely depends on machine load; `rss_mb` is the peak resident
+size. The commands' output goes to a file.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from bench.envelope import envelope, spread
+from bench.report import make_report, spread
 from infctl.adapters.etcd import EtcdStore
 from infctl.adapters.etcd_server import EmbeddedEtcd
 from infctl.ports.store import Put
@@ -23,7 +23,6 @@ from infctl.store.keys import Keys
 from infctl.store.records import StreamRecord
 from infctl.store.stamp import now_text
 
-NAME = "cli"
 STREAMS = 20_000
 AT_ONCE = 100
 COMMANDS = {
@@ -45,7 +44,7 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
                        for name, words in COMMANDS.items()}  # fmt: skip
         finally:
             await etcd.stop()
-    return envelope(results, ["infctl"])
+    return make_report(results, ["infctl"])
 
 
 async def fill(endpoint: str) -> None:
@@ -60,7 +59,7 @@ async def fill(endpoint: str) -> None:
 
 
 def record(number: int, at: str) -> StreamRecord:
-    """One as a gateway writes it at the first token."""
+    """Build a stream record as a gateway writes it at the first token."""
     stream = f"r{number:026d}".translate(str.maketrans("0189", "abcd"))
     group = f"g{number % 40:02}"
     return StreamRecord(
@@ -102,7 +101,7 @@ def measure(root: Path, endpoint: str, words: tuple[str, ...], rounds: int) -> d
             times.append((time.monotonic() - began) * 1000.0)
         process.returncode = os.waitstatus_to_exitcode(status)
         if process.returncode:
-            raise RuntimeError(f"infctl {' '.join(words)} ended with {process.returncode}")
+            raise RuntimeError(f"infctl {' '.join(words)} exited with {process.returncode}")
         cpu.append((used.ru_utime + used.ru_stime) * 1000.0)
         sizes.append(used.ru_maxrss / 1024.0)
     return {"wall_ms": spread(times), "cpu_ms": spread(cpu), "rss_mb": round(max(sizes), 1)}

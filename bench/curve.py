@@ -1,4 +1,4 @@
-"""Curves of a recovery: how many streams are back at each moment, and how many tokens are being prefilled again."""
+"""Recovery curves: the number of resumed streams and of tokens in prefill, over time."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ WIDTH = 40
 
 
 class Replay(NamedTuple):
-    """Of one stream, in seconds since the fault."""
+    """One stream's replay. Times are seconds since the fault."""
 
     sent: float
     back: float
@@ -25,7 +25,7 @@ class Point(NamedTuple):
 
 
 def curve(replays: Sequence[Replay], points: int = POINTS) -> list[Point]:
-    """At moments evenly spread from the fault to the last stream's return."""
+    """Sample the recovery at even intervals, from the fault until the last stream resumes."""
     last = max((one.back for one in replays), default=0.0)
     found = []
     for n in range(points + 1):
@@ -37,10 +37,10 @@ def curve(replays: Sequence[Replay], points: int = POINTS) -> list[Point]:
 
 
 def drawn(points: Sequence[Sequence[float]]) -> list[str]:
-    """A line for each point: a bar of the streams that are back (`#`) and one of the tokens in prefill (`=`)."""
+    """Draw one line per point, with bars for resumed streams (`#`) and tokens in prefill (`=`)."""
     most = max((point[1] for point in points), default=0) or 1
     tokens = max((point[3] for point in points), default=0) or 1
-    lines = [f"{'seconds':>8}  {'streams back':{WIDTH + 7}}  tokens in prefill"]
+    lines = [f"{'seconds':>8}  {'streams resumed':{WIDTH + 7}}  tokens in prefill"]
     for seconds, back, _, flying in points:
         bars = "#" * round(WIDTH * back / most), "=" * round(WIDTH * flying / tokens)
         lines.append(f"{seconds:8.2f}  {bars[0]:{WIDTH}} {back:6.0f}  {bars[1]:{WIDTH}} {flying:7.0f}")

@@ -1,7 +1,7 @@
-"""Dynamo with migration on and workers that come and go: its frontend, and mockers of one process each.
+"""Runs Dynamo with request migration enabled: its frontend, and mock workers that can be added and removed.
 
-Nothing tells its frontend on which worker a stream is to be. So streams are opened while there is one worker, and the
-next one comes when they run.
+Dynamo's frontend cannot pin a stream to a worker. So streams are opened while there is only one worker, and the second
+is added afterwards.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from bench import peers
 from infctl.adapters.free_port import free_ports
 
 MIGRATIONS = 3
-PATIENCE = 60.0
-SETTLE = 1.5  # seconds: a process that has just started is still busy with itself
-WARM = 6  # requests, which its frontend deals out to both in turn
+TIMEOUT = 60.0
+SETTLE = 1.5  # seconds for a new worker to finish initialising
+WARM = 6  # warm-up requests, which the frontend distributes round-robin
 
 
 class Dynamo:
-    """`port` is where clients ask."""
+    """A Dynamo deployment whose frontend listens on `port`."""
 
     def __init__(self, folder: Path, model: Path, *, prefill_ms: float, decode_ms: float) -> None:
-        """Every prefill, and every step of decoding, takes that long."""
+        """Start the frontend. Workers will take a fixed time for each prefill and decode step."""
         self.port = free_ports(1)[0]
         self._place = peers.Place(folder, "", "", model)
         self._numbers = count()
@@ -41,13 +41,13 @@ class Dynamo:
         self._frontend = peers.spawn("dynamo", "frontend", words, self._place)
 
     async def alone(self) -> None:
-        """Until exactly one worker is there."""
+        """Wait until exactly one worker is registered."""
         if not self._workers:
             self._add()
         await self._known(1)
 
     async def successor(self) -> int:
-        """One more worker, ready and warm; gives the pid of the one that has the streams."""
+        """Add and warm up a second worker; return the pid of the first, which has the streams."""
         self._add()
         await self._known(2)
         await asyncio.sleep(SETTLE)
@@ -59,7 +59,7 @@ class Dynamo:
         return self._workers[0].pid
 
     def bury(self) -> None:
-        """The older worker is gone, or frozen."""
+        """Kill and reap the older worker, which is dead or frozen."""
         old = self._workers.pop(0)
         old.kill()
         old.wait(10)
@@ -75,8 +75,8 @@ class Dynamo:
         self._workers.append(peers.spawn("dynamo", f"worker-{next(self._numbers)}", words, self._place))
 
     async def _known(self, workers: int) -> None:
-        """Until the frontend has so many. Raises TimeoutError."""
-        deadline, seen = time.monotonic() + PATIENCE, -1
+        """Wait until the frontend has this many workers. Raises TimeoutError."""
+        deadline, seen = time.monotonic() + TIMEOUT, -1
         async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=5)) as http:
             while time.monotonic() < deadline:
                 try:
@@ -88,4 +88,4 @@ class Dynamo:
                 if seen == workers:
                     return
                 await asyncio.sleep(0.2)
-        raise TimeoutError(f"Dynamo's frontend knows {seen} workers, not {workers}")
+        raise TimeoutError(f"Dynamo's frontend has {seen} workers, expected {workers}")

@@ -1,7 +1,7 @@
-"""Requests for one token, one after the other: how long a new client waits beside streams that run.
+"""Measures TTFT with sequential one-token requests while other streams are running.
 
-It is no part of the process that reads those streams, where it would wait behind their frames; and a token has arrived
-when the kernel says so, not when this process next gets one of the machine's cores.
+It runs outside the process that reads those streams, so it does not queue behind their frames. Arrival times are kernel
+timestamps, which exclude this process's wait for a core.
 """
 
 from __future__ import annotations
@@ -15,29 +15,29 @@ from itertools import count
 from typing import NamedTuple
 
 FRAME = b"data: {"
-PAUSE = 0.01  # seconds between two requests, and a share of the engine's step
+PAUSE = 0.01  # seconds between two requests, plus a fraction of the engine's step
 GOLDEN = (5**0.5 - 1) / 2
 SO_TIMESTAMPNS = 35  # asm-generic/socket.h
 TIMESPEC = struct.Struct("ll")
-PATIENCE = 30.0
+TIMEOUT = 30.0
 
 
 class Wait(NamedTuple):
-    """Seconds from `connect` until the first frame `arrived` at its socket, and until it was `read`."""
+    """Seconds from `connect` until the first frame `arrived` at the socket, and until it was `read`."""
 
     arrived: float
     read: float
 
 
 def probe(port: int, request: Callable[[int], bytes], step: float, seconds: float) -> list[Wait]:
-    """At least one. Blocks. Raises OSError.
+    """Send requests for `seconds`, and at least one. Blocks; raises OSError.
 
-    Most of a wait is for the end of the engine's `step`. Multiples of the golden ratio cover that evenly; of moments
-    that are drawn, the median of a hundred is off by half a millisecond, which is all that a router adds.
+    Most of the TTFT is the wait for the engine's current `step`. Multiples of the golden ratio spread the requests
+    evenly over a step; with random offsets, the median of 100 would be off by half a millisecond.
     """
     until, phase = time.monotonic() + seconds, random.random()
     waits: list[Wait] = []
-    with socket.socket() as held:  # the kernel stamps packets while any socket asks for it, and begins a moment later
+    with socket.socket() as held:  # keeps kernel timestamping on, which takes a moment to start
         held.setsockopt(socket.SOL_SOCKET, SO_TIMESTAMPNS, 1)
         for number in count():
             asked = request(number)
@@ -51,19 +51,19 @@ def probe(port: int, request: Callable[[int], bytes], step: float, seconds: floa
 def _ask(port: int, request: bytes) -> Wait:
     with socket.socket() as sock:
         sock.setsockopt(socket.SOL_SOCKET, SO_TIMESTAMPNS, 1)
-        sock.settimeout(PATIENCE)
+        sock.settimeout(TIMEOUT)
         began = time.time()
         sock.connect(("127.0.0.1", port))
         sock.sendall(request)
-        said = b""
-        while FRAME not in said:
+        received = b""
+        while FRAME not in received:
             piece, stamps, _, _ = sock.recvmsg(65536, socket.CMSG_SPACE(TIMESPEC.size))
             if not piece:
-                raise ConnectionError(f"port {port} sent no token: {said[-500:]!r}")
-            said += piece
+                raise ConnectionError(f"port {port} sent no token: {received[-500:]!r}")
+            received += piece
         arrived = read = time.time()
-        if FRAME + b'"error"' in said:
-            raise ConnectionError(f"port {port} sent an error: {said[-500:]!r}")
+        if FRAME + b'"error"' in received:
+            raise ConnectionError(f"port {port} sent an error: {received[-500:]!r}")
         if stamps:
             whole, nanoseconds = TIMESPEC.unpack(stamps[0][2])
             arrived = whole + nanoseconds / 1e9

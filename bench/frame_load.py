@@ -1,8 +1,8 @@
-"""Clients of one router, for as little CPU as asyncio can do it with: N streams at once, and what their frames tell.
+"""Load generator for one router: runs N concurrent streams and measures CPU per frame, ITL and TTFT.
 
-A process for one measurement. All streams open together, which is timed apart. `SETTLE` steps after the last of them
-has its first frame the window begins, at whose ends the CPU time of the processes in question is read here, so that
-frames and time belong together. The streams go on until standard input ends: `measure` asks for first tokens beside.
+Each measurement gets its own process. All streams open together, which is timed separately. The measured window starts
+`SETTLE` steps after the last first frame; frame counts and CPU times are both read here, at its start and end. The
+streams then continue until stdin closes, while `measure` probes TTFT.
 """
 
 from __future__ import annotations
@@ -16,18 +16,20 @@ from typing import Any, cast
 
 import uvloop
 
-from bench.envelope import quantile
 from bench.first_token import FRAME, probe
+from bench.report import quantile
 
-TAIL = 500  # bytes that are kept of what came last
+TAIL = 500  # bytes kept from the last read
 SETTLE = 10  # steps of the engine
 IDLE = 0.1  # of a core
 
 
 @dataclass
 class Load:
-    """`body` is the request without its prompt, `short` what differs where one token is asked for; `counted` are the
-    processes whose CPU time is read, by part.
+    """The parameters of one measurement.
+
+    `body` is the request without its prompt, and `short` overrides it for one-token requests. `counted` lists the pids
+    whose CPU time is read, by component.
     """
 
     port: int
@@ -39,17 +41,16 @@ class Load:
     streams: int
     seconds: float
     counted: dict[str, list[int]] = field(default_factory=dict)
-    step: float = 0.01  # seconds from one of the engine's steps to the next
-    probing: float = 3.0  # seconds of requests for one token
-    alike: bool = True  # False: each request has a header of its own
+    step: float = 0.01  # seconds per engine step
+    probing: float = 3.0  # seconds of TTFT probes
     timeout: float = 60.0
 
 
-_read = bytearray(256 * 1024)  # by all of them: asyncio's other protocols get new memory for each piece
+_read = bytearray(256 * 1024)  # shared by all readers; a plain Protocol allocates for every read
 
 
 class Reader(asyncio.BufferedProtocol):
-    """Counts frames; keeps the time between two that arrived."""
+    """Counts frames and records the gaps between them."""
 
     __slots__ = ("first", "frames", "gaps", "last", "request", "sent", "tail", "transport")
 
@@ -62,7 +63,7 @@ class Reader(asyncio.BufferedProtocol):
         self.transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = transport = cast("asyncio.Transport", transport)  # uvloop's are none by name
+        self.transport = transport = cast("asyncio.Transport", transport)  # uvloop's is not a subclass
         self.sent = time.monotonic()
         transport.write(self.request)
 
@@ -83,11 +84,10 @@ class Reader(asyncio.BufferedProtocol):
 
 
 def request(load: Load, number: int, **more: Any) -> bytes:
-    """`more` replaces fields of the body."""
+    """Build an HTTP request; `more` overrides fields of the body."""
     body = {**load.body, **more, load.prompt: [300 + (number + n * 7) % 200 for n in range(32)]}
     raw = json.dumps(body).encode()
     head = "".join(f"{name}: {value}\r\n" for name, value in load.headers.items())
-    head += "" if load.alike else f"x-sent-at: {time.monotonic_ns()}\r\n"
     return (
         f"POST {load.path} HTTP/1.1\r\nhost: 127.0.0.1\r\ncontent-type: application/json\r\n{head}"
         f"content-length: {len(raw)}\r\nconnection: close\r\n\r\n"
@@ -96,7 +96,7 @@ def request(load: Load, number: int, **more: Any) -> bytes:
 
 def _cpu(parts: dict[str, list[int]]) -> dict[str, float]:
     def spent(pid: int) -> float:
-        """Of all its threads, ended ones too, by the clock that clock_getcpuclockid(3) names: ticks are too coarse."""
+        """Read the process's CPU clock (see clock_getcpuclockid(3)); ticks are too coarse."""
         return time.clock_gettime(~pid << 3 | 2)
 
     return {part: sum(map(spent, pids)) for part, pids in parts.items()} | {"client": time.process_time()}
@@ -139,7 +139,7 @@ async def run(load: Load) -> dict[str, Any]:
 
 
 async def _rest(counted: dict[str, list[int]]) -> None:
-    """Until these have cleared up after their streams, ten seconds at most: the next turn is not to feel it."""
+    """Wait up to ten seconds until the processes are idle, so that cleanup does not affect the next round."""
     for _ in range(100):
         before = sum(_cpu(counted).values())
         await asyncio.sleep(0.1)
@@ -148,7 +148,7 @@ async def _rest(counted: dict[str, list[int]]) -> None:
 
 
 async def measure(load: Load) -> dict[str, Any]:
-    """`run` in a process of its own, and first tokens beside its streams."""
+    """Execute `run` in a separate process, and probe TTFT while its streams are open."""
     command = (sys.executable, "-m", "bench.frame_load", json.dumps(asdict(load)))
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe)
@@ -166,7 +166,7 @@ async def measure(load: Load) -> dict[str, Any]:
             process.kill()
             await process.wait()
     if process.returncode:
-        raise RuntimeError(f"the clients of port {load.port} came to no end: see above")
+        raise RuntimeError(f"the client process for port {load.port} failed; see its error above")
     await _rest(load.counted)
     return {
         **json.loads(out),

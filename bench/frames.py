@@ -1,49 +1,56 @@
-"""What the gateway's own code costs for a frame, without sockets: engine bytes in, client bytes out, CPU microseconds.
+"""Measures the gateway's CPU microseconds per frame in process, from engine bytes to client bytes, without sockets.
 
-By surface, and by how long the answer is already: an engine's frames repeat all of it, the cost of a token must not
-grow with it (`ratios`: a token at 4,000 by one at 100). The least of several rounds is told: what others do on the
-machine can only add to it.
+Results are per API and output length. Engine frames are cumulative, but the cost of a token must not grow with the
+output; `ratios` compares token 4,000 with token 100, and the Messages and Responses APIs with chat. `_tools` marks
+requests whose output is parsed for tool calls. The minimum over several rounds is reported, because noise only adds
+time.
 """
 
 from __future__ import annotations
 
 import os
 import time
-from functools import partial
 from types import SimpleNamespace
 from typing import Any, cast
 
 from tokenizers import Tokenizer
 
-from bench.envelope import envelope
-from infctl.domain import request as machine
+from bench.report import make_report
 from infctl.domain.ids import Epoch, stream_id
 from infctl.domain.model import Contract
-from infctl.domain.replay import Sampling
+from infctl.domain.parsing.output import ParserOptions
+from infctl.domain.request import machine
+from infctl.domain.request.replay import Sampling
 from infctl_daemon.engine.sim.frames import Answer as Said
 from infctl_daemon.engine.sim.model import write_model
-from infctl_daemon.gateway.answer import Answer
-from infctl_daemon.gateway.asked import Asked, Bundle, Job
-from infctl_daemon.gateway.attempt import Attempt
-from infctl_daemon.gateway.caller import Caller
-from infctl_daemon.gateway.core import Core
-from infctl_daemon.gateway.detok import Detokenizer
-from infctl_daemon.gateway.heard import Heard
-from infctl_daemon.gateway.lane import send
-from infctl_daemon.gateway.rounds import CACHED
-from infctl_daemon.gateway.stream import Stream
-from infctl_daemon.gateway.surface_chat import ChatForm
-from infctl_daemon.gateway.surface_completion import CompletionForm
-from infctl_daemon.gateway.surface_generate import GenerateForm
+from infctl_daemon.gateway.app import Gateway
+from infctl_daemon.gateway.delivery.response_writer import ResponseWriter
+from infctl_daemon.gateway.protocols.registry import APIS, ResponseInfo
+from infctl_daemon.gateway.request.context import RequestContext
+from infctl_daemon.gateway.request.generation import GenerationJob, GenerationRequest, RequestBatch
+from infctl_daemon.gateway.request.prepared import ServedVariant
+from infctl_daemon.gateway.request.response_options import ResponseOptions
+from infctl_daemon.gateway.streams.attempt import Attempt
+from infctl_daemon.gateway.streams.ports import Placement
+from infctl_daemon.gateway.streams.stream import Stream
+from infctl_daemon.gateway.tokenizer.detokenizer import Detokenizer
+from infctl_daemon.gateway.upstream.poller import CACHE_BYTES, _send
+from tests.support.in_process import in_process
 
 LENGTHS = (100, 1000, 4000)
-AT_ONCE = 20  # frames of one measurement
+LIKE_CHAT = ("messages", "responses")
+CASES = ("completion", "generate", *(api + tools for tools in ("", "_tools") for api in ("chat", *LIKE_CHAT)))
+TOOLS = ParserOptions(calls="qwen25", tools=[{"function": {"name": "look"}}])
+RESPONSE = ResponseOptions(
+    store=False, background=False, echo={}, history=[], calls={}, summary=False, encrypted=False, size=0
+)
+AT_ONCE = 20  # frames per measurement
 HEAD = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n"
 EPOCH, LAUNCH = Epoch(1, 1), "a-22222222"
 
 
 class _Socket:
-    """Takes what a client is sent; a lane writes to the file `number` itself."""
+    """A fake client transport. The fast path writes directly to the file descriptor `number`."""
 
     def __init__(self, number: int) -> None:
         self.get_extra_info = {"socket": SimpleNamespace(fileno=lambda: number)}.get
@@ -57,28 +64,8 @@ class _Socket:
     def write(self, data: bytes) -> None: ...
 
 
-def _core() -> Core:
-    """As much of a gateway as a stream on a live worker needs."""
-    nothing = SimpleNamespace(record=lambda stream: None)
-
-    return cast(
-        "Core",
-        SimpleNamespace(
-            now=time.monotonic,
-            tell=nothing,
-            recorder=SimpleNamespace(on=False),
-            incarnation=7,
-            fence=lambda state, lost: SimpleNamespace(lost=lost),
-            spoke=lambda stream: None,
-            after=lambda work: None,
-            attempt_started=lambda attempt: None,
-            heard=Heard(time.monotonic),
-        ),
-    )
-
-
 def _chunks(rid: str, tokenizer: Tokenizer, count: int) -> tuple[list[int], list[bytes]]:
-    """What an engine sends for an answer of `count` tokens."""
+    """Return the token ids and the engine's frames for an output of `count` tokens."""
     said = Said(rid, "f" * 64)
     ids = [300 + n * 7 % 900 for n in range(count)]
     chunks = []
@@ -88,33 +75,33 @@ def _chunks(rid: str, tokenizer: Tokenizer, count: int) -> tuple[list[int], list
     return ids, chunks
 
 
-def _one(tokenizer: Tokenizer, surface: str, chunks: list[bytes], nowhere: int) -> list[float]:
-    """Seconds that each frame took, the mean of `AT_ONCE` around each of LENGTHS."""
+def _one(gateway: Gateway, tokenizer: Tokenizer, case: str, chunks: list[bytes], nowhere: int) -> list[float]:
+    """Return the mean seconds per frame over `AT_ONCE` frames around each of `LENGTHS`."""
     sid = stream_id(1, bytes(11))
     prompt = list(range(300, 332))
-    asked = Asked(model="tiny", prompt=prompt, sampling={}, max_new=len(chunks))
-    bundle = Bundle([asked], stream=True)
-    forms = {
-        "completion": partial(CompletionForm, bundle, 1, tokenizer, sid),
-        "chat": partial(ChatForm, bundle, 1, tokenizer, sid),
-        "generate": partial(GenerateForm, bundle, "f" * 64),
-    }
-    job = Job(asked, prompt, Sampling(len(chunks)), ())
+    asked = GenerationRequest(model="tiny", prompt=prompt, sampling={}, max_new=len(chunks))
+    api, _, tools = case.partition("_")
+    batch = RequestBatch([asked], stream=True, parsing=TOOLS if tools else None, response=RESPONSE)
+    served = ServedVariant(cast("Any", SimpleNamespace(revision="f" * 64)), tokenizer)
+    encoder = APIS[api].encoder(ResponseInfo(sid, 1, batch, served, gateway.rpc))
+    job = GenerationJob(asked, prompt, Sampling(len(chunks)), ())
     state = machine.Request(sid, 1e9, phase=machine.Phase.PREFILLING, epoch=EPOCH, launch=LAUNCH)
-    core = _core()
-    stream = Stream(core, state, job, Detokenizer(tokenizer, prompt), (Contract.EXACT, ""), Caller())
-    answer = Answer(forms[surface](), bundle)
+    parts = gateway.context, gateway.dispatcher, gateway.registry
+    stream = Stream(*parts, state, job, Detokenizer(tokenizer, prompt), (Contract.EXACT, ""), RequestContext())
+    answer = ResponseWriter(encoder, batch)
     answer.expect(cast("Any", SimpleNamespace(transport=_Socket(nowhere), begin=bytes)))
     stream.show(answer.join(sid, job))
-    attempt = Attempt(core, stream, EPOCH, LAUNCH, 0, b"", b"", 32000)
+    attempt = Attempt(
+        stream, EPOCH, Placement(launch=LAUNCH), b"", 32000, gateway.registry, gateway.detector, gateway.last_seen
+    )
     done = 2
     for chunk in (HEAD, *chunks[:done]):
         attempt.upstream.data_received(chunk)
-    attempt.on_calm({}, 0)
-    lane: Any = stream.lane
+    attempt.on_drained({}, 0)
+    fast_path: Any = stream.fast_path
 
     def hear(chunk: bytes) -> None:
-        send([lane.take(chunk, 0.0)])
+        _send([fast_path.take(chunk, 0.0)])
 
     took: list[float] = []
     for length in LENGTHS:
@@ -122,7 +109,7 @@ def _one(tokenizer: Tokenizer, surface: str, chunks: list[bytes], nowhere: int) 
             hear(chunk)
         done = length - AT_ONCE // 2
         near, spent = chunks[done : done + AT_ONCE], 0.0
-        together = CACHED // len(near[0]) + 1  # fresh copies, as many as a round reads from its sockets
+        together = CACHE_BYTES // len(near[0]) + 1  # fresh copies, as many as one poll batch reads
         for first in range(0, AT_ONCE, together):
             fresh = [bytes(memoryview(chunk)) for chunk in near[first : first + together]]
             began = time.perf_counter()
@@ -131,7 +118,7 @@ def _one(tokenizer: Tokenizer, surface: str, chunks: list[bytes], nowhere: int) 
             spent += time.perf_counter() - began
         took.append(spent / AT_ONCE)
         done += AT_ONCE
-    assert len(stream.tokens) == done and stream.lane is lane
+    assert len(stream.tokens) == done and stream.fast_path is fast_path
     return took
 
 
@@ -143,12 +130,16 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
         write_model(Path(folder))
         tokenizer = Tokenizer.from_file(f"{folder}/tokenizer.json")
     _, chunks = _chunks(f"{stream_id(1, bytes(11))}-000100010007", tokenizer, LENGTHS[-1] + AT_ONCE)
-    results: dict[str, Any] = {}
-    ratios: dict[str, float] = {}
-    for surface in ("completion", "chat", "generate"):
-        with open(os.devnull, "wb") as nowhere:
-            rounds = [_one(tokenizer, surface, chunks, nowhere.fileno()) for _ in range(1 if quick else 25)]
-        least = [min(took) * 1e6 for took in zip(*rounds, strict=True)]
-        results[surface] = {f"us_at_{length}": round(us, 1) for length, us in zip(LENGTHS, least, strict=True)}
-        ratios[f"{surface}.at_4000_by_at_100"] = round(least[-1] / least[0], 2)
-    return envelope(results, ["infctl"], ratios)
+    async with in_process() as gateway:
+        with open(os.devnull, "wb") as null:
+            rounds = [
+                {case: _one(gateway, tokenizer, case, chunks, null.fileno()) for case in CASES}
+                for _ in range(1 if quick else 25)
+            ]
+    least = {case: [min(took) * 1e6 for took in zip(*(one[case] for one in rounds), strict=True)] for case in CASES}
+    results = {case: {f"us_at_{n}": round(us, 1) for n, us in zip(LENGTHS, least[case], strict=True)} for case in CASES}
+    ratios = {f"{case}.at_4000_by_at_100": round(us[-1] / us[0], 2) for case, us in least.items()}
+    for case, us in least.items():
+        if (api := case.partition("_")[0]) in LIKE_CHAT:
+            ratios[f"{case}.by_chat"] = round(sum(us) / sum(least[case.replace(api, "chat")]), 2)
+    return make_report(results, ["infctl"], ratios)

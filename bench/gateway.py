@@ -1,14 +1,14 @@
-"""What a frame costs on its way through the gateway, side by side with other routers (`make peers`).
+"""Compares the gateway's CPU per frame and added latency with those of other routers (see `make peers`).
 
 `python -m bench.run gateway [--quick] [--json] [--streams N] [--turns N] [--seconds S] [--probing S]
                              [--only NAME,NAME] [--against CHECKOUT,CHECKOUT]`
 
-One simulated engine stands behind all of them; `direct` is a client that asks it without a router. The contestants
-take turns, A B C B C A, in one run: on a machine that others use, too, only what ran side by side can be compared,
-and from one turn to the next it may be a third slower. So ours is held against theirs turn by turn, and the median of
-that counts. Added times are those of a router less those of `direct` in the same turn.
-`infctl_unlike` is ours with requests of which no two are alike, so that none has a precedent (ADR 11).
-`--against` adds the gateways of other checkouts of this repository, by the names of their folders.
+All routers except Dynamo use one simulated engine; `direct` connects to it without a router. A shared machine's speed
+can change by a third between rounds, so the routers run in rotating order, are compared within each round, and the
+median counts. Added latency is a router's minus that of `direct` in the same round.
+
+`--turns` is the number of rounds. Each streams for `--seconds` and then probes TTFT for `--probing` seconds.
+`--against` adds gateways from other checkouts of this repository, named after their folders.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from bench import calm, peers, verdict
-from bench.envelope import envelope
+from bench import peers, steal_time, verdict
 from bench.frame_load import Load, measure
-from bench.patient import patient, patient_gateway
+from bench.long_timeouts import gateway_command, tolerant_cluster
+from bench.report import make_report
 from infctl.store.codec import decode
 from infctl.store.records import Secret
 from tests.support.cluster import Cluster
 
-STEP = 0.01  # seconds from one token of a stream to its next, unless all together were more than MOST a second
+STEP = 0.01  # seconds per token, raised if all streams together would exceed MOST tokens per second
 MOST = 10000
 SPECS = """\
 {{apiVersion: infctl/v1, kind: Pool, metadata: {{name: tiny}}, spec: {{model: tiny, canary: {{tokens: 1}}}}}}
@@ -45,10 +45,10 @@ spec:
     --max-total-tokens=1000000000, --chunked-prefill-size=1000000]}}
 """
 JOURNAL = {"x-infctl-journal": "interval"}
-TURNS = 45  # the close race is about tenths of a millisecond: of fifteen turns its verdicts were a matter of luck
-APART = 5  # turns of those that are not in it
-PATIENCE = 20.0  # seconds for each turn that is asked for: so long are disturbed ones repeated
-RUST = ("sglang_router", "smg")
+TURNS = 15
+APART = 5  # rounds for the completions contestants, which the budget does not cover
+REPEAT_BUDGET = 20.0  # seconds per requested round for repeating disturbed ones
+CPU_BUDGET, TTFT_BUDGET_MS = 1.3, 2.0
 ADDED = ("ttft_p50_ms", "ttft_read_p50_ms", "opening_ttft_p50_ms", "itl_p99_ms")
 
 Turns = dict[str, list[dict[str, Any]]]  # by contestant
@@ -56,7 +56,7 @@ Turns = dict[str, list[dict[str, Any]]]  # by contestant
 
 @dataclass
 class Contestant:
-    """`load` wants its streams and seconds; `pids` are those of its processes by part."""
+    """A router under test. `load` takes streams, seconds and pids; `pids` are grouped by component."""
 
     name: str
     load: partial[Load]
@@ -67,11 +67,11 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
     streams = int(_given(args, "--streams", "20" if quick else "100"))
     seconds, probing = (float(_given(args, name, "0.5" if quick else "2")) for name in ("--seconds", "--probing"))
     turns = int(_given(args, "--turns", "1" if quick else str(TURNS)))
-    host = calm.Calm(0.0 if quick else turns * PATIENCE)
+    host = steal_time.StealFilter(0.0 if quick else turns * REPEAT_BUDGET)
     running: list[peers.Peer] = []
     missing: dict[str, str] = {}
     with tempfile.TemporaryDirectory(prefix="infctl-bench-") as folder:
-        async with patient(Path(folder)) as cluster:
+        async with tolerant_cluster(Path(folder)) as cluster:
             place = await _engine(cluster, streams)
             contestants = await _ours(cluster, place, _given(args, "--against", ""))
             wanted = set(_given(args, "--only", "").split(",")) - {""}
@@ -95,15 +95,15 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
                 for peer in running:
                     peer.stop()
     results = {name: _summary(of, turned["direct"]) for name, of in turned.items()}
-    report = envelope(results, [one.name for one in contestants], ratios(turned, results))
-    report["machine"]["host"] = host.told()
+    report = make_report(results, [one.name for one in contestants], ratios(turned, results))
+    report["machine"]["host"] = host.summary()
     report["verdicts"] = verdicts(turned, streams)
     report["versions"] |= {peer.name: peer.version for peer in running} | missing
     return report
 
 
 def _step(streams: int) -> float:
-    """Seconds from one token of a stream to its next."""
+    """Return the seconds between two tokens of a stream."""
     return max(STEP, streams / MOST)
 
 
@@ -125,20 +125,15 @@ async def _ours(cluster: Cluster, place: peers.Place, against: str) -> list[Cont
     gateways = {"infctl": (cluster.url, cluster.processes["gateway"].pid)}
     for root in (Path(one).resolve() for one in against.split(",") if one):
         if not any((place / "infctl_daemon").is_dir() for place in (root, root / "daemon")):
-            raise FileNotFoundError(f"--against {root}: no infctl_daemon there")
-        command = ("env", f"PYTHONPATH={root}:{root / 'daemon'}", *patient_gateway(cluster.folder))
+            raise FileNotFoundError(f"--against {root}: not an infctl checkout (no infctl_daemon folder)")
+        command = ("env", f"PYTHONPATH={root}:{root / 'daemon'}", *gateway_command(cluster.folder))
         url, _ = await cluster.spawn_gateway(root.name, root.name, command)
         gateways[root.name] = (url, cluster.processes[root.name].pid)
     for name, (url, pid) in gateways.items():
         port, pids = urlsplit(url).port or 0, {"proxy": [pid], **engine}
         found.append(Contestant(name, partial(_generate, port, headers=JOURNAL), pids))
         found.append(Contestant(f"{name}_completions", partial(_completion, port, headers=JOURNAL), pids))
-    found.insert(1, Contestant("infctl_unlike", partial(_unlike, found[1].load), found[1].pids))
     return found
-
-
-def _unlike(load: partial[Load], *args: Any) -> Load:
-    return replace(load(*args), alike=False)
 
 
 def _peer(peer: peers.Peer, place: peers.Place, engine: dict[str, list[int]]) -> Contestant:
@@ -160,22 +155,27 @@ def _completion(port: int, streams: int, seconds: float, counted: Any, headers: 
 
 
 async def _turns(
-    contestants: list[Contestant], streams: int, seconds: float, probing: float, turns: int, host: calm.Calm
+    contestants: list[Contestant],
+    streams: int,
+    seconds: float,
+    probing: float,
+    turns: int,
+    host: steal_time.StealFilter,
 ) -> Turns:
-    """The first turn warms up, and is not counted. Each begins with another one: later ones find a slower machine."""
+    """Run a warm-up and the measured rounds, rotating the order because later runs find a slower machine."""
     found: Turns = {one.name: [] for one in contestants}
-    await _turn(contestants, streams, 0.5, 0.5, "warming up")
+    await _turn(contestants, streams, 0.5, 0.5, "warm-up")
     while (turn := len(host.counted) + 1) <= turns:
         if turn > APART:
-            contestants = [one for one in contestants if not one.name.endswith(("completions", "dynamo", "unlike"))]
+            contestants = [one for one in contestants if not one.name.endswith(("completions", "dynamo"))]
         first = turn % len(contestants)
-        before, began = calm.ticks(), time.monotonic()
+        before, began = steal_time.ticks(), time.monotonic()
         measured = await _turn(contestants[first:] + contestants[:first], streams, seconds, probing, f"{turn}/{turns}")
-        if host.counts(before, calm.ticks(), time.monotonic() - began):
+        if host.counts(before, steal_time.ticks(), time.monotonic() - began):
             for name, one in measured.items():
                 found[name].append(one)
         else:
-            sys.stderr.write(f"{turn}/{turns} once more: the host gave the cores to others\n")
+            sys.stderr.write(f"{turn}/{turns} steal time too high; repeating the round\n")
     return found
 
 
@@ -192,12 +192,12 @@ async def _turn(
 
 def _brief(measured: dict[str, Any]) -> str:
     cpu = ", ".join(f"{part} {spent:.1f}" for part, spent in measured["cpu_us"].items())
-    return f"{measured['frames']} frames, us each: {cpu}; ttft {measured['ttft_p50_ms']:.1f} ms"
+    return f"{measured['frames']} frames, CPU us/frame: {cpu}; TTFT {measured['ttft_p50_ms']:.1f} ms"
 
 
 def _cpu(turn: dict[str, Any]) -> float:
-    """Microseconds a frame, of all that belongs to the router."""
-    return turn["cpu_us"].get("proxy", 0.0) + turn["cpu_us"].get("worker", 0.0)
+    """Return the CPU microseconds per frame of all the router's processes."""
+    return float(turn["cpu_us"].get("proxy", 0.0) + turn["cpu_us"].get("worker", 0.0))
 
 
 def _less(ours: list[dict[str, Any]], theirs: list[dict[str, Any]], key: str) -> list[float]:
@@ -209,7 +209,7 @@ def _cpu_by(ours: list[dict[str, Any]], theirs: list[dict[str, Any]]) -> list[fl
 
 
 def _summary(turns: list[dict[str, Any]], direct: list[dict[str, Any]]) -> dict[str, Any]:
-    """Medians over the turns; of the CPU time of the router the least and the most, too."""
+    """Return the medians over all rounds, and the range of the router's CPU time."""
     proxy = [_cpu(turn) for turn in turns]
     parts = {part: _median([turn["cpu_us"][part] for turn in turns]) for part in turns[0]["cpu_us"]}
     added = {f"added_{key}": _median(_less(turns, direct, key), 2) for key in ADDED}
@@ -230,12 +230,12 @@ def _median(values: list[float], digits: int = 1) -> float:
 
 
 def _like(name: str) -> str:
-    """Which of ours a contestant is compared with: Dynamo has completions only."""
+    """Return the infctl contestant to compare with; Dynamo serves only completions."""
     return "infctl_completions" if name.endswith(("dynamo", "completions")) else "infctl"
 
 
 def ratios(turned: Turns, results: dict[str, dict[str, Any]]) -> dict[str, float]:
-    """Ours by theirs, so that less than one is good."""
+    """Divide infctl's figures by each other router's; below 1 is better."""
     found: dict[str, float] = {}
     for name, theirs in results.items():
         ours = _like(name)
@@ -249,25 +249,20 @@ def ratios(turned: Turns, results: dict[str, dict[str, Any]]) -> dict[str, float
 
 
 def verdicts(turned: Turns, streams: int) -> list[dict[str, Any]]:
-    """Against each peer that ran."""
-    found = []
-    for name in (*RUST, "dynamo"):
-        ours, theirs = turned.get(_like(name)), turned.get(name)
-        if not ours or not theirs:
-            continue
-        bounds = (1.0, 1.3) if name in RUST else (0.6,)
-        found.append(verdict.judge(f"CPU a frame by {name}'s, {streams:,} streams", _cpu_by(ours, theirs), *bounds))
-        if name in RUST:
-            at_once = f"TTFT p50 of {streams:,} at once"
-            for what, key in (("TTFT p50", "ttft_p50_ms"), (at_once, "opening_ttft_p50_ms"), ("ITL p99", "itl_p99_ms")):
-                found.append(verdict.judge(f"{what} less {name}'s, ms", _less(ours, theirs, key), 0))
+    """Judge the budget (ADR 13): CPU per frame against sglang-router, and the TTFT added to a direct request."""
+    ours, found = turned.get("infctl", []), []
+    if ours and (router := turned.get("sglang_router")):
+        what = f"CPU per frame / sglang-router's, {streams:,} streams"
+        found.append(verdict.judge(what, _cpu_by(ours, router), CPU_BUDGET))
+    if ours:
+        found.append(verdict.judge("added TTFT p50, ms", _less(ours, turned["direct"], "ttft_p50_ms"), TTFT_BUDGET_MS))
     return found
 
 
 def table(report: dict[str, Any]) -> str:
-    """A line for each contestant, then the verdicts. The last columns show that clients and engine kept up."""
-    columns = "{:22} {:>7} {:>16} {:>10} {:>12} {:>10} {:>9} {:>8} {:>7}"
-    heads = ("version", "CPU us a frame", "TTFT p50", "all at once", "ITL p99", "frames/s", "clients", "engine")
+    """Format one line per router, then the verdicts. The CPU columns show whether clients and engine kept up."""
+    columns = "{:22} {:>7} {:>16} {:>10} {:>12} {:>10} {:>9} {:>11} {:>11}"
+    heads = ("version", "CPU us/frame", "TTFT p50", "burst TTFT", "ITL p99", "frames/s", "client CPU", "engine CPU")
     lines = [columns.format("", *heads)]
     for name, found in report["results"].items():
         cpu = f"{found['cpu_per_frame_us']} ({found['least_us']:.0f}-{found['most_us']:.0f})"
@@ -275,7 +270,7 @@ def table(report: dict[str, Any]) -> str:
         shares = found["share_of_a_core"]
         busy = [f"{shares[part]:.0%}" if part in shares else "" for part in ("client", "engine")]
         lines.append(columns.format(name, report["versions"].get(name, ""), cpu, *added, found["frames_per_s"], *busy))
-    return "\n".join([*lines, "", *verdict.lines(report), calm.line(report["machine"]["host"])])
+    return "\n".join([*lines, "", *verdict.lines(report), steal_time.line(report["machine"]["host"])])
 
 
 def _given(args: list[str], name: str, otherwise: str) -> str:

@@ -1,8 +1,9 @@
-"""GPU faults: how fast the kernel log is read, what a storm costs, how soon a line stops routing, what polling costs.
+"""Measures GPU monitoring: kernel log parsing, a log storm, the time from a fault until routing stops, and polling.
 
-The GPUs are not there: NVML is a stand-in and the kernel log a packet pipe; reader, daemon, etcd and engines are the
-real ones. Beside each figure stands what was asked for, and the machine's load: neither is a gate. `--only=parser`
-(`storm`, `routing`, `polling`) measures one part.
+`python -m bench.run gpu [--only=parser|storm|routing|polling]`
+
+No GPU is needed: NVML is a stub and the kernel log is a packet pipe. The log reader, daemon and etcd are real. Each
+result includes its target (`asked`) and the load average; missing a target does not fail the run.
 """
 
 from __future__ import annotations
@@ -12,22 +13,21 @@ import os
 import sys
 from typing import Any
 
-from bench.envelope import envelope
 from bench.gpu_lines import parser
 from bench.gpu_polling import polling
 from bench.gpu_routing import routing
 from bench.gpu_storm import KINDS, storm
+from bench.report import make_report
 
-NAME = "gpu"
 PARTS = ("parser", "storm", "routing", "polling")
 LINES = 800_000
-ASKED: dict[str, dict[str, Any]] = {  # of the full size
+ASKED: dict[str, dict[str, Any]] = {  # targets for a full run
     "parser": {"lines_per_s": ">= 200000"},
     "storm": {"findings": 29, "counted": LINES, "dropped": 0},
     "routing-stopped": {"missed": 0, "stopped_ms": "p99 <= 100"},
     "ended.driver": {"stopped_ms": "p99 <= 100", "notice_ms": "<= 2000"},
     "ended.gone": {"notice_ms": "<= 2000"},
-    "ended.silent": {"notice_ms": "2000 are waited for the driver"},
+    "ended.silent": {"notice_ms": "about 2000, the wait for the driver's verdict"},
     "polling": {"cpu_percent": "<= 1"},
 }
 
@@ -53,4 +53,4 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
                 tell(name, figures)
         else:
             tell("polling", await polling(quick=quick))
-    return envelope(results, ["infctl"])
+    return make_report(results, ["infctl"])

@@ -1,4 +1,4 @@
-"""Node daemons over etcd that watch GPUs which are not there, and groups of simulated engines on them."""
+"""Runs etcd and node daemons with fake GPUs and simulated engines, for the GPU benchmarks."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from infctl.store.records import EndpointRecord, FaultNotice, GroupSpec, Host, N
 from infctl_daemon.engine.sim.model import write_model
 from infctl_daemon.proc import kill
 from infctl_daemon.proc.state_file import StateFile
-from tests.support.code import ENGINE_ENV
+from tests.support.engine_env import ENGINE_ENV
 from tests.support.gpus import FakeGpus
 
 T = TypeVar("T")
@@ -32,7 +32,7 @@ T = TypeVar("T")
 
 @dataclass
 class GpuHost:
-    """What watches have shown, with the moment (monotonic): each group's endpoint, each launch's notice."""
+    """The daemons, and the endpoints and fault notices seen by watches, with monotonic arrival times."""
 
     root: Path
     endpoint: str
@@ -46,7 +46,7 @@ class GpuHost:
     news: asyncio.Event = field(default_factory=asyncio.Event)
 
     def start(self, node: str, **gpu: Any) -> int:
-        """A daemon with this `gpu:` part. Returns its pid."""
+        """Start a daemon with this `gpu` configuration section and return its pid."""
         folder = self.root / node
         folder.mkdir()
         config = self.gpus.write(folder / "node.yaml", **gpu)
@@ -72,7 +72,7 @@ class GpuHost:
         await self.store.put(self.keys.group_spec(group), encode(spec))
 
     async def until(self, what: Callable[[], T | None], seconds: float, why: str) -> T:
-        """The first answer that is not None, looked for whenever a watch shows something."""
+        """Return the first result of `what` that is not None, checking after each watch event."""
         try:
             async with asyncio.timeout(seconds):
                 while True:
@@ -81,28 +81,28 @@ class GpuHost:
                         return found
                     await self.news.wait()
         except TimeoutError:
-            raise TimeoutError(f"not within {seconds:g} s: {why}") from None
+            raise TimeoutError(f"timed out after {seconds:g} s waiting for {why}") from None
 
     async def ready(self, group: str, old: str = "") -> EndpointRecord:
-        """The group's endpoint, open to work, of another launch than `old`."""
+        """Wait until the group has a ready endpoint from a launch other than `old`."""
 
         def look() -> EndpointRecord | None:
             found = self.endpoints.get(group)
             return found if found is not None and found.state == "ready" and found.launch != old else None
 
-        return await self.until(look, 90.0, f"{group} is ready")
+        return await self.until(look, 90.0, f"{group} to be ready")
 
     async def unfit(self, group: str) -> float:
-        """The moment at which the endpoint was shown closed to new work, or gone."""
+        """Return the time at which the watch showed the endpoint as unfit or deleted."""
 
         def look() -> float | None:
             found = self.endpoints.get(group)
             return self.changed[group] if found is None or found.state == "unfit" else None
 
-        return await self.until(look, 10.0, f"no new work for {group}")
+        return await self.until(look, 10.0, f"routing to {group} to stop")
 
     async def notice(self, launch: str) -> tuple[FaultNotice, float]:
-        return await self.until(lambda: self.faults.get(launch), 20.0, f"a notice of {launch}")
+        return await self.until(lambda: self.faults.get(launch), 20.0, f"the fault notice of {launch}")
 
     async def gpu_name(self, index: int) -> str:
         kv = await self.store.get(self.keys.node_status("n1"))
@@ -110,8 +110,8 @@ class GpuHost:
         return next(one.name for one in found if one.index == index)
 
     async def clear(self, index: int) -> None:
-        """As an operator does."""
-        argv = [*program("infctl", "infctl.cli.main"), "gpu", "clear", await self.gpu_name(index), "--reason", "bench"]
+        """Run `infctl gpu clear`."""
+        argv = [*program("infctl", "infctl.cli.entry"), "gpu", "clear", await self.gpu_name(index), "--reason", "bench"]
         process = await asyncio.create_subprocess_exec(
             *argv,
             env={**os.environ, "INFCTL_ENDPOINTS": self.endpoint},
@@ -146,7 +146,7 @@ class GpuHost:
 
 @asynccontextmanager
 async def gpu_host(count: int) -> AsyncIterator[GpuHost]:
-    """Nothing runs yet but etcd. What was started ends with the context."""
+    """Start etcd, and on exit stop it and every daemon started meanwhile."""
     with tempfile.TemporaryDirectory(prefix="infctl-bench-") as folder:
         root = Path(folder)
         etcd = EmbeddedEtcd(root / "etcd")
@@ -169,7 +169,7 @@ async def gpu_host(count: int) -> AsyncIterator[GpuHost]:
 
 
 def end(here: GpuHost) -> None:
-    """The daemons take their groups with them; what they leave is ended by what they wrote down of it."""
+    """Stop the daemons and their groups, then kill any leftovers recorded in their state files."""
     for process in here.daemons.values():
         process.terminate()
     for node, process in here.daemons.items():

@@ -1,4 +1,4 @@
-"""How fast lines of the kernel log are read: by the parser alone, and from a raw record as a daemon gets it."""
+"""Measures kernel log throughput: for the parser alone, and from raw records as a daemon reads them."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from infctl.domain.kernel_parse import concerns_gpu, parse, parse_message
-from infctl.domain.kernel_record import split_record
+from infctl.domain.gpu.kernel.parse import concerns_gpu, parse, parse_message
+from infctl.domain.gpu.kernel.record import split_record
 from tests.support.kernel_lines import samples
 
 _BEGINS = re.compile(r"NVRM: |nvidia-nvswitch\d+: SXid ")
@@ -30,7 +30,7 @@ _ORDINARY = (
 
 
 def _forms() -> list[str]:
-    """The messages of every sample that is one of the kernel about a GPU, from their first character on."""
+    """Return the sample GPU messages from the kernel, without their log prefixes."""
     found = []
     for line, parts in samples():
         begins = _BEGINS.search(line)
@@ -40,41 +40,40 @@ def _forms() -> list[str]:
 
 
 def xid_only(count: int) -> list[str]:
-    """Every form in turn, each line with numbers of its own, from eight GPUs."""
-    dice, forms = random.Random(1), _forms()
+    """Generate lines in every known format, with random values, from eight GPUs."""
+    rng, forms = random.Random(1), _forms()
 
     def other(text: str) -> str:
-        text = _ADDRESS.sub(f"PCI:0000:{16 + dice.randrange(8):02x}", text)
-        text = _PID.sub(f"pid={dice.randrange(1, 4_000_000)}", text)
-        return _HEX.sub(lambda m: f"0x{dice.getrandbits(4 * len(m[0]) - 8):0{len(m[0]) - 2}x}", text)
+        text = _ADDRESS.sub(f"PCI:0000:{16 + rng.randrange(8):02x}", text)
+        text = _PID.sub(f"pid={rng.randrange(1, 4_000_000)}", text)
+        return _HEX.sub(lambda m: f"0x{rng.getrandbits(4 * len(m[0]) - 8):0{len(m[0]) - 2}x}", text)
 
     return [other(forms[number % len(forms)]) for number in range(count)]
 
 
 def mixed(count: int) -> list[str]:
-    """One line in four is of a GPU."""
-    dice, ours = random.Random(2), xid_only(count // 4)
+    """Generate lines of which a quarter concern a GPU."""
+    rng, ours = random.Random(2), xid_only(count // 4)
     plain = [
-        dice.choice(_ORDINARY).format(n=dice.randrange(1, 9), m=dice.randrange(10_000))
-        for _ in range(count - len(ours))
+        rng.choice(_ORDINARY).format(n=rng.randrange(1, 9), m=rng.randrange(10_000)) for _ in range(count - len(ours))
     ]
     lines = [*ours, *plain]
-    dice.shuffle(lines)
+    rng.shuffle(lines)
     return lines
 
 
 def storm(count: int) -> list[str]:
-    """What one bad kernel of an application says, once for each of its warps."""
-    dice = random.Random(3)
+    """Generate the lines of a faulting CUDA kernel: one Xid 13 per warp."""
+    rng = random.Random(3)
     return [
         f"NVRM: Xid (PCI:0000:10:00): 13, pid=4242, name=sglang::schedul, Graphics SM Warp Exception on "
-        f"(GPC {dice.randrange(8)}, TPC {dice.randrange(9)}, SM {dice.randrange(2)}): Out Of Range Address"
+        f"(GPC {rng.randrange(8)}, TPC {rng.randrange(9)}, SM {rng.randrange(2)}): Out Of Range Address"
         for _ in range(count)
     ]
 
 
 def parser(*, quick: bool) -> dict[str, dict[str, Any]]:
-    """Lines a second of CPU time: the middle one of some rounds. `of_gpus`: lines that were found to concern one."""
+    """Measure the median lines per CPU second. `of_gpus` counts the lines recognised as GPU messages."""
     count, rounds = (20_000, 3) if quick else (100_000, 5)
     results = {}
     for name, make in (("mixed", mixed), ("xid-only", xid_only), ("xid-13-storm", storm)):

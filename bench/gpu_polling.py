@@ -1,5 +1,7 @@
-"""What it costs to look at eight GPUs every five seconds: NVML's child, and the daemon that watches less one that does
-not. The NVML is a stand-in: what a real driver spends in the calls is not in the figures.
+"""Measures the cost of sampling eight GPUs every five seconds.
+
+It reports the NVML child's CPU and memory, and the daemon's CPU with and without GPU monitoring. NVML is a stub, so a
+real driver's time is not included.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ SETTLED = 8.0  # seconds after the start
 
 async def polling(*, quick: bool) -> dict[str, Any]:
     async with gpu_host(GPUS) as here:
-        here.gpus.nvml.say(poll=2000)  # the stand-in looks for events itself: a driver tells of them
+        here.gpus.nvml.say(poll=2000)  # the stub polls for events, which a real driver does not
         watching = here.start("n1", sampleSeconds=5.0)
         blind = here.start("n2", watch="off")
         await asyncio.sleep(SETTLED)
@@ -44,7 +46,7 @@ async def polling(*, quick: bool) -> dict[str, Any]:
 
 
 def cpu(pid: int) -> float:
-    """Seconds that all its threads have run, from the scheduler: the tick of other counters is too coarse here."""
+    """Return the CPU seconds of all threads from schedstat; tick counters are too coarse."""
     total = 0
     for task in Path(f"/proc/{pid}/task").iterdir():
         with suppress(OSError):

@@ -1,9 +1,8 @@
-"""From a line of the kernel log to what it changes: no new work for a group, or its end.
+"""Measures the time from a kernel log line until routing to a group stops, or its launch ends.
 
-`stopped_ms` is from the write of the line until a watch shows the endpoint `unfit`: a fault that the driver then needs
-no action for, so that the group is trusted again two seconds later. `notice_ms` is until a watch shows the notice of
-the launch: of a GPU that is gone (nobody is asked), of one whose driver wants a reset, and of one whose driver says
-nothing, where the table's word counts after two seconds.
+`stopped_ms` ends when a watch shows the endpoint as `unfit`. In `routing-stopped` the driver requests no action, so
+routing resumes two seconds later. `notice_ms` ends when a watch shows the fault notice, in three cases: the GPU is
+lost, the driver requests a reset, or the driver gives no verdict and the Xid catalogue decides after two seconds.
 """
 
 from __future__ import annotations
@@ -13,12 +12,12 @@ import random
 import time
 from typing import Any
 
-from bench.envelope import spread
 from bench.gpu_host import GpuHost, gpu_host
+from bench.report import spread
 
 PLACES = {"a": [0, 1], "b": [2, 3]}
-LEFT_TO_THE_DRIVER = (109, 74, 61, 59, 151, 166)  # heavy, and light when the driver says "none"; 48 is for the ends
-ONE_FAULT = 33.0  # seconds until the same Xid of the same GPU is a new fault: 30 after it was judged
+LEFT_TO_THE_DRIVER = (109, 74, 61, 59, 151, 166)  # severe Xids, unless the driver's action is "none"
+ONE_FAULT = 33.0  # seconds between repeats of an Xid on a GPU; within 30 s of the verdict they count as one fault
 
 
 async def routing(*, quick: bool) -> dict[str, dict[str, Any]]:
@@ -38,7 +37,7 @@ async def routing(*, quick: bool) -> dict[str, dict[str, Any]]:
 
 
 async def stopped(here: GpuHost, count: int) -> dict[str, Any]:
-    """One group after the other, each as soon as it is trusted again."""
+    """Inject faults into the groups alternately, each as soon as it is ready again."""
     places = {g: [(n, x) for x in LEFT_TO_THE_DRIVER for n in gpus] for g, gpus in PLACES.items()}
     last: dict[tuple[int, int], float] = {}
     took, trusted, missed = [], [], 0
@@ -61,7 +60,7 @@ async def stopped(here: GpuHost, count: int) -> dict[str, Any]:
 
 
 async def by_the_driver(here: GpuHost, count: int) -> dict[str, Any]:
-    """Two seconds at most are waited for its word; it is asked at once, and twice more."""
+    """Inject faults for which the driver requests a GPU reset."""
     took, unfit = [], []
     for number in range(count):
         group = list(PLACES)[number % len(PLACES)]
@@ -98,7 +97,7 @@ async def _ended(here: GpuHost, count: int, xid: int, text: str, ret: int) -> di
         at = here.gpus.kernel.xid(index, xid, text)
         took.append(((await here.notice(launch))[1] - at) * 1000.0)
         here.gpus.nvml.gpu(index, ret=0)
-        await asyncio.sleep(2.5)  # its next sample is good
+        await asyncio.sleep(2.5)  # wait for a healthy sample
         await here.clear(index)
         await here.ready(group, launch)
     return {"lines": count, "notice_ms": spread(took)}

@@ -1,8 +1,8 @@
-"""A storm in the kernel log: one process writes it into a packet pipe, another one reads it as a node daemon does.
+"""Measures a kernel log storm: one process writes to a packet pipe, and another reads it as a node daemon does.
 
-`python -m bench.gpu_storm write|read KIND LINES FD`, started by `storm`. 29 findings; nine of them are said in one line
-each, somewhere in the storm of the others. `equal`: all lines of a finding have one text; `texts`: no two lines are
-equal; `pids`: each line names another process, too.
+`storm` starts both as `python -m bench.gpu_storm write|read KIND LINES FD`. The log has 29 findings, nine of which
+appear in only one line. KIND is `equal` (one text per finding), `texts` (every line differs) or `pids` (every line also
+names a different process).
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from typing import Any
 
 import psutil
 
-from infctl.domain.gpu_events import GpuEvent, LineSeen, ReaderChanged, RecordsLost
-from infctl.domain.kernel_parse import concerns_gpu, parse_message
-from infctl.domain.kernel_record import split_record
-from infctl_daemon.gpu.kernel_log import KernelLog
+from infctl.domain.gpu.events import GpuEvent, LineSeen, ReaderChanged, RecordsLost
+from infctl.domain.gpu.kernel.parse import concerns_gpu, parse_message
+from infctl.domain.gpu.kernel.record import split_record
+from infctl_daemon.gpu.kernel.reader import KernelLog
 from infctl_daemon.runtime import log as logs
 
 KINDS = ("equal", "texts", "pids")
@@ -43,7 +43,7 @@ ONCE: tuple[Finding, ...] = tuple(
 
 
 def findings(lines: int) -> Iterator[Finding]:
-    """Whose each line is."""
+    """Yield the finding that each line belongs to."""
     once = {(number + 1) * lines // 10: one for number, one in enumerate(ONCE)}
     often = 0
     for seq in range(lines):
@@ -55,7 +55,7 @@ def findings(lines: int) -> Iterator[Finding]:
 
 
 async def storm(kind: str, lines: int) -> dict[str, Any]:
-    """What the reader says of it."""
+    """Run one storm and return the reader's results."""
     read, write = os.pipe2(os.O_DIRECT | os.O_CLOEXEC)
     with suppress(OSError):
         fcntl(write, F_SETPIPE_SZ, _PIPE)
@@ -92,7 +92,7 @@ def write(kind: str, lines: int, fd: int) -> None:
 
 
 class Reader:
-    """What was told, and when all of it was."""
+    """Counts the reported events; `all` is set once every line is accounted for."""
 
     def __init__(self, lines: int) -> None:
         self.lines = lines
@@ -127,7 +127,7 @@ async def read(kind: str, lines: int, fd: int) -> dict[str, Any]:
         log.start()
         await asyncio.wait_for(heard.up.wait(), 30)
         await asyncio.sleep(0.3)
-        Path("/proc/self/clear_refs").write_text("5")  # the peak of its memory begins anew
+        Path("/proc/self/clear_refs").write_text("5")  # resets the peak resident size
         before, cpu = psutil.Process().memory_info().rss, time.process_time()
         print("ready", flush=True)
         with suppress(TimeoutError):
@@ -150,7 +150,7 @@ async def read(kind: str, lines: int, fd: int) -> dict[str, Any]:
 
 
 def _peak() -> int:
-    """Bytes."""
+    """Return this process's peak resident size in bytes."""
     line = next(one for one in Path("/proc/self/status").read_text().splitlines() if one.startswith("VmHWM"))
     return int(line.split()[1]) * 1024
 

@@ -1,7 +1,7 @@
-"""The bench's client, a process of its own and as cheap as asyncio allows: N streams, the arrival of every frame.
+"""A client process that runs N streams and records the arrival of every frame.
 
-It reads raw HTTP/1.1 (chunked, from our own gateway or a mock), checks positions and digests from the bytes alone, and
-prints one JSON object at the end. Progress lines on stdout: `open`, then `at K` when every stream has K tokens.
+It reads raw chunked HTTP/1.1 to save CPU, and verifies the position and digest in each event id. It prints `at K` when
+every stream has K tokens (see `--at`), and one JSON object at the end.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from urllib.parse import urlsplit
 
 
 def ask(host: str, body: dict[str, Any], **headers: str) -> bytes:
-    """A request for `/v1/completions` as bytes; the connection is for this one alone. `x_infctl_group` is a header."""
+    """Build a `/v1/completions` request for a single-use connection. Underscores in header names become hyphens."""
     raw = json.dumps(body).encode()
     more = "".join(f"{name.replace('_', '-')}: {value}\r\n" for name, value in headers.items() if value)
     head = f"POST /v1/completions HTTP/1.1\r\nhost: {host}\r\ncontent-type: application/json\r\n{more}"

@@ -1,12 +1,10 @@
-"""The price of metrics and traces: what a gateway's CPU costs while it is scraped or makes traces, beside a plain one.
+"""Measures the gateway CPU that metrics scrapes and tracing cost.
 
 `python -m bench.run metrics [--streams N] [--every SECONDS] [--endpoints N]`
 
-Three gateways carry as many streams each at the same time (`bench/sides.py`); the ratios are those of the medians. One
-is asked for its numbers each second, fifteen times as often as Prometheus would; `scrape_ms` is what that waits. One
-keeps a trace of every stream. `stop_ms`, measured after the rounds, is the longest that a gateway kept another small
-request waiting while it was scraped, and `still_ms` the same while it was not.
-`--endpoints`: so many other groups serve beside the one with the streams.
+Three gateways serve the same load at the same time: a baseline, one that is scraped every second, and one that traces
+every stream. The ratios compare their medians. `scrape_ms` is the scrape latency. `stop_ms` is the worst latency of
+small admin requests during a scrape, and `still_ms` the same without one. `--endpoints` adds that many idle groups.
 """
 
 from __future__ import annotations
@@ -22,9 +20,9 @@ import aiohttp
 import msgspec
 
 from bench.big_cluster import node
-from bench.envelope import envelope, spread
-from bench.patient import patient
-from bench.sides import SIM, compare, price, side_of
+from bench.long_timeouts import tolerant_cluster
+from bench.report import make_report, spread
+from bench.side_by_side import SIM, compare, price, side_of
 from infctl.store.codec import decode, encode
 from infctl.store.records import EndpointRecord
 from tests.support.cluster import Cluster
@@ -38,7 +36,7 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
     took: list[float] = []
     stops: dict[str, list[float]] = {"stop_ms": [], "still_ms": []}
     with tempfile.TemporaryDirectory(prefix="infctl-bench-") as folder:
-        async with patient(Path(folder), ("a",), sim=SIM, maxRunning=room, maxQueued=room) as cluster:
+        async with tolerant_cluster(Path(folder), ("a",), sim=SIM, maxRunning=room, maxQueued=room) as cluster:
             await _crowd(cluster, endpoints)
             sides = {one: await side_of(cluster, one) for one in ("quiet", "scraped")}
             cluster.gateway_flags = ["--traces-endpoint", "http://127.0.0.1:9"]
@@ -52,11 +50,11 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
     results["scrapes"] = {"scrape_ms": spread(took), **{name: spread(each) for name, each in stops.items()}}
     quiet = price(results, "quiet")
     ratios = {f"{one}/quiet": round(price(results, one) / quiet, 3) for one in ("scraped", "traced")}
-    return envelope(results, list(sides), ratios)
+    return make_report(results, list(sides), ratios)
 
 
 async def _crowd(cluster: Cluster, endpoints: int) -> None:
-    """Other groups of a pool of their own, each on its node; all of them answer as the one that is there."""
+    """Add the records of idle groups in a separate pool, all pointing to the one running engine."""
     keys = cluster.keys
     there = await cluster.store.get(keys.endpoint("a"))
     assert there is not None
@@ -75,7 +73,7 @@ async def _scrape(admin: str, every: float, took: list[float]) -> None:
 
 
 async def _stops(admin: str, stops: dict[str, list[float]], count: int) -> None:
-    """Small requests one after the other, with a scrape beside them every second time."""
+    """Time sequential small requests, alternately with and without a concurrent scrape."""
     async with aiohttp.ClientSession() as http:
         for turn in range(2 * count):
             name, path = ("stop_ms", "/metrics") if turn % 2 else ("still_ms", "/v1/none")
@@ -88,7 +86,7 @@ async def _stops(admin: str, stops: dict[str, list[float]], count: int) -> None:
 
 
 async def _asked(http: aiohttp.ClientSession, url: str) -> float:
-    """Milliseconds until the whole answer is there."""
+    """Return the milliseconds until the complete response has arrived."""
     began = time.monotonic()
     async with http.get(url) as answer:
         await answer.read()

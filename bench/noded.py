@@ -1,12 +1,11 @@
-"""The node daemon: how soon a dead rank is told, what supervising costs at rest, and what a daemon's own death breaks.
+"""Measures the node daemon: detection of dead ranks, idle cost, and the effect of killing the daemon.
 
-Eight groups of eight simulated ranks on this machine, one daemon without a configuration file, one gateway. Beside each
-figure stands what was asked for, and the machine's load: neither is a gate.
+It runs eight groups of eight simulated ranks, one daemon with default settings and one gateway. Each result includes
+its target (`asked`) and the load average; missing a target does not fail the run.
 
-`cpu_percent` is the CPU time that the kernel charged to the daemon's process, all its threads, over the time that went
-by; not what etcd and the engines spend to answer it. On a busy machine the same work costs more: caches are cold.
-`detect_ms` is from the kill to the moment at which the daemon made the fault's notice and sent its transaction,
-`committed_ms` to the moment at which a watch showed it.
+`cpu_percent` covers all threads of the daemon, but not etcd or the engines; it is higher on a busy machine, where
+caches are cold. `detect_ms` is the time from the kill until the daemon sends the fault notice, and `committed_ms` until
+a watch shows it.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ from typing import Any
 
 import psutil
 
-from bench.envelope import envelope, spread
+from bench.report import make_report, spread
 from infctl.adapters.etcd import EtcdStore
 from infctl.adapters.etcd_server import EmbeddedEtcd
 from infctl.adapters.free_port import free_ports
@@ -38,11 +37,10 @@ from infctl.store.codec import decode, encode
 from infctl.store.keys import Keys
 from infctl.store.records import EndpointRecord, FaultNotice, Generation, GroupSpec, PoolSpec, Restart
 
-NAME = "noded"
 MODEL = "m"
 GROUPS, RANKS = 8, 8
 STREAMS, TOKENS = 200, 160
-ASKED: dict[str, dict[str, Any]] = {  # of the full size
+ASKED: dict[str, dict[str, Any]] = {  # targets for a full run
     "idle": {"cpu_percent": "<= 1", "rss_mb": "<= 80"},
     "killed-rank": {"detect_ms": "p99 <= 20"},
     "started-at-once": {"missed": 0},
@@ -53,7 +51,7 @@ ASKED: dict[str, dict[str, Any]] = {  # of the full size
 
 @dataclass
 class Host:
-    """etcd, one daemon, one gateway; what a watch has shown of faults: launch → (notice, our epoch milliseconds)."""
+    """etcd, one daemon and one gateway. `faults` maps a launch to its notice and arrival time in epoch ms."""
 
     root: Path
     endpoint: str
@@ -90,7 +88,7 @@ class Host:
         return {e.group: e for e in found}
 
     async def ready(self, old: str = "") -> dict[str, EndpointRecord]:
-        """Every group serves, none of them with the launch `old`."""
+        """Wait until every group has an endpoint from a launch other than `old`."""
         deadline = time.monotonic() + 240
         while time.monotonic() < deadline:
             found = await self.endpoints()
@@ -100,7 +98,7 @@ class Host:
         raise TimeoutError(f"{len(found)} of {self.groups} groups are ready")
 
     async def registered(self) -> dict[str, str]:
-        """The newest launch of every group, by group."""
+        """Return the newest launch of each group."""
         found = {}
         for group in (f"g{number}" for number in range(self.groups)):
             if (kv := await self.store.get(self.keys.group_generation(group))) is not None:
@@ -129,7 +127,7 @@ class Host:
         return self.all_ranks().get(launch, [])
 
     def all_ranks(self) -> dict[str, list[psutil.Process]]:
-        """By launch, whoever's it is."""
+        """Return all rank processes on this machine, by launch."""
         found: dict[str, list[psutil.Process]] = {}
         for process in psutil.process_iter():
             with suppress(psutil.Error):
@@ -151,7 +149,7 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
         ):
             results[key] = {**await work, "asked": ASKED[key], "load_1m": round(os.getloadavg()[0], 1)}
             sys.stderr.write(f"{key}: {json.dumps(results[key])}\n")
-    return envelope(results, ["infctl"])
+    return make_report(results, ["infctl"])
 
 
 @asynccontextmanager
@@ -161,7 +159,8 @@ async def host(groups: int) -> AsyncIterator[Host]:
         etcd = EmbeddedEtcd(root / "etcd")
         running = await etcd.start()
         store = EtcdStore([running.endpoint])
-        here = Host(root, running.endpoint, store, *free_ports(2), groups)
+        listen, admin = free_ports(2)
+        here = Host(root, running.endpoint, store, listen, admin, groups)
         tasks: list[asyncio.Task[None]] = []
         try:
             await apply(here)
@@ -179,7 +178,7 @@ async def host(groups: int) -> AsyncIterator[Host]:
 
 
 def end(here: Host) -> None:
-    """The daemon that is there now takes its groups with it."""
+    """Restart the daemon with --stop-groups-on-exit, then stop everything."""
     if (daemon := here.processes.get("noded")) is not None:
         daemon.kill()
         daemon.wait(10)
@@ -187,9 +186,9 @@ def end(here: Host) -> None:
         log = here.root / "noded.log"
         begun = log.stat().st_size
         here.spawn("noded", [*argv, "--state-dir", str(here.root / "node"), "--run-dir", str(here.root / "run")])
-        patience = time.monotonic() + 60
-        # one that is told to stop before it listens to signals would leave the engines behind
-        while b'"starting"' not in log.read_bytes()[begun:] and time.monotonic() < patience:
+        deadline = time.monotonic() + 60
+        # a signal before the daemon installs its handlers would leave the engines running
+        while b'"starting"' not in log.read_bytes()[begun:] and time.monotonic() < deadline:
             time.sleep(0.1)
         time.sleep(3.0)
     for process in here.processes.values():
@@ -216,7 +215,7 @@ async def apply(here: Host) -> None:
 
 
 async def idle(here: Host, seconds: float) -> dict[str, Any]:
-    """Nothing happens: what eight groups cost."""
+    """Measure the daemon's CPU and memory while all groups are idle."""
     await asyncio.sleep(5.0)
     process = psutil.Process(here.processes["noded"].pid)
     before, began = process.cpu_times(), time.monotonic()
@@ -252,15 +251,15 @@ async def killed_ranks(here: Host, count: int) -> dict[str, Any]:
 
 
 async def started_at_once(here: Host, rounds: int) -> dict[str, Any]:
-    """Every group dies at one moment, so that all start anew together; in each a rank dies as soon as it is there."""
+    """Crash all groups at once, then kill a rank of each new launch as soon as it appears."""
     deaths, missed, told = 0, 0, []
     for _ in range(rounds):
         before = {e.launch for e in (await here.ready()).values()}
         ranks = here.all_ranks()
         dead = {launch: kill_one(ranks[launch]) for launch in before}
-        again: dict[str, str] = {}  # by group: its launch that died as it started
-        patience = time.monotonic() + 60
-        while len(again) < here.groups and time.monotonic() < patience:
+        again: dict[str, str] = {}  # group → the launch that was killed while starting
+        deadline = time.monotonic() + 60
+        while len(again) < here.groups and time.monotonic() < deadline:
             ranks, newest = here.all_ranks(), await here.registered()
             for group, launch in newest.items():
                 if launch not in before and group not in again and launch in ranks:
@@ -277,7 +276,7 @@ async def started_at_once(here: Host, rounds: int) -> dict[str, Any]:
 
 
 def kill_one(ranks: list[psutil.Process]) -> float:
-    """Returns the moment, in epoch milliseconds."""
+    """Kill a random rank and return the time in epoch milliseconds."""
     at = time.time() * 1000.0
     with suppress(psutil.NoSuchProcess):
         random.choice(ranks).kill()
@@ -285,7 +284,7 @@ def kill_one(ranks: list[psutil.Process]) -> float:
 
 
 async def daemon_killed(here: Host, streams: int) -> dict[str, Any]:
-    """The daemon dies by SIGKILL under running streams and is started again at once."""
+    """Kill the daemon with SIGKILL while streams are running, and restart it at once."""
     before = await here.ready()
     command = [sys.executable, "-m", "bench.load", "--url", f"http://127.0.0.1:{here.listen}", "--model", MODEL]
     command += ["--streams", str(streams), "--tokens", str(TOKENS), "--group", "", "--at", str(TOKENS // 4)]
@@ -299,14 +298,14 @@ async def daemon_killed(here: Host, streams: int) -> dict[str, Any]:
     after = await here.ready()
     return {
         "streams": len(got["streams"]),
-        "broken": sum(1 for s in got["streams"] if len(s["ids"]) != TOKENS or s.get("error")),
+        "broken": sum(1 for s in got["streams"] if len(s["ids"]) != TOKENS or s["faults"]),
         "launches_kept": sum(after[g].launch == e.launch for g, e in before.items()),
         "generations_kept": sum(after[g].generation == e.generation for g, e in before.items()),
     }
 
 
 async def died_meanwhile(here: Host, rounds: int) -> dict[str, Any]:
-    """A rank dies while no daemon is there: from the start of the next one to the notice."""
+    """Kill a rank while the daemon is down; measure from the daemon's restart to the fault notice."""
     told = []
     for _ in range(rounds):
         launch = (await here.ready())["g0"].launch

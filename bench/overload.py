@@ -1,9 +1,8 @@
-"""Overload: what those get who were let in, while five times as many ask as one group can serve.
+"""Measures the service that admitted requests get when a group receives five times the load it can serve.
 
-`unloaded` has as many clients as there is room, each asking again at once; `overloaded` has requests that come by
-themselves, five times as many a second as were answered before. `goodput` counts the tokens a second of answers that
-ended whole, `speed` is the pace inside such an answer, `amplification` the attempts that engines saw for each request
-let in.
+`unloaded` is a closed loop with one client per slot. `overloaded` has Poisson arrivals at five times the resulting
+request rate. `goodput` is the tokens per second of completed requests, `speed` the median token rate within one, and
+`amplification` the engine attempts per admitted request.
 """
 
 from __future__ import annotations
@@ -18,31 +17,31 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from bench.envelope import envelope, quantile
 from bench.load import StreamClient, ask
+from bench.report import make_report, quantile
 from infctl.store.codec import decode
 from infctl.store.records import StreamRecord
 from tests.support.cluster import Cluster, running
 
-ROOM = 32
+SLOTS = 32
 TOKENS = 40
 STEP = 0.05  # seconds
 TIMES = 5
-WARM = 4.0  # seconds that are not counted: the first answers of a phase begin, and end, together
+WARM = 4.0  # seconds not counted, because the first requests of a phase start and finish together
 
 
 async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
     seconds = 8.0 if quick else 40.0
     with tempfile.TemporaryDirectory(prefix="infctl-bench-") as folder:
         sim = ("--sim-decode-seconds", str(STEP))
-        # two places are kept for people and for recovery
-        async with running(Path(folder), ("a",), tp=1, sim=sim, maxRunning=ROOM + 2, maxQueued=ROOM) as cluster:
-            calm = await _measured(cluster, seconds, _patient(cluster, seconds))
-            rate = TIMES * calm["answers_per_s"]
-            stormy = await _measured(cluster, seconds, _arriving(cluster, seconds, rate))
-    results = {"unloaded": calm, "overloaded": {"asked_per_s": round(rate, 1), **stormy}}
-    ratios = {f"overloaded/unloaded.{name}": round(stormy[name] / calm[name], 3) for name in ("goodput", "speed")}
-    return envelope(results, ["infctl"], ratios)
+        # two slots are reserved for interactive requests and recovery
+        async with running(Path(folder), ("a",), tp=1, sim=sim, maxRunning=SLOTS + 2, maxQueued=SLOTS) as cluster:
+            unloaded = await _measured(cluster, seconds, _closed_loop(cluster, seconds))
+            rate = TIMES * unloaded["answers_per_s"]
+            loaded = await _measured(cluster, seconds, _open_loop(cluster, seconds, rate))
+    results = {"unloaded": unloaded, "overloaded": {"asked_per_s": round(rate, 1), **loaded}}
+    ratios = {f"overloaded/unloaded.{name}": round(loaded[name] / unloaded[name], 3) for name in ("goodput", "speed")}
+    return make_report(results, ["infctl"], ratios)
 
 
 async def _measured(cluster: Cluster, seconds: float, load: Any) -> dict[str, Any]:
@@ -67,24 +66,24 @@ async def _measured(cluster: Cluster, seconds: float, load: Any) -> dict[str, An
     return found
 
 
-async def _patient(cluster: Cluster, seconds: float) -> list[StreamClient]:
+async def _closed_loop(cluster: Cluster, seconds: float) -> list[StreamClient]:
     until, clients = time.monotonic() + seconds, list[StreamClient]()
 
     async def again() -> None:
         while time.monotonic() < until:
             await _one(cluster, clients)
 
-    await asyncio.gather(*(again() for _ in range(ROOM)))
+    await asyncio.gather(*(again() for _ in range(SLOTS)))
     return clients
 
 
-async def _arriving(cluster: Cluster, seconds: float, rate: float) -> list[StreamClient]:
-    until, clients, dice = time.monotonic() + seconds, list[StreamClient](), random.Random(5)
+async def _open_loop(cluster: Cluster, seconds: float, rate: float) -> list[StreamClient]:
+    until, clients, rng = time.monotonic() + seconds, list[StreamClient](), random.Random(5)
     async with asyncio.TaskGroup() as group:
         due = time.monotonic()
         while due < until:
             group.create_task(_one(cluster, clients))
-            due += dice.expovariate(rate)
+            due += rng.expovariate(rate)
             await asyncio.sleep(max(0.0, due - time.monotonic()))
     return clients
 
@@ -99,6 +98,6 @@ async def _one(cluster: Cluster, clients: list[StreamClient]) -> None:
 
 
 async def _attempts(cluster: Cluster) -> dict[str, int]:
-    """Of every stream that the store knows."""
+    """Return the attempt count of every stream in the store."""
     records = [decode(StreamRecord, kv.value) for kv in (await cluster.store.range(cluster.keys.streams)).kvs]
     return {record.stream: record.attempt for record in records}

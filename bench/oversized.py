@@ -1,9 +1,9 @@
-"""What refusing oversized input costs: time to the 400 or 413, the gateway's extra memory, and the pause of a stream.
+"""Measures the cost of rejecting oversized input: time to the 400 or 413, extra memory, and another stream's pause.
 
 `python -m bench.run oversized [--tokenizer FILE]`
 
-Each request goes to a fresh gateway, which carries one stream of 100 tokens a second. `--tokenizer` is a real model's
-`tokenizer.json`, in place of the simulator's. The targets are 500 ms, 100 MiB and 250 ms.
+Each request goes to a fresh gateway that serves one stream of 100 tokens per second. `--tokenizer` replaces the
+simulator's `tokenizer.json` with a real model's. The targets are 500 ms, 100 MiB and 250 ms.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ import aiohttp
 import psutil
 from tokenizers import Tokenizer
 
-from bench.envelope import envelope
+from bench.report import make_report
 from infctl_daemon.engine.sim.model import write_model
 from tests.support.cluster import Cluster, running
 from tests.support.oversized import COMPLETION, OVERSIZED
-from tests.support.witness import Seen, body, until, watch
+from tests.support.stream_client import Seen, body, until, watch
 
 CONTEXTS = (8192, 131_072)
 BOMB = "gzip of 1 GB"
@@ -52,7 +52,7 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
                 figures["worst"] = {
                     key: max(one[key] for one in figures.values()) for key in ("ms", "cpu_ms", "mib", "pause_ms")
                 }
-    return envelope(results, ["infctl"])
+    return make_report(results, ["infctl"])
 
 
 def _model(folder: Path, context: int, tokenizer: str) -> None:

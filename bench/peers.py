@@ -1,7 +1,7 @@
-"""The routers that the gateway is measured beside, each in the environment that `make peers` built for it.
+"""Starts the routers that the gateway is compared with, each from the environment that `make peers` built.
 
-A peer that is not there is told with the reason. The two Rust routers stand before the engine that the gateway uses,
-too; Dynamo speaks to workers of its own only, so its mocker stands in for one, and costs CPU of its own.
+The two Rust routers use the same engine as the gateway. Dynamo works only with its own workers, so it gets its mock
+worker, whose CPU time is counted too.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ READY = 60.0
 
 @dataclass
 class Peer:
-    """One that runs: `pids` by part."""
+    """A running router. `pids` are grouped by component."""
 
     name: str
     port: int
@@ -49,12 +49,14 @@ class Peer:
 
 @dataclass(frozen=True)
 class Place:
-    """What a peer is started with: the engine at `url`, asked with `key`."""
+    """A peer's start-up parameters: a working folder, and the engines' URLs, their API key and model."""
 
     folder: Path
     url: str
     key: str
     model: Path
+    more_urls: tuple[str, ...] = ()
+    policy: str = "round_robin"
 
 
 def tree(pid: int) -> list[int]:
@@ -62,7 +64,7 @@ def tree(pid: int) -> list[int]:
 
 
 def absent(name: str) -> str:
-    """Why a peer cannot be measured; "" where it can."""
+    """Return why a peer is unavailable, or "" if it is installed."""
     home = cache_home() / "peers" / name
     if (why := home / "absent").exists():
         return why.read_text().strip()
@@ -70,13 +72,13 @@ def absent(name: str) -> str:
 
 
 def version(name: str) -> str:
-    """Of the one that is installed."""
+    """Return the installed version of a peer."""
     packages = (cache_home() / "peers" / name / "lib").glob(f"python3*/site-packages/{_PACKAGE[name]}-*.dist-info")
     return next(packages).name.split("-")[1].removesuffix(".dist")
 
 
 def spawn(name: str, part: str, words: list[str], place: Place) -> subprocess.Popen[bytes]:
-    """A process of the peer: `python -m` with these words; its log lies beside the others."""
+    """Start `python -m WORDS` in the peer's environment, logging to the working folder."""
     env = {**os.environ, "HOME": str(place.folder), "DYN_FILE_KV": str(place.folder / "dynamo"), "DYN_LOG": "warn"}
     env.pop("PYTHONPATH", None)
     command = [str(cache_home() / "peers" / name / "bin" / "python"), "-m", *words]
@@ -85,7 +87,7 @@ def spawn(name: str, part: str, words: list[str], place: Place) -> subprocess.Po
 
 
 async def start(name: str, place: Place) -> Peer:
-    """Raises TimeoutError with the last lines of its log where it does not get ready."""
+    """Start a peer. Raises TimeoutError, with the tail of its logs, if it does not become ready."""
     port, other = free_ports(2)
     peer = Peer(name.replace("-", "_"), port, version(name))
     for part, words in _COMMANDS[name](place, port, other).items():
@@ -103,7 +105,7 @@ async def start(name: str, place: Place) -> Peer:
 
 
 async def _answers(peer: Peer, place: Place) -> None:
-    """Until it has answered a request."""
+    """Wait until the peer completes a request."""
     path = "/v1/completions" if peer.name == "dynamo" else "/generate"
     body = {"model": "tiny", "max_tokens": 1, "prompt": [300, 301]}
     if path == "/generate":
@@ -125,7 +127,7 @@ async def _answers(peer: Peer, place: Place) -> None:
 def _router(module: str) -> Callable[[Place, int, int], dict[str, list[str]]]:
     def words(place: Place, port: int, metrics: int) -> dict[str, list[str]]:
         at = ["--host", "127.0.0.1", "--port", str(port), "--prometheus-port", str(metrics)]
-        behind = ["--worker-urls", place.url, "--api-key", place.key, "--policy", "round_robin"]
+        behind = ["--worker-urls", place.url, *place.more_urls, "--api-key", place.key, "--policy", place.policy]
         return {"proxy": [f"{module}.launch_router", *at, *behind, "--log-level", "warn"]}
 
     return words

@@ -1,12 +1,13 @@
-"""Recovery: what the clients of a group see when one of its ranks is killed or frozen under load.
+"""Measures what clients see when a worker is killed or frozen under load.
 
-One group carries all streams, the other is idle. Gap, prefill and net gap are those of every stream; lost and repeated
-are counted from the bytes of a separate client process against an uninterrupted run on the other group.
-`longest_pause_ms` is the longest of the whole stream: behind the seam an engine may pause a stream again while it
+`python -m bench.run recovery [--only ranks|beside|crowd] [--sglang]`
+
+`ranks` kills or freezes one rank of the group that has all streams; the other group is idle. `--sglang` runs it on the
+real engine. A separate client process counts lost and repeated tokens against an uninterrupted run. `gap_ms` is the
+pause at the migration. `longest_pause_ms` covers the whole stream, since the new engine may pause it again while it
 prefills the others.
 
-`--only ranks` measures just that; `beside` the pause beside Dynamo's (`bench.recovery_beside`), `crowd` a thousand
-streams that lose their worker at once (`bench.recovery_crowd`).
+`beside` compares the gap with Dynamo's. In `crowd`, 1,000 streams lose their worker at once.
 """
 
 from __future__ import annotations
@@ -24,17 +25,15 @@ from typing import Any
 
 import psutil
 
-from bench import recovery_beside, recovery_crowd
+from bench import recovery_mass, recovery_vs_dynamo
 from bench.curve import drawn
-from bench.envelope import envelope, plain, spread
+from bench.report import make_report, plain, spread
 from infctl.adapters.etcd import EtcdStore
-from infctl.client.local.cluster import LocalCluster, Running
+from infctl.client.local.cluster import ClusterAddresses, LocalCluster
 from infctl.client.local.plan import MODEL, Engine, Layout
 from infctl.store.codec import decode
 from infctl.store.keys import Keys
 from infctl.store.records import EventRecord, FaultNotice, GroupStatus
-
-NAME = "recovery"
 
 
 async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
@@ -45,17 +44,19 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
     if only in ("", "ranks"):
         results |= await ranks(args, quick=quick)
     if only in ("", "beside"):
-        found, ratios, versions = await recovery_beside.run(quick=quick)
+        found, ratios, versions = await recovery_vs_dynamo.run(quick=quick)
         results |= found
     if only in ("", "crowd"):
-        results |= await recovery_crowd.run(100 if quick else 1000)
-    report = envelope(results, ["infctl", *(name for name, told in versions.items() if "absent" not in told)], ratios)
+        results |= await recovery_mass.run(100 if quick else 1000)
+    report = make_report(
+        results, ["infctl", *(name for name, told in versions.items() if "absent" not in told)], ratios
+    )
     report["versions"] |= versions
     return report
 
 
 def table(report: dict[str, Any]) -> str:
-    """As every bench, and the curves drawn."""
+    """Format the report, with a chart of each recovery curve."""
     text = []
     for name, found in report["results"].items():
         if points := found.pop("curve", None):
@@ -82,8 +83,8 @@ async def ranks(args: list[str], *, quick: bool) -> dict[str, Any]:
     return results
 
 
-async def settled(running: Running) -> None:
-    """Both groups ready and the machine quiet again."""
+async def settled(running: ClusterAddresses) -> None:
+    """Wait until both groups are routable again, plus one second."""
     import urllib.request
 
     deadline = time.monotonic() + 240
@@ -93,10 +94,12 @@ async def settled(running: Running) -> None:
                 await asyncio.sleep(1.0)
                 return
         await asyncio.sleep(0.3)
-    raise TimeoutError("the groups are not ready again")
+    raise TimeoutError("the groups did not become routable within 240 s")
 
 
-async def load(running: Running, streams: int, tokens: int, group: str, at: list[int]) -> asyncio.subprocess.Process:
+async def load(
+    running: ClusterAddresses, streams: int, tokens: int, group: str, at: list[int]
+) -> asyncio.subprocess.Process:
     command = [sys.executable, "-m", "bench.load", "--url", running.gateway, "--model", MODEL]
     command += ["--streams", str(streams), "--tokens", str(tokens), "--group", group]
     if at:
@@ -104,7 +107,7 @@ async def load(running: Running, streams: int, tokens: int, group: str, at: list
     return await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE, limit=2**26)
 
 
-async def one(running: Running, streams: int, number: signal.Signals, tokens: int) -> dict[str, Any]:
+async def one(running: ClusterAddresses, streams: int, number: signal.Signals, tokens: int) -> dict[str, Any]:
     keys = Keys()
     store = EtcdStore([running.endpoint])
     try:
@@ -115,7 +118,7 @@ async def one(running: Running, streams: int, number: signal.Signals, tokens: in
         client = await load(running, streams, tokens, "a", [tokens // 3])
         assert client.stdout is not None
         await asyncio.wait_for(client.stdout.readline(), 60)
-        hurt_at, hurt_ms = time.monotonic(), time.time() * 1000.0
+        fault_at, fault_ms = time.monotonic(), time.time() * 1000.0
         os.kill(rank.pid, number)
         got = json.loads(await asyncio.wait_for(client.stdout.readline(), 120))
         await client.wait()
@@ -128,7 +131,7 @@ async def one(running: Running, streams: int, number: signal.Signals, tokens: in
         faults = [decode(FaultNotice, kv.value) for kv in (await store.range(keys.faults)).kvs]
     finally:
         await store.close()
-    return judge(got, truth, events, faults, hurt_at, hurt_ms)
+    return judge(got, truth, events, faults, fault_at, fault_ms)
 
 
 def judge(
@@ -136,8 +139,8 @@ def judge(
     truth: dict[str, Any],
     events: list[EventRecord],
     faults: list[FaultNotice],
-    hurt_at: float,
-    hurt_ms: float,
+    fault_at: float,
+    fault_ms: float,
 ) -> dict[str, Any]:
     mine = {s["id"] for s in got["streams"]}
     moved = {
@@ -156,7 +159,7 @@ def judge(
         sid = stream["id"]
         if sid not in back or sid not in moved:
             continue
-        # the seam: the last token of the old attempt, the first of the new one
+        # `seam` is the first frame of the new attempt
         upto = list(accumulate(stream["counts"]))
         seam = next(i for i, count in enumerate(upto) if count > moved[sid]["committed"])
         gap = (times[seam] - times[seam - 1] - steps[len(steps) // 2]) * 1000.0
@@ -164,8 +167,8 @@ def judge(
         gaps.append(gap)
         prefills.append(back[sid]["prefill_ms"])
         nets.append(gap - back[sid]["prefill_ms"])
-        detects.append(moved[sid]["at_ms"] - hurt_ms)
-    notice = min((f.at_ms - hurt_ms for f in faults if f.at_ms > hurt_ms - 50), default=float("nan"))
+        detects.append(moved[sid]["at_ms"] - fault_ms)
+    notice = min((f.at_ms - fault_ms for f in faults if f.at_ms > fault_ms - 50), default=float("nan"))
     return {
         "streams": len(got["streams"]),
         "migrated": len(back),

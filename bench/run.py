@@ -1,6 +1,6 @@
-"""`python -m bench.run NAME [--quick] [--json]`: runs one measurement and prints it.
+"""Runs one benchmark and prints its report: `python -m bench.run NAME [--quick] [--json]`.
 
-No figure makes it fail; only `all` does, where one does not fit the code any more.
+Figures never affect the exit code. `all` exits with 1 if a benchmark no longer matches the source.
 """
 
 from __future__ import annotations
@@ -11,8 +11,15 @@ import json
 import sys
 from typing import Any
 
-from bench.envelope import plain
+from bench.report import plain
 
+USAGE = """\
+usage: python -m bench.run NAME [--quick] [--json] [OPTIONS]
+
+  --quick  run briefly, only to check that the benchmark works
+  --json   print the report as one JSON object
+  --help   after NAME: describe that benchmark and its options
+"""
 NAMES = (
     "all",
     "bursts",
@@ -21,12 +28,16 @@ NAMES = (
     "gateway",
     "gpu",
     "journal",
+    "journal_roles",
     "metrics",
     "noded",
     "overload",
     "oversized",
+    "plugin",
     "recovery",
+    "routing",
     "scale",
+    "serve",
     "sim_frames",
     "start",
     "store",
@@ -40,7 +51,7 @@ NAMES = (
 def main(argv: list[str]) -> int:
     names = [a for a in argv if not a.startswith("-")]
     if not names or names[0] not in NAMES:
-        print(f"usage: python -m bench.run NAME [--quick] [--json] [...]\nnames: {', '.join(NAMES)}", file=sys.stderr)
+        print(f"{USAGE}\nbenchmarks: {', '.join(NAMES)}", file=sys.stderr)
         return 0 if argv in ([], ["--help"], ["-h"]) else 2
     module = importlib.import_module(f"bench.{names[0]}")
     if "--help" in argv or "-h" in argv:

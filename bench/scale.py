@@ -1,11 +1,11 @@
-"""What a large cluster costs its store and those who follow it: 1,000 nodes, 20,000 running streams, ten gateways.
+"""Measures the load on etcd and its watchers with 1,000 nodes, 20,000 running streams and ten gateways.
 
 `python -m bench.run scale [--quick] [--json] [--nodes N] [--life SECONDS] [--only sizes|late|hour]`
 
-`sizes`: a quarter, half and all of it. `cpu_s` is what one minute of the cluster's churn costs each process, however
-long it took here: etcd, the snapshot behind the dashboard (`view`), a gateway's routing table (`gateway`), one node
-daemon (`daemon`). `late`: at the real pace (`bench.scale_cluster`), milliseconds from the moment that a record tells of
-until each of them has it; it wants a machine with a core to spare. `hour`: `bench.scale_hour`.
+`sizes` runs at a quarter, half and full size. `cpu_s` is the CPU time that one minute of cluster activity costs etcd,
+the dashboard's snapshot (`view`), a gateway's routing table (`gateway`) and a node daemon (`daemon`). `late` runs in
+real time and measures each watcher's latency in milliseconds; it needs a spare core. `hour` tracks the database size
+over a simulated hour. `--life` is the duration of a stream.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ import psutil
 
 from bench import big_cluster, scale_hour
 from bench.big_cluster import Size
-from bench.envelope import envelope, plain, spread
+from bench.report import make_report, plain, spread
 from bench.scale_watch import KINDS
 from infctl.adapters.etcd import EtcdStore
 from infctl.adapters.etcd_server import EmbeddedEtcd, RunningEtcd
 from infctl.store.keys import Keys
 from infctl_daemon.engine.sim.model import write_model
 
-LIFE = 60.0  # seconds of a stream
-STREAMS = 20  # of each node
-PATIENCE = 300.0
-AT_REST = 0.05  # seconds of work in one, of all of them
+LIFE = 60.0  # seconds per stream
+STREAMS = 20  # per node
+TIMEOUT = 300.0
+AT_REST = 0.05  # total CPU seconds per second that count as idle
 
 
 async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
@@ -56,7 +56,7 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
         if only in ("", "hour"):
             minutes = 3 if quick else 60
             results["hour"], version = await scale_hour.run(Path(folder) / "hour", _size(nodes), life, minutes)
-    report = envelope(results, ["infctl"], _growth(results))
+    report = make_report(results, ["infctl"], _growth(results))
     report["versions"]["etcd"] = version
     return report
 
@@ -70,7 +70,7 @@ def _tell(results: dict[str, Any], name: str) -> None:
 
 
 async def _cost(folder: Path, size: Size, life: float) -> tuple[dict[str, Any], str]:
-    """CPU seconds of the first reading, and of one minute's changes."""
+    """Measure the CPU seconds of the initial read and of one minute of changes."""
     keys = Keys()
     async with _etcd(folder / f"etcd-{size.nodes}") as (running, store):
         lease = (await store.grant(86_400.0)).id
@@ -127,7 +127,7 @@ async def _etcd(folder: Path) -> AsyncIterator[tuple[RunningEtcd, EtcdStore]]:
 
 @asynccontextmanager
 async def _watchers(endpoint: str) -> AsyncIterator[tuple[dict[str, asyncio.subprocess.Process], dict[str, Any]]]:
-    """One of each kind, and what the first reading took."""
+    """Start one watcher of each kind; yield them and the cost of their initial read."""
     processes: dict[str, asyncio.subprocess.Process] = {}
     try:
         first = {}
@@ -141,13 +141,13 @@ async def _watchers(endpoint: str) -> AsyncIterator[tuple[dict[str, asyncio.subp
 
 
 async def _quiet(pids: dict[str, int]) -> None:
-    """Until all of them have worked off what there was."""
-    calm, before = 0, 0.0
-    async with asyncio.timeout(PATIENCE):
-        while calm < 3:
+    """Wait until all the processes are idle."""
+    idle, before = 0, 0.0
+    async with asyncio.timeout(TIMEOUT):
+        while idle < 3:
             await asyncio.sleep(1.0)
             now = sum(map(_cpu, pids.values()))
-            calm, before = calm + 1 if now - before <= AT_REST else 0, now
+            idle, before = idle + 1 if now - before <= AT_REST else 0, now
 
 
 async def _spawn(module: str, *words: str) -> asyncio.subprocess.Process:
@@ -163,17 +163,17 @@ async def _end(process: asyncio.subprocess.Process) -> None:
 
 
 async def _line(process: asyncio.subprocess.Process) -> bytes:
-    """Raises TimeoutError, or RuntimeError where the process has ended."""
+    """Read one line. Raises TimeoutError, or RuntimeError if the process has exited."""
     assert process.stdout is not None
-    async with asyncio.timeout(PATIENCE):
+    async with asyncio.timeout(TIMEOUT):
         line = await process.stdout.readline()
     if not line:
-        raise RuntimeError("a process of the bench has ended: see above")
+        raise RuntimeError("a benchmark process exited; see its error above")
     return line
 
 
 async def _heard(processes: dict[str, asyncio.subprocess.Process]) -> dict[str, Any]:
-    """What each watcher heard since it was asked last."""
+    """Return what each watcher received since the previous call."""
     for kind in KINDS:
         stdin = processes[kind].stdin
         assert stdin is not None
@@ -187,7 +187,7 @@ def _cpu(pid: int) -> float:
 
 
 def _growth(results: dict[str, Any]) -> dict[str, float]:
-    """What twice and four times the cluster cost, by the smallest one; for each node as much: 2 and 4."""
+    """Divide each size's CPU time by the smallest size's. Linear scaling gives 2 and 4."""
     sizes = {int(name.split(".")[1]): found for name, found in results.items() if name.startswith("nodes.")}
     if len(sizes) < 2:
         return {}
@@ -203,10 +203,10 @@ def _growth(results: dict[str, Any]) -> dict[str, float]:
 
 
 def table(report: dict[str, Any]) -> str:
-    """As every bench, and the hour drawn."""
+    """Format the report, with a chart of the database size."""
     text = []
     if points := report["results"].get("hour", {}).pop("curve", None):
-        text = ["", "the store over the hour", *scale_hour.drawn(points)]
+        text = ["", "etcd database size", *scale_hour.drawn(points)]
     return "\n".join([plain(report), *text])
 
 

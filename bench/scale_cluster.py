@@ -1,9 +1,9 @@
-"""The daemons and gateways of a large cluster in one process, as far as the store can tell: records, leases, pace.
+"""Simulates, in one process, the etcd traffic of a large cluster's daemons and gateways.
 
-Leases, batches and the order of writes are those of the real code (`node.membership`, `gateway.journal`,
-`gateway.leases`). Every stream lives `--life` seconds and is written three times: when it is sent to an engine, at its
-first token, at its end. Each gateway tells twice a second of a stream that moved, the daemons once a second of a launch
-that ended: by these a watcher knows how late it is. Prints `ready` when all of it is there, and ends with its stdin.
+Leases, batching and write order come from the real `Membership`, `JournalWriter` and lease classes. Each stream lasts
+`--life` seconds and is written at dispatch, at its first token and at its end. Watchers measure their latency from
+timestamped records: two events per second from each gateway, and one fault notice per second. The process prints
+`ready` once the initial state is written, and exits when stdin closes.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import asyncio
 import logging
 import sys
 from collections import deque
+from functools import partial
 from itertools import count
 from pathlib import Path
 
@@ -29,11 +30,12 @@ from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from infctl.store.records import EndpointRecord, EventRecord, FaultNotice, Secret, StreamRecord
 from infctl_daemon.engine.digests import file_digest
-from infctl_daemon.gateway.fence import Fence
-from infctl_daemon.gateway.journal import Journal
-from infctl_daemon.gateway.leases import HeldLease, RotatingLease
-from infctl_daemon.gateway.main import FADE_EVERY, FADE_TTL, PUBLISH_EVERY
-from infctl_daemon.node.membership import Membership
+from infctl_daemon.gateway.admin.status import PUBLISH_EVERY
+from infctl_daemon.gateway.app import LEASE_ROTATION, RECORD_TTL
+from infctl_daemon.gateway.journal.leases import HeldLease, RotatingLease
+from infctl_daemon.gateway.journal.writer import JournalWriter
+from infctl_daemon.gateway.streams.fence import Fence
+from infctl_daemon.node.cluster.membership import Membership
 
 TICK = 0.1
 FIRST_TOKEN = 0.2
@@ -43,7 +45,7 @@ TOGETHER = 50  # daemons that share a connection
 
 
 class Gateway:
-    """One that has its share of the streams."""
+    """A simulated gateway with an equal share of the streams."""
 
     def __init__(self, store: EtcdStore, keys: Keys, number: int, size: Size, life: float) -> None:
         self._keys = keys
@@ -52,8 +54,8 @@ class Gateway:
         self._pace = size.streams / size.gateways / life
         self._own = HeldLease(store, TTL)
         self._live = HeldLease(store, RESUME_WINDOW)
-        self._fading = RotatingLease(store, ttl=FADE_TTL, every=FADE_EVERY)
-        self._journal = Journal(store)
+        self._fading = RotatingLease(store, ttl=RECORD_TTL, every=LEASE_ROTATION)
+        self._journal = JournalWriter(store)
         self._ids = count(number, size.gateways)
         self._running: deque[tuple[StreamRecord, Fence]] = deque()
 
@@ -119,7 +121,7 @@ class Gateway:
 
 
 class Daemons:
-    """Those whose numbers are given, over one connection."""
+    """Simulated daemons for a range of nodes, sharing one etcd connection."""
 
     def __init__(self, store: EtcdStore, keys: Keys, numbers: range, size: Size, tokenizer: Path) -> None:
         self._store = store
@@ -140,14 +142,14 @@ class Daemons:
             for number in self._numbers:
                 member = Membership(
                     self._store, self._keys, f"n{number:04}", TTL, log,
-                    lambda lease, number=number: held(lease, number), lambda: None,
+                    partial(held, number=number), lambda: None,
                 )  # fmt: skip
                 group.create_task(member.run())
             await ready.wait()
             group.create_task(self._change())
 
     async def _start(self, number: int, lease: int, ready: asyncio.Event) -> None:
-        """What stands in the store of a node and its group once that serves."""
+        """Write the records of a node and its serving group."""
         puts = []
         for key, said in big_cluster.node(self._keys, number):
             if key == self._keys.node_lease(f"n{number:04}"):
@@ -163,7 +165,7 @@ class Daemons:
             ready.set()
 
     async def _change(self) -> None:
-        """Each node and each group says something new every ten minutes."""
+        """Update the status of each node and group every ten minutes."""
         pause = STATUS_EVERY / len(self._numbers)
         for turn in count(1):
             for number in self._numbers:
@@ -176,7 +178,7 @@ class Daemons:
 
 
 async def tell_faults(store: EtcdStore, keys: Keys) -> None:
-    """Of launches that nobody knows any more, so that every group stays."""
+    """Write one fault notice per second, for unknown launches so that every group stays routable."""
     lease = (await store.grant(600.0)).id
     for number in count():
         await asyncio.sleep(1.0)
@@ -221,7 +223,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--endpoint", required=True)
     parser.add_argument("--tokenizer", required=True)
-    parser.add_argument("--life", type=float, required=True, help="seconds of a stream")
+    parser.add_argument("--life", type=float, required=True, help="duration of a stream in seconds")
     for name in ("--nodes", "--streams", "--gateways"):
         parser.add_argument(name, type=int, required=True)
     asyncio.run(run(parser.parse_args()))

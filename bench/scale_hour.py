@@ -1,8 +1,8 @@
-"""An hour of a large cluster's churn, as fast as the store takes it: how large the database gets, and stays.
+"""Writes an hour of a large cluster's activity as fast as etcd accepts it, and tracks the database size.
 
-Time is that of the cluster, not of the clock: after each of its minutes old revisions are compacted as gateways and
-etcd do it (`gateway.ledger`, five minutes' history), and leases end that would have ended. Streams are written three
-times each, gateways every two seconds, nodes and groups every ten minutes.
+Time is simulated. After each minute, leases that would have expired are revoked, and revisions are compacted as
+gateways and etcd would do it, with five minutes of history. Each stream is written three times, gateways every two
+seconds, and nodes and groups every ten minutes.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from msgspec import structs
 
 from bench import big_cluster
 from bench.big_cluster import Size
-from bench.envelope import spread
+from bench.report import spread
 from bench.scale_cluster import STATUS_EVERY
 from infctl.adapters.etcd import EtcdStore
 from infctl.adapters.etcd_binary import QUOTA_BYTES
@@ -31,9 +31,10 @@ from infctl.ports.store import Put
 from infctl.store.codec import Record, encode
 from infctl.store.keys import Keys
 from infctl.store.records import StreamRecord
-from infctl_daemon.gateway.journal import BATCH, MOST_BYTES
-from infctl_daemon.gateway.ledger import CROWDED, SHARE
-from infctl_daemon.gateway.main import FADE_EVERY, FADE_TTL, PUBLISH_EVERY
+from infctl_daemon.gateway.admin.status import PUBLISH_EVERY
+from infctl_daemon.gateway.app import LEASE_ROTATION, RECORD_TTL
+from infctl_daemon.gateway.journal.space import COMPACT_ABOVE, FULL_ABOVE
+from infctl_daemon.gateway.journal.writer import BATCH, MAX_BYTES
 
 HISTORY = 5  # minutes that etcd keeps
 WIDTH = 50
@@ -63,11 +64,11 @@ async def _hour(store: EtcdStore, size: Size, life: float, minutes: int) -> dict
     for minute in range(minutes):
         fading.append((await store.grant(86_400.0)).id)
         puts += await write(store, minute_of(keys, size, life, minute, numbers), fading[-1])
-        if len(fading) > FADE_TTL / FADE_EVERY:
+        if len(fading) > RECORD_TTL / LEASE_ROTATION:
             ends.append(await _timed(store.revoke(fading.popleft(), timeout=60.0)))
         status = await store.status()
         revisions.append(status.revision)
-        crowded = status.db_size_in_use > CROWDED * QUOTA_BYTES
+        crowded = status.db_size_in_use > COMPACT_ABOVE * QUOTA_BYTES
         if crowded or (minute % HISTORY == 0 and len(revisions) > HISTORY):
             compactions.append(await _timed(_compact(store, revisions[-2] if crowded else revisions[0])))
         status = await store.status()
@@ -80,7 +81,7 @@ async def _hour(store: EtcdStore, size: Size, life: float, minutes: int) -> dict
         "most_db_mb": max(point[1] for point in curve),
         "last_in_use_mb": curve[-1][2],
         "most_in_use_of_quota": round(max(point[2] for point in curve) * 1e6 / QUOTA_BYTES, 2),
-        "journal_stops_at": SHARE,
+        "journal_stops_at": FULL_ABOVE,
         "compaction_ms": spread(compactions),
         "lease_end_ms": spread(ends),
         "curve": curve,
@@ -88,7 +89,7 @@ async def _hour(store: EtcdStore, size: Size, life: float, minutes: int) -> dict
 
 
 def minute_of(keys: Keys, size: Size, life: float, minute: int, numbers: Iterator[int]) -> Iterator[tuple[str, Record]]:
-    """In the order of the time: each second its streams, each second second the gateways."""
+    """Yield one minute of writes in time order."""
     begin = round(size.streams * 60.0 / life) // 60
     changed = round(size.nodes / STATUS_EVERY * 60.0)
     for second in range(60):
@@ -106,12 +107,12 @@ def minute_of(keys: Keys, size: Size, life: float, minute: int, numbers: Iterato
 
 
 async def write(store: EtcdStore, records: Iterable[tuple[str, Record]], lease: int) -> int:
-    """In transactions as large as the gateways'; one holds a key once."""
+    """Write records in batches as large as a gateway's, each key once per batch; return the number of puts."""
     batch: dict[str, Put] = {}
     size = puts = 0
     for key, said in records:
         value = encode(said)
-        if key in batch or len(batch) == BATCH or size + len(value) > MOST_BYTES:
+        if key in batch or len(batch) == BATCH or size + len(value) > MAX_BYTES:
             await store.txn((), list(batch.values()))
             batch, size = {}, 0
         batch[key] = Put(key, value, lease)
@@ -122,20 +123,20 @@ async def write(store: EtcdStore, records: Iterable[tuple[str, Record]], lease: 
 
 
 async def _compact(store: EtcdStore, revision: int) -> None:
-    with contextlib.suppress(Compacted):  # by etcd's own clock
-        # to its end, for which a real minute has time: else compactions fall behind these short ones
+    with contextlib.suppress(Compacted):  # etcd's auto-compaction came first
+        # wait for completion, or compaction would fall behind the simulated minutes
         await store.compact(revision, timeout=120.0, physical=True)
 
 
 async def _timed(work: Any) -> float:
-    """Milliseconds."""
+    """Await `work` and return its duration in milliseconds."""
     began = time.monotonic()
     await work
     return (time.monotonic() - began) * 1000.0
 
 
 def drawn(points: Sequence[Sequence[int]]) -> list[str]:
-    """A line for each minute: what is in use (`#`) and the rest of the file (`.`)."""
+    """Draw one line per minute: space in use (`#`) and the rest of the database file (`.`)."""
     most = max(point[1] for point in points) or 1
     lines = []
     for minute, db, used in points:

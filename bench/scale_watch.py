@@ -1,8 +1,8 @@
-"""Somebody who follows a large cluster, in a process of its own: how late the news are, and how much there is of them.
+"""A process that watches a large cluster and measures the latency and volume of its updates.
 
-`view` is the snapshot that the dashboard and the command line look at, `gateway` the routing table of a gateway,
-`daemon` what a node daemon listens to. It prints a line when everything was read once; then one for each line on stdin,
-about the time since the last one.
+The kind is `view` (the snapshot of the dashboard and CLI), `gateway` (a routing table) or `daemon` (a node daemon's
+watches). It prints one JSON line after the initial read, then one for each line on stdin, covering the time since the
+previous one.
 """
 
 from __future__ import annotations
@@ -19,22 +19,22 @@ from typing import Any
 import structlog
 
 from infctl.adapters.etcd import EtcdStore
-from infctl.client.listing import EVERYTHING
-from infctl.client.live import gathering
+from infctl.client.state.read import EVERYTHING
+from infctl.client.state.watch import gathering
 from infctl.ports.store import Store
 from infctl.store import stamp
 from infctl.store.codec import decode
 from infctl.store.keys import Keys
 from infctl.store.records import EventRecord, FaultNotice
-from infctl_daemon.gateway.fleet import Fleet
-from infctl_daemon.gateway.vocabulary import Vocabularies
-from infctl_daemon.node.observer import Observer
+from infctl_daemon.gateway.routing.watcher import RoutingWatcher
+from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
+from infctl_daemon.node.cluster.watcher import StoreWatcher
 
 KINDS = ("view", "gateway", "daemon")
 
 
 class Heard:
-    """`late`: milliseconds from the moment that a record tells of to its arrival here."""
+    """Received updates. `late` holds the milliseconds from each record's timestamp to its arrival."""
 
     def __init__(self) -> None:
         self.late: list[float] = []
@@ -65,16 +65,16 @@ async def view(store: Store, keys: Keys, heard: Heard, stack: AsyncExitStack) ->
 
 
 async def gateway(store: Store, keys: Keys, heard: Heard, stack: AsyncExitStack) -> None:
-    fleet = Fleet(store, keys, Vocabularies())
+    fleet = RoutingWatcher(store, keys, TokenizerCache())
     fleet.on_fault = heard.fault
     _beside(fleet.run(), stack)
     await fleet.ready.wait()
 
 
 async def daemon(store: Store, keys: Keys, heard: Heard, stack: AsyncExitStack) -> None:
-    """The prefixes are those of `node.agent`."""
+    """Watch the same prefixes as `node.agent`."""
     prefixes = (keys.nodes, keys.pools, keys.groups, keys.faults, keys.suspicions, keys.intents, keys.policy)
-    observer = Observer(
+    observer = StoreWatcher(
         store, prefixes, structlog.get_logger(), lambda key, value, _: heard.key(keys.parts(key), value)
     )
     _beside(observer.follow(await observer.list()), stack)
@@ -85,7 +85,7 @@ def _beside(work: Any, stack: AsyncExitStack) -> None:
 
 
 async def run(kind: str, endpoint: str) -> None:
-    # stdout is for the figures, and that no such tokenizer exists is known
+    # keep stdout for the results, and hide the expected errors about missing tokenizers
     structlog.configure(
         wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL),
         logger_factory=structlog.PrintLoggerFactory(sys.stderr),

@@ -1,8 +1,8 @@
-"""How many stream frames a second the simulated engine puts out for one core, all of its processes together.
+"""Measures how many frames per second the simulated engine produces on one core.
 
-One engine of one rank without simulated costs; a client process reads raw bytes and counts frames. The engine is held
-on one core and the client on another where there are two, so `frames_per_s` is what one core gives;
-`frames_per_cpu_s` divides by the engine's CPU time instead of the clock.
+The engine has one rank and no simulated delays; a client process counts its frames. With two or more cores, engine and
+client are pinned to different ones. `frames_per_s` uses wall time, and `frames_per_cpu_s` the CPU time of all the
+engine's processes.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from bench.envelope import envelope
+from bench.report import make_report
 from infctl.adapters.free_port import free_port
 
 _TICK = os.sysconf("SC_CLK_TCK")
@@ -48,7 +48,7 @@ def _cpu_seconds(pids: list[int]) -> float:
 
 
 async def _one(port: int, number: int, tokens: int) -> int:
-    """Frames of one stream."""
+    """Run one stream and return its frame count."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port, limit=1 << 20)
     body = {
         "input_ids": [300, 301, number % 250 + 20],
@@ -137,7 +137,7 @@ async def run(argv: list[str], *, quick: bool) -> dict[str, Any]:
             results[f"{steps}_frames_a_write"] = await asyncio.to_thread(
                 _measure, folder / "model", folder, steps, streams, rounds, tokens
             )
-    return envelope(results, ["sim"])
+    return make_report(results, ["sim"])
 
 
 def main() -> None:

@@ -1,9 +1,10 @@
-"""Start: how long a gateway takes from its first instruction to `/ready`, with a thousand endpoints in the store.
+"""Measures a gateway's start-up time with 1,000 endpoints in etcd.
 
-Records only, no engines: the urls lead nowhere. `listen_ms` is when the port answers at all, `ready_ms` when `/ready`
-is 200 and names every group; `cpu_ms` is what the process had used by then, which a busy machine hardly changes.
-`snapshot` starts without a store, from the file that the run before left behind; its workers are all dead, so
-`answer_ms` is when it says that it serves from the file (half a second of it is the wait for the store).
+The endpoints are only records, without engines. `listen_ms` ends at the first response, and `ready_ms` when `/ready`
+reports ready and lists every group. `cpu_ms` is the CPU time used by then, which barely depends on machine load.
+
+`snapshot` starts without etcd, from the previous run's snapshot file. Its workers are unreachable, so `answer_ms` ends
+when `/ready` reports that it uses the snapshot; this includes half a second of waiting for etcd.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from typing import Any
 
 import psutil
 
-from bench.envelope import envelope, spread
+from bench.report import make_report, spread
 from infctl.adapters.etcd import EtcdStore
 from infctl.adapters.etcd_server import EmbeddedEtcd
 from infctl.adapters.free_port import free_port
@@ -32,7 +33,6 @@ from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from infctl.store.records import EndpointRecord, Generation, GroupSpec, GroupStatus, LaunchRecord, PoolSpec, Secret
 
-NAME = "start"
 ENDPOINTS = 1000
 DEADLINE = 60.0
 
@@ -55,11 +55,11 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
             name: spread([r[name] for r in file]) for name in ("listen_ms", "answer_ms", "cpu_ms")
         },
     }
-    return envelope(results, ["infctl"])
+    return make_report(results, ["infctl"])
 
 
 async def fill(endpoint: str, root: Path) -> None:
-    """Everything that the daemons of so many groups of one model would have written."""
+    """Write the records that daemons would write for `ENDPOINTS` groups of one model."""
     made = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "infctl_daemon.engine.sim.model", str(root / "model"), stdout=subprocess.DEVNULL
     )
@@ -105,7 +105,7 @@ async def fill(endpoint: str, root: Path) -> None:
 
 
 def one(root: Path, endpoint: str, *, from_file: bool) -> dict[str, float]:
-    """Start, wait, kill: milliseconds since the spawn."""
+    """Start a gateway, wait until it is ready and kill it. Times are milliseconds since the spawn."""
     port = free_port()
     argv = [*program("infctl-gateway", "infctl_daemon.gateway.main"), "--endpoints", endpoint, "--name", "bench"]
     argv += ["--listen", f"127.0.0.1:{port}", "--admin", "127.0.0.1:0", "--state-dir", str(root / "gateway")]
@@ -143,7 +143,7 @@ def one(root: Path, endpoint: str, *, from_file: bool) -> dict[str, float]:
 
 
 def ask(port: int) -> dict[str, Any] | None:
-    """`GET /ready`, None where nobody listens yet."""
+    """Return the body of `GET /ready`, or None if the port is not open yet."""
     try:
         with socket.create_connection(("127.0.0.1", port), 2.0) as sock:
             sock.sendall(b"GET /ready HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n")

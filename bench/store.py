@@ -1,8 +1,8 @@
-"""The store: how long a put takes to be seen by a watch, and how long a watch is blind when its member dies or freezes.
+"""Measures etcd latency from a put to its watch event, and watch failover when a member is killed or frozen.
 
-`blind_ms` is the time from the signal to the first event of a write that was sent after it, through the other members;
-where the leader dies the cluster elects one first, and nothing can be written meanwhile. `lease_kept`: a lease of 10 s
-on the same connection was never past its deadline and still exists. Loopback, and the disk of this machine.
+`blind_ms` is the time from the signal to the first event of a later write. If the leader fails, it includes the
+election. `lease_kept` means that a 10 s lease on the same connection never passed its deadline and still exists. All
+members use loopback and the local disk.
 """
 
 from __future__ import annotations
@@ -19,16 +19,15 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
-from bench.envelope import envelope, spread
+from bench.report import make_report, spread
 from infctl.adapters.etcd import EtcdStore
 from infctl.adapters.etcd_cluster import EmbeddedCluster
 from infctl.adapters.etcd_server import RunningEtcd
 from infctl.domain.errors import StoreUnavailable
-from infctl.domain.lease import Holding
+from infctl.domain.lease import LeaseState
 from infctl.ports.store import Alive, Events
 from infctl.store.lease_keeper import LeaseKeeper
 
-NAME = "store"
 VALUE = b"." * 200
 LEASE_S = 10.0
 
@@ -55,7 +54,7 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
                     "rounds": len(found),
                 }
                 tell(results, f"{fault}-{used}")
-    report = envelope(results, ["infctl"])
+    report = make_report(results, ["infctl"])
     report["versions"]["etcd"] = version
     return report
 
@@ -77,7 +76,7 @@ async def members_of(folder: Path, size: int) -> AsyncIterator[EmbeddedCluster]:
 
 
 async def latency(running: list[RunningEtcd], count: int) -> dict[str, Any]:
-    """One writer, one watcher, one after the other: the shortest way from a put to its event."""
+    """Measure put and put-to-event latency with one sequential writer and one watcher."""
     endpoints = [member.endpoint for member in running]
     writer, store = EtcdStore(endpoints), EtcdStore(endpoints)
     seen = asyncio.Event()
@@ -100,7 +99,7 @@ async def latency(running: list[RunningEtcd], count: int) -> dict[str, Any]:
             await writer.put("b/k", VALUE)
             put = time.perf_counter()
             await asyncio.wait_for(seen.wait(), 5)
-            if n >= 50:  # warm by now
+            if n >= 50:  # skip the warm-up
                 puts.append((put - began) * 1000)
                 events.append((at - began) * 1000)
         await watch.aclose()
@@ -125,17 +124,17 @@ async def leader_of(running: list[RunningEtcd]) -> RunningEtcd:
             finally:
                 await store.close()
         await asyncio.sleep(0.05)
-    raise TimeoutError("no etcd member leads")
+    raise TimeoutError("etcd elected no leader within 15 s")
 
 
 async def failover(cluster: EmbeddedCluster, number: signal.Signals, role: str) -> tuple[float, bool, int]:
-    """Milliseconds without a view, whether the lease was kept, and how many events were lost or came twice."""
+    """Return the watch outage in ms, whether the lease survived, and the number of lost or duplicate events."""
     running = list(cluster.running.values())
     leader = await leader_of(running)
     used = leader if role == "leader" else next(m for m in running if m is not leader)
     rest = [member.endpoint for member in running if member is not used]
     store, writer = EtcdStore([used.endpoint, *rest]), EtcdStore(rest)
-    uncertain: list[Holding] = []
+    uncertain: list[LeaseState] = []
     keeper = LeaseKeeper(store, LEASE_S, on_change=uncertain.append)
     confirmed: dict[int, float] = {}  # revision: when it was sent
     seen: list[tuple[int, float]] = []
@@ -158,7 +157,7 @@ async def failover(cluster: EmbeddedCluster, number: signal.Signals, role: str) 
             with contextlib.suppress(StoreUnavailable):
                 confirmed[await writer.put("b/k", VALUE, timeout=1.0)] = sent_at
 
-        async def write() -> None:  # open loop: a write that hangs holds up no other
+        async def write() -> None:  # open loop: a hanging write does not delay the others
             async with asyncio.TaskGroup() as writes:
                 while True:
                     writes.create_task(put())
@@ -167,15 +166,15 @@ async def failover(cluster: EmbeddedCluster, number: signal.Signals, role: str) 
         tasks = [asyncio.create_task(read())]
         await asyncio.wait_for(fresh.wait(), 5)
         tasks.append(asyncio.create_task(write()))
-        await asyncio.sleep(1.0 + 0.4 * (time.monotonic() % 1))  # at no special moment between two pings
-        hurt_at = time.monotonic()
+        await asyncio.sleep(1.0 + 0.4 * (time.monotonic() % 1))  # a random offset between two pings
+        fault_at = time.monotonic()
         os.kill(used.pid, number)
         first = None
-        while first is None and time.monotonic() < hurt_at + 20:
+        while first is None and time.monotonic() < fault_at + 20:
             await asyncio.sleep(0.02)
-            first = next((at for revision, at in seen if confirmed.get(revision, 0.0) > hurt_at), None)
+            first = next((at for revision, at in seen if confirmed.get(revision, 0.0) > fault_at), None)
         if number == signal.SIGSTOP:
-            await asyncio.sleep(max(0.0, hurt_at + LEASE_S + 1.0 - time.monotonic()))
+            await asyncio.sleep(max(0.0, fault_at + LEASE_S + 1.0 - time.monotonic()))
         kept = not uncertain and (await store.get("b/lease", timeout=5)) is not None
         if number == signal.SIGSTOP:
             os.kill(used.pid, signal.SIGCONT)
@@ -192,4 +191,4 @@ async def failover(cluster: EmbeddedCluster, number: signal.Signals, role: str) 
         await keeper.stop(revoke=False)
         await store.close()
         await writer.close()
-    return (first - hurt_at) * 1000 if first is not None else float("nan"), kept, wrong
+    return (first - fault_at) * 1000 if first is not None else float("nan"), kept, wrong

@@ -1,12 +1,10 @@
-"""Thousands of open streams on one gateway: the memory and the CPU that each costs it.
+"""Measures one gateway's memory and CPU per stream with thousands of open streams.
 
 `python -m bench.run streams [--streams N] [--every TOKENS] [--prompt TOKENS]`
 
-Each gets a token a second, in frames of one or of `--every` tokens (SGLang's `--stream-interval`), so that a machine
-without a core for the gateway can still hold them open. One simulated engine answers all of them, one process of
-clients counts what comes (`bench.crowd`). Every open stream needs two files of the gateway: where it may not have so
-many, the first requests ask for two answers each. `cpu` is its share of one core while nothing but tokens went through,
-`us_per_token` the price of each.
+Each stream gets one token per second, so that a small machine can sustain the load. `--every` sets the tokens per frame
+(SGLang's `--stream-interval`). A stream needs two file descriptors in the gateway; if the limit is too low, some
+requests ask for two choices and so share a client connection. `cpu` is the share of one core during steady streaming.
 """
 
 from __future__ import annotations
@@ -21,12 +19,12 @@ from typing import Any
 
 import psutil
 
-from bench.crowd import Crowd
-from bench.envelope import envelope
-from bench.patient import patient
+from bench.bulk_clients import BulkClients
+from bench.long_timeouts import tolerant_cluster
+from bench.report import make_report
 from tests.support.cluster import Cluster
 
-SPARE = 150  # files that a gateway needs beside its streams
+SPARE = 150  # file descriptors that a gateway needs besides those of its streams
 SECONDS = 20.0
 SPECS = """\
 {{apiVersion: infctl/v1, kind: Pool, metadata: {{name: tiny}}, spec: {{model: tiny, canary: {{tokens: 1}}}}}}
@@ -47,10 +45,10 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
     prompt = _given(args, "--prompt", "64")
     results: dict[str, Any] = {}
     with tempfile.TemporaryDirectory(prefix="infctl-bench-") as folder:
-        async with patient(Path(folder)) as cluster:
+        async with tolerant_cluster(Path(folder)) as cluster:
             await _serve(cluster, most, every)
             twice = max(0, 2 * most + SPARE - resource.getrlimit(resource.RLIMIT_NOFILE)[1])
-            crowd = await Crowd.start(cluster.url, prompt=prompt, twice=twice)
+            crowd = await BulkClients.start(cluster.url, prompt=prompt, twice=twice)
             try:
                 results["idle"] = {"rss_mb": _rss(cluster)}
                 for streams in (most // 10, most // 2, most):
@@ -60,11 +58,11 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
                     sys.stderr.write(f"{streams}: {json.dumps(found)}\n")
             finally:
                 await crowd.close()
-    return envelope(results, ["infctl"])
+    return make_report(results, ["infctl"])
 
 
 async def _serve(cluster: Cluster, streams: int, every: str) -> None:
-    """A canary of one token: at this pace the usual eight would come too late."""
+    """Start the group with a one-token canary; at this token rate the default of eight would time out."""
     specs, model = cluster.folder / "specs.yaml", cluster.folder / "model"
     specs.write_text(SPECS.format(model=model, running=streams * 5 // 4, streams=streams, every=every))
     code, _, why = await cluster.cli("apply", "-f", str(specs))
@@ -73,7 +71,7 @@ async def _serve(cluster: Cluster, streams: int, every: str) -> None:
 
 
 async def _at(
-    cluster: Cluster, crowd: Crowd, streams: int, connections: int, idle: float, seconds: float
+    cluster: Cluster, crowd: BulkClients, streams: int, connections: int, idle: float, seconds: float
 ) -> dict[str, Any]:
     gateway = psutil.Process(cluster.processes["gateway"].pid)
     opened = await crowd.ask(f"open {connections}")

@@ -1,9 +1,8 @@
-"""Takeover: how soon clients go on reading when their gateway was killed and they come back to another one, all at
-once.
+"""Measures how soon streams resume when their gateway is killed and all clients reconnect to another one.
 
-`first_frame_ms` is from the client's request to its first new token: the look at the old owner, the takeover in etcd,
-the prefill of prompt and tokens, and the tokens that the client had and the journal did not. Lost and repeated tokens
-are counted from the bytes that the clients got.
+`first_frame_ms` is the time from the reconnect to the first new token. It covers probing the old owner, the takeover in
+etcd, the prefill, and regenerating tokens that the client had but the journal lacked. `not_equal` counts streams that
+differ from an uninterrupted run.
 """
 
 from __future__ import annotations
@@ -15,9 +14,9 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from bench.envelope import envelope, spread
+from bench.report import make_report, spread
 from tests.support.cluster import running
-from tests.support.witness import Seen, body, come_back, until, watch
+from tests.support.stream_client import Seen, body, come_back, until, watch
 
 HEADERS = {"x-infctl-resume": "on"}
 TOKENS = 400
@@ -32,7 +31,7 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
             for streams in (1, 5) if quick else (1, 20, 100):
                 name = f"gw-{streams}"
                 url, _ = await cluster.spawn_gateway(name, name)
-                await until(lambda url=url: _ready(cluster, url), 15, "it is ready")
+                await until(lambda url=url: _ready(cluster, url), 15, "the gateway is ready")
                 clients = [Seen() for _ in range(streams)]
                 reads = [asyncio.create_task(watch(url, body(tokens=TOKENS), c, headers=HEADERS)) for c in clients]
                 await until(lambda clients=clients: min(len(c.ids) for c in clients) >= 40, 60, "all streams run")
@@ -46,7 +45,7 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
                     "first_frame_ms": spread([s * 1000.0 for s in first]),
                 }
                 sys.stderr.write(f"{streams}: {json.dumps(results[f'streams.{streams}'])}\n")
-    return envelope(results, ["infctl"])
+    return make_report(results, ["infctl"])
 
 
 async def _ready(cluster: Any, url: str) -> bool:

@@ -1,9 +1,8 @@
-"""The dashboard before 1,000 nodes, 8,000 GPUs and 20,000 streams, on a terminal of 200x60.
+"""Measures the dashboard with 1,000 nodes, 8,000 GPUs and 20,000 streams, on a 200x60 terminal.
 
-`start`: milliseconds since the process began, and those that it worked, to anything on the screen, to rows, and until
-everything was read. `share` is of one core: `quiet` while gateways publish the same as before, `busy` while a tenth of
-all objects changes each second. `key_ms`: from a key that is typed to the screen that it asked for, meanwhile;
-`key_cpu_ms`: what the process worked between the two, which a busy machine hardly changes.
+`start` gives wall and CPU milliseconds until the first frame, the first rows and the complete state. `share` is the
+share of one core: `quiet` while only gateways publish, `busy` while a tenth of all objects changes each second.
+`key_ms` is the time from a key press to the updated screen under that load, and `key_cpu_ms` the CPU time in between.
 """
 
 from __future__ import annotations
@@ -26,19 +25,18 @@ from pathlib import Path
 from typing import Any
 
 from bench.big_cluster import Size, everything, gateway, group_status, node_status, stream
-from bench.envelope import envelope, spread
+from bench.report import make_report, spread
 from infctl.adapters.etcd import EtcdStore
 from infctl.adapters.etcd_server import EmbeddedEtcd
 from infctl.ports.store import Put
 from infctl.store.codec import Record, encode
 from infctl.store.keys import Keys
 
-NAME = "tui"
-AT_ONCE, BYTES = 100, 500_000  # of one transaction
+AT_ONCE, BYTES = 100, 500_000  # limits per transaction
 LARGE, SMALL = Size(), Size(nodes=3, streams=6, gateways=1, events=4)
 COLUMNS, LINES = 200, 60
 MIDDLE = Size(nodes=200, streams=2000, gateways=10, events=200)
-PATIENCE = 120.0
+TIMEOUT = 120.0
 
 
 async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
@@ -55,7 +53,7 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
         finally:
             await store.close()
             await etcd.stop()
-    return envelope(results, ["infctl"])
+    return make_report(results, ["infctl"])
 
 
 async def measure(
@@ -96,7 +94,7 @@ async def write(store: EtcdStore, records: Iterable[tuple[str, Record]]) -> None
 
 
 async def publish(store: EtcdStore, keys: Keys, size: Size) -> None:
-    """What gateways do all the time."""
+    """Rewrite each gateway's record every two seconds."""
     while True:
         for n in range(size.gateways):
             await write(store, [gateway(keys, n, size)])
@@ -104,7 +102,7 @@ async def publish(store: EtcdStore, keys: Keys, size: Size) -> None:
 
 
 async def churn(store: EtcdStore, keys: Keys, size: Size) -> None:
-    """A tenth of nodes, groups and streams each second, in ten portions."""
+    """Update a tenth of the nodes, groups and streams each second, in ten batches."""
     began = time.monotonic()
     for portion in count():
         turn, part = portion // 100 + 1, portion % 100
@@ -129,7 +127,7 @@ async def beside(work: Any) -> AsyncIterator[None]:
 
 @contextlib.asynccontextmanager
 async def dashboard(endpoint: str, cluster: str, home: Path) -> AsyncIterator[Any]:
-    """The command on a terminal of its own; gives the function that asks it for figures (`bench.tui_driver`)."""
+    """Run the dashboard on a pseudo-terminal; yield a function that sends commands to `bench.tui_driver`."""
     master, slave = os.openpty()
     ioctl(slave, termios.TIOCSWINSZ, struct.pack("HHHH", LINES, COLUMNS, 0, 0))
     ours, theirs = socket.socketpair()
@@ -157,10 +155,10 @@ async def dashboard(endpoint: str, cluster: str, home: Path) -> AsyncIterator[An
 
     async def ask(what: str) -> Any:
         writer.write(f"{what}\n".encode())
-        async with asyncio.timeout(PATIENCE):
+        async with asyncio.timeout(TIMEOUT):
             line = await reader.readline()
         if not line:
-            raise RuntimeError(f"the dashboard has ended: {last.decode(errors='replace')}")
+            raise RuntimeError(f"the dashboard exited: {last.decode(errors='replace')}")
         return json.loads(line)
 
     try:
@@ -168,9 +166,9 @@ async def dashboard(endpoint: str, cluster: str, home: Path) -> AsyncIterator[An
     finally:
         process.terminate()
         try:
-            await asyncio.to_thread(process.wait, PATIENCE)
+            await asyncio.to_thread(process.wait, TIMEOUT)
         finally:
             process.kill()
-            loop.remove_reader(master)  # not before: it could not end while nobody reads what it shows last
+            loop.remove_reader(master)  # only now: it cannot exit until its last output is read
             writer.close()
             os.close(master)

@@ -1,6 +1,6 @@
-"""`infctl dashboard` as it is, with a thread that types keys and reads clocks. Started by `bench.tui`.
+"""Runs `infctl dashboard` with an extra thread that types keys and takes timings. Started by `bench.tui`.
 
-Arguments: a socket to be asked on, the terminal's other side, and when the process was started.
+Arguments: the command socket's descriptor, the pseudo-terminal's master descriptor, and the process's start time.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from infctl.cli.entry import main
 from infctl.tui.grid import Grid
 
 DOWN, PAGE_DOWN, HOME, ESCAPE = "\x1b[B", "\x1b[6~", "\x1b[H", "\x1b"
-PAUSE = 0.13  # no divisor of the dashboard's own pace
-PATIENCE = 20.0
+PAUSE = 0.13  # seconds; out of step with the dashboard's refresh
+TIMEOUT = 20.0
 
 
 class Driven(real.Dashboard):
-    """Tells when what was waited for stood on the screen."""
+    """A dashboard that signals when an awaited change has been drawn."""
 
     CSS_PATH = str(Path(real.__file__).with_name("dashboard.tcss"))
 
@@ -57,7 +57,7 @@ class Driven(real.Dashboard):
         await super().take(beat)
 
     def looks(self) -> dict[str, object]:
-        """What keys change."""
+        """Return the state that key presses change."""
         name = self.view.name
         return {
             "view": name,
@@ -119,20 +119,20 @@ def keys(app: Driven) -> list[tuple[str, float, float]]:
 
 
 def typed(app: Driven, key: str, what: str) -> tuple[float, float]:
-    """Milliseconds until the screen shows what came of it, and those that the process worked meanwhile."""
+    """Type a key; return the wall and CPU milliseconds until its effect is on screen."""
     time.sleep(PAUSE)
     before = app.looks()[what]
     app.awaited = lambda: app.looks()[what] != before
     app.shown.clear()
     began, worked = time.monotonic(), time.process_time()
     os.write(int(sys.argv[2]), key.encode())
-    if not app.shown.wait(PATIENCE):
-        app.exit(message=f"{key!r} has changed no {what} in {app.view.name}")
-        time.sleep(PATIENCE)  # until the process has ended
-    return tuple(round((b - a) * 1000.0, 1) for a, b in ((began, time.monotonic()), (worked, time.process_time())))
+    if not app.shown.wait(TIMEOUT):
+        app.exit(message=f"{key!r} did not change {what} in view {app.view.name}")
+        time.sleep(TIMEOUT)  # until the process exits
+    return round((time.monotonic() - began) * 1000.0, 1), round((time.process_time() - worked) * 1000.0, 1)
 
 
 STARTED = float(sys.argv[3]) if __name__ == "__main__" else 0.0
 if __name__ == "__main__":
-    real.Dashboard = Driven
+    real.Dashboard = Driven  # type: ignore[misc, assignment]
     main(["dashboard"])

@@ -1,67 +1,84 @@
-# infctl-gateway --config gateway.yaml: one frontend process.
+# infctl-gateway --config gateway.yaml: one gateway process.
 apiVersion: infctl/v1
 kind: GatewayConfig
 
 cluster: default
 name: gw-01                         # default: host name and port
 endpoints: ["127.0.0.1:2379"]
-# etcdTls:                          # mutual TLS: our CN is the user; see docs/etcd.md
+# etcdTls:                          # mutual TLS: the certificate's CN is the etcd user; see docs/operate/etcd.md
 #   ca: /etc/infctl/etcd-ca.pem
 #   cert: /etc/infctl/gateway.pem
 #   key: /etc/infctl/gateway.key
-# engineCa: /etc/infctl/engine-ca.pem   # of engines that speak TLS (engineTls in node.yaml)
-listen: "0.0.0.0:8080"              # clients; beyond this host they are asked who they are (docs/security.md)
-keysFile: /etc/infctl/keys.yaml     # API keys; taken again when it changes
-# anonymous: true                   # serve those, too, who show neither a key nor a certificate
-# tls:                              # renewed files need no restart
+# engineCa: /etc/infctl/engine-ca.pem   # CA of engines that use TLS (engineTls in node.yaml)
+listen: "0.0.0.0:8080"              # clients; any non-loopback address requires authentication (docs/operate/security.md)
+keysFile: /etc/infctl/keys.yaml     # API keys; reloaded when the file changes
+# anonymous: true                   # also serve clients without a key or certificate
+# tls:                              # renewed files are picked up without a restart
 #   cert: /etc/infctl/gateway-tls.pem
 #   key: /etc/infctl/gateway-tls.key
-#   clientCa: /etc/infctl/clients-ca.pem   # a certificate of it takes the place of a key: its CN is the principal
+#   clientCa: /etc/infctl/clients-ca.pem   # accept client certificates instead of keys; the CN is the principal
 admin: "127.0.0.1:8081"             # operators, read only
-# adminTokenFile: /etc/infctl/admin.token  # needed on any other address; one word, mode 0600
-# adminTls:                         # the same keys as tls; with clientCa operators need a certificate and no token
+# adminTokenFile: /etc/infctl/admin.token  # required on a non-loopback address; one word, mode 0600
+# adminTls:                         # the same keys as tls; with clientCa, operators use a certificate instead of a token
 #   cert: /etc/infctl/gateway-tls.pem
 #   key: /etc/infctl/gateway-tls.key
-# sharePort: true                   # several gateways of this host on one port, each with a name of its own
-stopGraceSeconds: 5                 # at SIGTERM streams may finish for so long; then other gateways go on with them
-peer: "127.0.0.1:0"                 # other gateways; on several hosts: this one's address, in a private network
-# peerTls:                          # in all gateways or in none: they show one another these
+# sharePort: true                   # let several gateways on this host share the port; each needs its own name
+stopGraceSeconds: 5                 # time for streams to finish after SIGTERM; then other gateways take over
+peer: "127.0.0.1:0"                 # for other gateways; with several hosts, use this host's private address
+# peerTls:                          # mutual TLS between gateways; set it on all of them or on none
 #   cert: /etc/infctl/gateway.pem   # with the DNS name gateway.infctl, which only gateways have
 #   key: /etc/infctl/gateway.key
 #   ca: /etc/infctl/cluster-ca.pem
 # maxBodyBytes: 33554432            # larger bodies get a 413; default: 8 MiB, or 24 bytes a token of the longest context
-mediaUrlHosts: []                   # hosts that workers may fetch media from: cdn.example.com, "*.example.com", "*"
-keepAliveSeconds: 15               # a comment line after this much silence, so that no proxy cuts the stream
+mediaUrlHosts: []                   # hosts that media may be fetched from: cdn.example.com, "*.example.com", "*"
+# corsOrigins: [https://chat.example.com]   # web pages that may call the gateway; "*": all; default: none
+keepAliveSeconds: 15                # send a keep-alive after this much silence, so that proxies keep the stream open
+streamIds: on-request               # SSE event ids and comments only for clients that ask; if absent: always
+# defaultModel: llama-3.1-8b        # for requests that name no model; default: the only one
+# acceptAnyModel: true              # serve unknown model names with the default model, as SGLang does
 stateDir: /var/lib/infctl/gateway   # the routing snapshot (mode 0600: it holds the engines' keys)
-logLevel: info                      # debug, info, warning or error; SIGHUP takes it over
-snapshotMaxAgeSeconds: 900          # older ones are not served from when etcd is away at the start; 0: never
+logLevel: info                      # debug, info, warning or error; reloaded on SIGHUP
+snapshotMaxAgeSeconds: 900          # oldest snapshot to use if etcd is down at start-up; 0: use none
 
-# traces:                           # OpenTelemetry, docs/observability.md; needs the extra: pip install 'infctl[otel]'
+# traces:                           # OpenTelemetry, docs/operate/monitoring.md; needs pip install '.[otel]' in the checkout
 #   endpoint: http://collector:4318 # OTLP over HTTP; or OTEL_EXPORTER_OTLP_ENDPOINT
-#   ratio: 0.01                     # of requests without a traceparent; those that meet a fault are always traced
+#   ratio: 0.01                     # sampling rate without a traceparent; requests hit by a fault are always traced
 
-journal:                            # of requests that can be gone on with by another gateway (docs/resume.md)
-  mode: interval                    # off, interval, or sync: a token is in etcd before its client has it
+journal:                            # lets another gateway continue resumable requests (docs/clients/resume.md)
+  mode: interval                    # off, interval, or sync: each token is written to etcd before it is sent
   intervalSeconds: 0.25
-  quotaBytes: 2147483648            # etcd's --quota-backend-bytes; past 60 % of it nothing new is journalled
+  quotaBytes: 2147483648            # etcd's --quota-backend-bytes; above 60 % of it no new streams are journalled
+  compact: auto                     # compact etcd only if it holds no other program's keys; or always, or never
 
-admission:                          # more requests than room: docs/overload.md
+responses:                          # stored responses of /v1/responses (docs/clients/responses.md)
+  retentionSeconds: 3600            # 0 stores none
+  maxBytes: 134217728               # in this gateway's memory and in etcd; the oldest are dropped first
+
+images:                             # limits for one chat request (docs/clients/images.md)
+  maxCount: 100
+  maxBytes: 33554432                # of all files; data URLs also count against maxBodyBytes
+  maxPixels: 50000000               # of one image
+  maxTotalPixels: 400000000
+  fetchSeconds: 10                  # for URLs of the hosts in mediaUrlHosts
+
+admission:                          # overload handling: docs/concepts/admission.md
   maxStreams: 16384                 # each needs two open files
-  queueSeconds: 5                   # so long a request waits for room; then it is told when to come back
-  interactiveShare: 0.05            # of each group's room, kept for `x-infctl-priority: interactive`
-  recoveryShare: 0.05               # and for streams that lost their group
+  queueSeconds: 5                   # longest wait for capacity; then the request is rejected with Retry-After
+  interactiveShare: 0.05            # capacity of each group reserved for `x-infctl-priority: interactive`
+  recoveryShare: 0.05               # capacity of each group reserved for migrating streams
 
-connections:                        # of clients; all of these are the defaults
-  headSeconds: 10                   # to deliver the head of the first request
-  bodySeconds: 60                   # and the body of each
-  idleSeconds: 75                   # without a request; longer than your proxy keeps connections
-  slowClientSeconds: 30             # a client that takes nothing for this long is cut off
+connections:                        # client connections; all of these are the defaults
+  headSeconds: 10                   # timeout for the first request's headers
+  bodySeconds: 60                   # timeout for each request's body
+  idleSeconds: 75                   # idle timeout; keep it longer than your proxy's
+  slowClientSeconds: 30             # disconnect a client that reads nothing for this long
   most: 16384
-  mostPerAddress: 0                 # 0: as many
+  mostPerAddress: 0                 # 0: no separate limit
 
 limits:
-  stallSeconds: 2                   # no token for this long, and an unmoved heartbeat: stalled
-  requestDeadlineSeconds: 600
-  detachGraceSeconds: 15            # not longer than resumeWindow
+  stallSeconds: 2                   # a worker is stalled after this long without a token or a heartbeat
+  requestDeadlineSeconds: 0         # a cap on the duration of every request; 0: none
+  noProgressSeconds: 600            # a request without a deadline fails after this long without a new token
+  detachGraceSeconds: 15            # at most resumeWindowSeconds
   resumeWindowSeconds: 120
-  migrations: 3                     # moves that one request may make away from faults
+  migrations: 3                     # how often one request may migrate after a fault

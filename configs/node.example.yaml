@@ -1,59 +1,59 @@
-# infctl-noded --config node.yaml: this host. Groups are not here: they are in etcd (infctl apply -f group.yaml).
+# infctl-noded --config node.yaml: settings of this host. Groups are stored in etcd (infctl apply -f group.yaml).
 apiVersion: infctl/v1
 kind: NodeConfig
 
 cluster: default
 node: gpu-01                        # default: the host's name
-# labels: {rack: r07, switch: s2}   # infctl get, cordon, uncordon and drain choose nodes by them: -l rack=r07
-address: 127.0.0.1                  # engines listen here: the IP address by which other hosts reach this one
+# labels: {rack: r07, switch: s2}   # infctl get, cordon, uncordon and drain can select by label: -l rack=r07
+address: 127.0.0.1                  # the IP address that engines listen on and other hosts connect to
 endpoints: ["127.0.0.1:2379"]       # etcd members
-# etcdTls:                          # mutual TLS: our CN is the user; see docs/etcd.md
+# etcdTls:                          # mutual TLS: the certificate's CN is the etcd user; see docs/operate/etcd.md
 #   ca: /etc/infctl/etcd-ca.pem
 #   cert: /etc/infctl/node.pem
 #   key: /etc/infctl/node.key
-# engineTls:                        # our engines speak TLS; gateways need engineCa before that (docs/security.md)
+# engineTls:                        # TLS for this host's engines; set engineCa on the gateways first (docs/operate/security.md)
 #   cert: /etc/infctl/engine.pem    # for `address`
 #   key: /etc/infctl/engine.key
 #   ca: /etc/infctl/engine-ca.pem
-stateDir: /var/lib/infctl/node      # kept over reboots: generations, engine logs
+stateDir: /var/lib/infctl/node      # persists across reboots: generations, engine logs
 runDir: /run/infctl/node            # key files
-logLevel: info                      # debug, info, warning or error; SIGHUP takes it over
+logLevel: info                      # debug, info, warning or error; reloaded on SIGHUP
 
-# stopGroupsOnExit: true            # default: engines outlive the daemon, and the next one takes them over
-# container: auto                   # what holds a launch: systemd, cgroup, session; auto: the best that works
+# stopGroupsOnExit: true            # default: engines outlive the daemon, and the next daemon adopts them
+# container: auto                   # groups a launch's processes: systemd, cgroup, session or auto (best available)
 
 # For groups whose modelPath is a Hugging Face id. Without these, huggingface_hub's own defaults and variables apply.
 # hub:
 #   cacheDir: /data/huggingface     # under the systemd unit the default is /var/cache/infctl/huggingface/hub
 #   tokenFile: /etc/infctl/hf.token # for gated and private models; mode 0600
 
-# The read-only API: infctl logs reads engine output there, gateways ask whether a launch serves. On this host it needs no
-# token; on any other address it needs one, or client certificates.
+# The read-only API: infctl logs reads engine output from it, and gateways check launches. On a non-loopback address it
+# requires a token or client certificates.
 readApi:
-  listen: "127.0.0.1:8070"          # default; port 0 takes a free one
-  # advertise: "gpu-01.rack2:8070"  # what others are told, where that is not `listen`
+  listen: "127.0.0.1:8070"          # default; port 0 picks a free one
+  # advertise: "gpu-01.rack2:8070"  # the published address, if it differs from `listen`
   # tokenFile: /etc/infctl/read.token   # one word, mode 0600: openssl rand -hex 32
   # tls:
   #   cert: /etc/infctl/node.pem
   #   key: /etc/infctl/node.key
-  #   clientCa: /etc/infctl/clients-ca.pem   # only clients with a certificate of it are served
+  #   clientCa: /etc/infctl/clients-ca.pem   # require client certificates signed by this CA
 
-# The GPUs of this host, see docs/gpu-health.md. All of these are the defaults.
+# GPU monitoring, see docs/operate/gpu-health.md. All of these are the defaults.
 gpu:
-  watch: auto                       # where the PCI bus has an NVIDIA GPU; or on, off
-  kernelLog: /dev/kmsg              # where Xids are read; needs CAP_SYSLOG. Without it the journal is read
+  watch: auto                       # auto: if the PCI bus has an NVIDIA GPU; or on, off
+  kernelLog: /dev/kmsg              # source of Xids; without CAP_SYSLOG the journal is read instead
   # nvmlLibrary: /usr/lib64/libnvidia-ml.so.1   # default: the one that the loader finds
-  sampleSeconds: 5                  # between two looks through NVML, 1 to 60
-  canary: auto                      # off: GPUs are not checked below the model before a start
+  sampleSeconds: 5                  # NVML sampling interval, 1 to 60
+  canary: auto                      # off: skip the GPU hardware test before a launch
+  canarySeconds: 60                 # its timeout once torch is imported; twice that for the all-reduce
+  foreignMemoryMib: 1024            # a launch waits while other processes hold this much of a GPU
+  unownedMemoryMib: 2048            # or while more than this is in use without a process
+  requireNvml: true                 # false: launch also if NVML does not work
+  requireFabric: true               # false: launch on several GPUs also if the NVLink fabric is incomplete
 
-# Timers are checked against each other: probe, loadsPoll < stall < leaseTtl; handOver < sigterm < drainDeadline.
-# All of these are the defaults.
+# Constraints: probe, loadsPoll < stall < leaseTtl. All of these are the defaults.
 limits:
   probeSeconds: 0.5
   loadsPollSeconds: 1
   stallSeconds: 2
   leaseTtlSeconds: 10
-  handOverSeconds: 120
-  sigtermSeconds: 870
-  drainDeadlineSeconds: 900
-  relaunchDelaySeconds: 2

@@ -1,15 +1,18 @@
-# infctl apply -f pool.yaml. See docs/groups.md.
+# infctl apply -f pool.yaml. See docs/operate/groups.md.
 apiVersion: infctl/v1
 kind: Pool
 metadata:
   name: llama
 spec:
-  model: llama-3.1-8b               # the name clients ask for
+  model: llama-3.1-8b               # the model name that clients request
+  # aliases: [default, gpt-4o-mini] # other names for it
   minReady: 1
+  routing: cache-aware              # or least-loaded
+  seedRequests: false               # true: every sampled request without a seed gets one
   budgets:
-    disruptions: 1                  # how many groups may be down on purpose at once
-    recoveryTokens: 0               # tokens prefilled again after faults at once; 0: as many as the largest group holds
-  canary:                           # every new launch must know the pool's answer before it serves
+    disruptions: 1                  # how many groups may be drained at once
+    recoveryTokens: 0               # tokens that may be replayed at once; 0: the largest group's load
+  canary:                           # every new launch must answer this prompt correctly before it serves
     prompt: The quick brown fox jumps over
     tokens: 8
-    # answer: [464, 16931]          # token ids, if you know them; else two groups must agree
+    # answer: [464, 16931]          # expected token ids; if omitted, two groups must agree

@@ -1,29 +1,31 @@
-"""A test that fails shows what the processes of its time said last: a failure by chance is seen only once."""
+"""Hooks for all tests: start processes from the fork server, and attach their last log lines to a failure."""
 
 from __future__ import annotations
 
 import os
 import time
-from collections.abc import Generator
 
 import pytest
 
-from tests.support import said
+os.environ.pop("PYTHONUNBUFFERED", None)  # few users set it, and it hides partial writes
 
-BEGAN = pytest.StashKey[float]()
-os.environ.pop("PYTHONUNBUFFERED", None)  # hardly any user has it, and it hides what happens in the middle of a write
+from tests.support import log_tail, preload
+
+STARTED = pytest.StashKey[float]()
+preload.install()
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_runtest_setup(item: pytest.Item) -> None:
-    item.stash[BEGAN] = time.time()
+def pytest_runtest_setup(item):
+    item.stash[STARTED] = time.time()
+    preload.enabled = not any(map(item.get_closest_marker, ("cold_start", "root")))
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+def pytest_runtest_makereport(item):
     report = yield
     if report.failed:
-        folder = item.config._tmp_path_factory.getbasetemp()  # type: ignore[attr-defined]  # no fixture at this point
-        if lines := said.since(folder, item.stash.get(BEGAN, 0.0)):
-            report.sections.append(("what processes said", "\n".join(lines)))
+        folder = item.config._tmp_path_factory.getbasetemp()  # fixtures are not available here
+        if lines := log_tail.since(folder, item.stash.get(STARTED, 0.0)):
+            report.sections.append(("process logs", "\n".join(lines)))
     return report

@@ -1,4 +1,4 @@
-# Alerts over infctl's metrics (docs/metrics.md); load recording.yaml, too. `severity: page` is for what clients feel.
+# Alerts on infctl's metrics (docs/reference/metrics.md); load recording.yaml, too. `severity: page` marks problems that affect clients.
 groups:
   - name: infctl-clients
     rules:
@@ -6,44 +6,47 @@ groups:
         expr: increase(infctl_gateway_sequence_gaps_total[10m]) > 0
         labels: {severity: page}
         annotations:
-          summary: An engine left out tokens of a stream
-          description: "{{ $labels.instance }} replayed the stream, and its client missed nothing. An engine that does so is broken: infctl events names it."
+          summary: An engine skipped tokens in a stream
+          description: "{{ $labels.instance }} replayed the stream, so the client lost nothing. The engine is faulty: find it with infctl events."
       - alert: InfctlStreamsNotResumed
         expr: infctl:resumed:ratio1h < 0.95
         labels: {severity: page}
         annotations:
-          summary: Streams that lost their worker end instead of going on
-          description: "Only {{ $value | humanizePercentage }} of the streams that lost their worker in the last hour went on."
+          summary: Streams fail to resume after losing their worker
+          description: "Only {{ $value | humanizePercentage }} of the streams that lost their worker in the last hour resumed."
       - alert: InfctlLongGaps
         expr: infctl:client_gap_seconds:p95_1h{kind!="planned"} > 10
         labels: {severity: warn}
         annotations:
-          summary: Clients wait long for their stream after a fault
-          description: "After faults of the kind {{ $labels.kind }} one client in twenty heard nothing for {{ $value | humanizeDuration }}."
+          summary: Streams pause for a long time after a fault
+          description: "The p95 gap after {{ $labels.kind }} faults is {{ $value | humanizeDuration }}."
       - alert: InfctlShedding
         expr: infctl:shed:ratio5m > 0.05
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: Requests are refused for want of room
-          description: "{{ $value | humanizePercentage }} of all requests are refused. More groups, or fewer requests."
+          summary: Requests are being rejected for overload
+          description: "{{ $value | humanizePercentage }} of requests are rejected. Add groups or reduce the load."
       - alert: InfctlNoWorkers
         expr: sum by (cluster, instance) (infctl_gateway_endpoints{state=~"ready|suspect"}) == 0
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: A gateway has no group that may get requests
-          description: "{{ $labels.instance }} can serve nothing: infctl get groups says why."
+          summary: A gateway has no routable group
+          description: "{{ $labels.instance }} cannot serve any request. Check infctl get groups."
 
   - name: infctl-workers
     rules:
       - alert: InfctlNoSpareGroup
-        expr: min by (cluster) (infctl_gateway_survives_largest_loss) == 0
+        # a model that has had only one group for a day has no spare by choice
+        expr: |
+          min by (cluster, model) (infctl_gateway_model_survives_largest_loss) == 0
+            and max by (cluster, model) (max_over_time(infctl_gateway_model_groups[1d])) > 1
         for: 10m
         labels: {severity: warn}
         annotations:
-          summary: The cluster would not survive the loss of its fullest group
-          description: "Its streams would end, or wait longer than 10 s: infctl plan says which ones, and why."
+          summary: A model would not survive the loss of its busiest group
+          description: "Streams of {{ $labels.model }} would fail or pause for more than 10 s. Run infctl plan for details."
       - alert: InfctlGroupDown
         expr: infctl_node_group_phase{phase=~"failed|ending|backoff|spawning|loading|canary"} == 1
         for: 20m
@@ -55,38 +58,38 @@ groups:
         expr: increase(infctl_node_group_restarts_total[1h]) > 3
         labels: {severity: warn}
         annotations:
-          summary: A group starts again and again
+          summary: A group is restarting repeatedly
           description: "{{ $labels.group }} was started {{ $value | humanize }} times in an hour: infctl explain group/{{ $labels.group }}"
       - alert: InfctlProcessesDoNotDie
         expr: infctl_node_stuck_groups > 0
         for: 1m
         labels: {severity: warn}
         annotations:
-          summary: Processes of an engine outlive SIGKILL
-          description: "What they hold on {{ $labels.instance }} is not free. It often takes a reset of the GPU, or a reboot."
+          summary: Engine processes survive SIGKILL
+          description: "They still hold resources on {{ $labels.instance }}. This often needs a GPU reset or a reboot."
       - alert: InfctlWrongAnswers
         expr: increase(infctl_node_failed_canaries_total{reason="wrong"}[1h]) > 0
         labels: {severity: page}
         annotations:
-          summary: An engine gave a wrong answer to a known question
-          description: "A group on {{ $labels.instance }} does not compute what its pool agreed on. It gets no requests."
+          summary: An engine gave a wrong canary answer
+          description: "A group on {{ $labels.instance }} disagrees with its pool's expected answer. It gets no requests."
       - alert: InfctlPoison
         expr: increase(infctl_gateway_poisonous_requests_total[1h]) > 0
         labels: {severity: warn}
         annotations:
-          summary: A request ends engines
-          description: "{{ $labels.instance }} ended a request under which one engine after the other had ended."
+          summary: A request crashes engines
+          description: "{{ $labels.instance }} failed a request that had crashed several engines in a row."
       - alert: InfctlOrphans
         expr: increase(infctl_gateway_orphan_alarms_total[1h]) > 0
         labels: {severity: warn}
         annotations:
-          summary: An engine works for nobody
-          description: "{{ $labels.instance }} found requests in an engine that no gateway claims."
+          summary: An engine is running orphaned requests
+          description: "{{ $labels.instance }} found engine requests that no gateway owns."
       - alert: InfctlNoDrill
         expr: time() - max by (cluster) (infctl_node_last_drill_seconds > 0) > 90 * 86400
         labels: {severity: warn}
         annotations:
-          summary: Recovery was not rehearsed for three months
+          summary: No drill has run for three months
           description: "The last drill was {{ $value | humanizeDuration }} ago: infctl drill ls"
 
   - name: infctl-store
@@ -96,18 +99,18 @@ groups:
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: A gateway does not hear from etcd
-          description: "{{ $labels.instance }} serves from what it knew. Nothing new is learned, and no stream can change its gateway."
+          summary: A gateway cannot reach etcd
+          description: "{{ $labels.instance }} is serving from its cached routing table. It gets no updates, and streams cannot fail over to another gateway."
       - alert: InfctlJournalLags
         expr: infctl_gateway_journal_waiting_writes > 5000 or increase(infctl_gateway_journal_dropped_writes_total[10m]) > 0
         for: 2m
         labels: {severity: warn}
         annotations:
-          summary: Streams are not written to etcd in time
-          description: "If {{ $labels.instance }} were lost now, others could not go on with all of its streams."
+          summary: The stream journal is lagging
+          description: "If {{ $labels.instance }} failed now, other gateways could not resume all of its streams."
       - alert: InfctlLeasesLost
         expr: increase(infctl_gateway_lost_leases_total[1h]) > 0 or increase(infctl_node_lost_leases_total[1h]) > 0
         labels: {severity: warn}
         annotations:
-          summary: A lease ran out
-          description: "{{ $labels.instance }} could not renew its lease in time: etcd or the network is slow, or the process stood still."
+          summary: A lease expired
+          description: "{{ $labels.instance }} could not renew its lease in time: etcd or the network is slow, or the process was paused."

@@ -1,17 +1,17 @@
-# Recording rules over infctl's metrics (docs/metrics.md). The alerts and the dashboard use them.
+# Recording rules for infctl's metrics (docs/reference/metrics.md). The alerts and the dashboard use them.
 groups:
   - name: infctl-requests
     interval: 15s
     rules:
       - record: infctl:requests:rate1m
         expr: sum by (cluster) (rate(infctl_gateway_admitted_requests_total[1m]))
-      # of all that was asked for, the share that was refused for want of room
+      # share of requests rejected for overload
       - record: infctl:shed:ratio5m
         expr: |
           sum by (cluster) (rate(infctl_gateway_shed_requests_total[5m]))
             / (sum by (cluster) (rate(infctl_gateway_shed_requests_total[5m]))
                + sum by (cluster) (rate(infctl_gateway_admitted_requests_total[5m])) > 0)
-      # requests to engines for each that a client made: retries and replays are what is above 1
+      # engine requests per client request; anything above 1 is retries and replays
       - record: infctl:amplification:ratio5m
         expr: |
           sum by (cluster) (rate(infctl_gateway_attempts_total[5m]))
@@ -24,12 +24,12 @@ groups:
   - name: infctl-recovery
     interval: 15s
     rules:
-      # of the streams that run now, the share that would outlive the loss of their worker
+      # share of running streams that would survive the loss of their worker
       - record: infctl:recoverable_streams:ratio
         expr: |
           sum by (cluster) (infctl_gateway_streams{contract=~"exact|continuable"})
             / (sum by (cluster) (infctl_gateway_streams) > 0)
-      # of the streams that lost their worker, the share that went on
+      # share of streams that resumed after losing their worker
       - record: infctl:resumed:ratio1h
         expr: |
           sum by (cluster) (increase(infctl_gateway_migrations_total{outcome="resumed"}[1h]))

@@ -1,0 +1,1 @@
+"""Implementations of the ports, the embedded etcd, and operating system helpers."""

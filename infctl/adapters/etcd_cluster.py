@@ -1,11 +1,10 @@
-"""The embedded cluster: one member, or three on this machine, started and stopped together over one directory.
+"""An embedded etcd cluster: one or three members on this machine, started and stopped together.
 
-Keeps true: the members' names and peer ports are written before any of them starts, because etcd keeps them in its data
-for ever; a start that fails stops what it had started, and nothing that ran before.
+Invariants: names and peer ports are saved before any member starts, because etcd stores them permanently; a failed
+start stops only the members that it started.
 
-Three members on one machine protect against the loss of a process, not of the machine: they are for trying out what a
-real cluster of three goes through. Directory: that of the member where there is one, else `cluster.json` and one
-directory each.
+Three local members survive the loss of a process, not of the machine; they are for testing. A single member uses the
+directory itself; three use one subdirectory each, plus `cluster.json`.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ class EmbeddedCluster:
         unsafe_no_fsync: bool = False,
     ) -> None:
         if size not in SIZES:
-            raise ConfigError(f"{size} etcd members", hint="1, or 3: two tolerate no loss, and three are enough to try")
+            raise ConfigError(f"cannot run {size} etcd members", hint="use 1, or 3 to tolerate the loss of one")
         self.dir = Path(folder).absolute()
         self.size = size
         self._binary = binary
@@ -47,17 +46,17 @@ class EmbeddedCluster:
 
     @property
     def running(self) -> dict[str, RunningEtcd]:
-        """The members that run now, started by whichever process."""
+        """The running members, whichever process started them."""
         found = {name: member.running for name, member in self.members.items() if member.dir.exists()}
         return {name: running for name, running in found.items() if running is not None}
 
     @property
     def attached(self) -> bool:
-        """Every member ran before `start`."""
+        """Whether all members were running before `start`."""
         return all(member.attached for member in self.members.values())
 
     async def start(self, timeout: float = 30.0) -> list[RunningEtcd]:
-        """Start every member that does not run; returns when each answers with a quorum. Raises as a member does."""
+        """Start the members that are not running, and wait for a quorum. Raises like `EmbeddedEtcd.start`."""
         if not self.members:
             self._make(self._choose_ports())
         members = list(self.members.values())
@@ -69,9 +68,9 @@ class EmbeddedCluster:
         return [each for each in done if isinstance(each, RunningEtcd)]
 
     async def stop(self, timeout: float = 10.0) -> list[str]:
-        """Stop every member; returns the names of those that ran.
+        """Stop all members and return the names of those that were running.
 
-        One after the other: a leader hands over first, and waits for seconds when all the others end with it.
+        Stop them one at a time: a leader waits for seconds to transfer leadership if the others exit with it.
         """
         found = {name: member for name, member in self.members.items() if member.dir.exists()}
         return [name for name, member in found.items() if await member.stop(timeout)]
@@ -98,4 +97,4 @@ class EmbeddedCluster:
         except FileNotFoundError:
             return {}
         except (OSError, ValueError, KeyError, AttributeError, TypeError) as error:
-            raise ConfigError(f"{path} does not tell the members of this etcd cluster: {error!r}") from None
+            raise ConfigError(f"{path} does not list the members of this etcd cluster: {error!r}") from None

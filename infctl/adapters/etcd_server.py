@@ -1,15 +1,13 @@
-"""The embedded member: one etcd process of our own over one directory, found again by whoever comes next.
+"""An embedded etcd member: one process per directory, which later infctl processes can find again. Needs Linux.
 
-Keeps true:
+Invariants:
+* at most one etcd uses a directory: it inherits the lock and holds it as long as it lives;
+* signals go through a pidfd, and only if pid *and* start time match;
+* ready means that it serves a linearizable read;
+* every wait has a deadline, and a failed start leaves no process behind.
 
-* at most one etcd runs over a directory. The lock is inherited by the etcd process, so it is held exactly as long as
-  that lives, whatever became of the process that started it;
-* a signal goes only to the process we started: pid *and* start time must match, and it is sent through a pidfd;
-* ready means that it answers a linearizable read, not that a port is open;
-* every wait has a deadline, and a start that fails leaves no process behind.
-
-Losing the space quota (NOSPACE makes /health answer 503) never restarts it. Directory: `etcd.lock`, `etcd.pid` while it
-runs, `etcd.json` (version and ports, kept), `etcd.log`, `data/`. Needs Linux.
+A NOSPACE alarm (/health returns 503) never restarts it. Files: `etcd.lock`, `etcd.pid` while running, `etcd.json`
+(version and ports), `etcd.log` and `data/`.
 """
 
 from __future__ import annotations
@@ -38,12 +36,12 @@ _log = logging.getLogger(__name__)
 _POLL_S = 0.02
 _KILL_S = 5.0  # SIGKILL needs no more, unless the disk hangs
 _LOG_TAIL = 2000
-_warned: set[str] = set()  # said once, however many members run
+_warned: set[str] = set()  # warn once for all members
 
 
 @dataclass(frozen=True, slots=True)
 class RunningEtcd:
-    """A process as the pid file tells it; `start_ticks` makes the pid unmistakable (field 22 of /proc/<pid>/stat)."""
+    """The content of the pid file; `start_ticks` (field 22 of /proc/<pid>/stat) guards against pid reuse."""
 
     pid: int
     start_ticks: int
@@ -61,7 +59,7 @@ class RunningEtcd:
 
 
 class EmbeddedEtcd:
-    """One member on 127.0.0.1. Ports of 0 mean: the ones used before in this directory, else free ones."""
+    """One member on 127.0.0.1. A port of 0 means the one last used in this directory, or else a free one."""
 
     def __init__(
         self,
@@ -74,7 +72,7 @@ class EmbeddedEtcd:
         cluster: Mapping[str, int] | None = None,
         unsafe_no_fsync: bool = False,
     ) -> None:
-        """`cluster`: peer port of every member by name, where this is one of several on this machine."""
+        """`cluster` maps each member's name to its peer port, if there are several."""
         self.dir = Path(data_dir).absolute()
         self._client_port = client_port
         self._peer_port = cluster[name] if cluster else peer_port
@@ -95,7 +93,7 @@ class EmbeddedEtcd:
 
     @property
     def running(self) -> RunningEtcd | None:
-        """The member that runs over this directory now, started by whichever process."""
+        """The member running in this directory, whichever process started it."""
         found = self._read(self.pid_path)
         with contextlib.suppress(KeyError, TypeError, ValueError):
             known = RunningEtcd(**found)
@@ -109,14 +107,16 @@ class EmbeddedEtcd:
         """`host:port` of the running member. Raises StartFailed when there is none."""
         running = self.running
         if running is None:
-            raise StartFailed(f"no etcd runs over {self.dir}", reason="EtcdNotRunning")
+            raise StartFailed(f"no etcd is running in {self.dir}", reason="EtcdNotRunning")
         return running.endpoint
 
     async def start(self, timeout: float = 30.0) -> RunningEtcd:
-        """Start the member, or join the one that runs already (`attached`); returns when it is ready.
+        """Start the member, or attach to a running one (`attached`), and wait until it is ready.
 
-        Raises NotFound, ConfigError or InfctlError for what must be repaired first, StartFailed for the rest.
+        Raises NotFound, ConfigError or InfctlError for problems that need fixing, otherwise StartFailed.
         """
+        if self.running is None:
+            self.binary = find_etcd(self._configured)  # a download does not count against the timeout
         deadline = asyncio.get_running_loop().time() + timeout
         self.dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         for attempt in range(3):
@@ -128,9 +128,9 @@ class EmbeddedEtcd:
                 if self.attached:
                     if running.alive or attempt == 2:
                         raise
-                    continue  # the one we joined was just about to end
+                    continue  # the one we attached to was exiting
                 await self.stop()
-                # somebody took a free port between our look and etcd's bind: worth another one
+                # another process took the port before etcd could bind it: retry
                 if attempt == 2 or "address already in use" not in self._log_tail() or self._client_port:
                     raise
             except BaseException:
@@ -140,7 +140,8 @@ class EmbeddedEtcd:
         raise StartFailed("etcd found no free port")
 
     async def stop(self, timeout: float = 10.0) -> bool:
-        """SIGTERM, SIGKILL after `timeout`; True when something ran. Works from any process of the same user."""
+        """Send SIGTERM, then SIGKILL after `timeout`; return whether it was running. Any process of the user may call
+        it."""
         running = self.running
         if running is None:
             return False
@@ -149,7 +150,7 @@ class EmbeddedEtcd:
         except ProcessLookupError:
             return False
         try:
-            if not running.alive:  # the pid was given to somebody else before the pidfd pinned it
+            if not running.alive:  # the pid was reused before the pidfd was opened
                 return False
             pidfd_send_signal(pidfd, signal.SIGTERM)
             if not await _ended(pidfd, timeout):
@@ -157,7 +158,7 @@ class EmbeddedEtcd:
                 pidfd_send_signal(pidfd, signal.SIGKILL)
                 if not await _ended(pidfd, _KILL_S):
                     raise InfctlError(
-                        f"etcd {running.pid} does not end", reason="EtcdStuck", hint="is its disk hanging?"
+                        f"etcd {running.pid} does not exit", reason="EtcdStuck", hint="is its disk hanging?"
                     )
         finally:
             os.close(pidfd)
@@ -178,7 +179,7 @@ class EmbeddedEtcd:
                         self.attached = True
                         return running
                 if loop.time() > deadline:
-                    raise Conflict(f"{self.dir} is locked, but no etcd of ours runs there", reason="EtcdLocked")
+                    raise Conflict(f"{self.dir} is locked, but no embedded etcd is running there", reason="EtcdLocked")
                 await asyncio.sleep(_POLL_S)
             self.attached = False
             return self._spawn(lock)
@@ -186,13 +187,13 @@ class EmbeddedEtcd:
             os.close(lock)  # etcd has inherited it
 
     def _spawn(self, lock: int) -> RunningEtcd:
-        binary = self.binary = find_etcd(self._configured)
+        binary = self.binary = self.binary or find_etcd(self._configured)
         kept = self._read(self.dir / "etcd.json")
         check_upgrade(binary, kept.get("version"))
         for warning in set(binary.warnings) - _warned:
             _log.warning("%s", warning)
             _warned.add(warning)
-        # the peers' ports are chosen, and free as long as their members have not begun
+        # the peers' ports are taken, although they look free until their members start
         peers = tuple((self._cluster or {}).values()) or (self._peer_port or 0,)
         client_port = self._client_port or free_port(kept.get("client_port"), other_than=peers)
         peer_port = self._peer_port or free_port(kept.get("peer_port"), other_than=(client_port,))
@@ -215,7 +216,7 @@ class EmbeddedEtcd:
                 stderr=log,
                 cwd=self.dir,
                 pass_fds=(lock,),
-                start_new_session=True,  # it outlives us and our terminal; who wants otherwise calls stop()
+                start_new_session=True,  # it outlives this process and its terminal, until stop()
             )
         process.returncode = 0  # we wait for it by pid; Popen would complain of a child that outlives the object
         running = RunningEtcd(process.pid, start_ticks(process.pid) or 0, client_port, peer_port, binary.version_text)
@@ -229,7 +230,7 @@ class EmbeddedEtcd:
         try:
             while loop.time() < deadline:
                 if not running.alive:
-                    raise StartFailed(f"etcd ended at its start: {self._log_tail()}", reason="EtcdStartFailed")
+                    raise StartFailed(f"etcd exited during start-up: {self._log_tail()}", reason="EtcdStartFailed")
                 if await _healthy(running.client_port, deadline - loop.time()):
                     try:
                         await store.get("ready", timeout=max(0.1, min(2.0, deadline - loop.time())))
@@ -242,7 +243,7 @@ class EmbeddedEtcd:
         raise StartFailed(f"etcd is not ready ({why}): {self._log_tail()}", reason="EtcdStartFailed")
 
     def _search(self) -> RunningEtcd | None:
-        """Find it by its arguments: whoever started it may have died before the pid file was there."""
+        """Find the process by its arguments, in case its parent died before writing the pid file."""
         kept = self._read(self.dir / "etcd.json")
         wanted = str(self.dir / "data").encode()
         for entry in Path("/proc").iterdir() if kept else ():
@@ -272,7 +273,7 @@ class EmbeddedEtcd:
         return found if isinstance(found, dict) else {}
 
     def _write(self, name: str, content: dict[str, Any]) -> None:
-        """Whole or not at all."""
+        """Write a file atomically."""
         new = self.dir / f".{name}.new"
         with open(new, "w") as file:
             json.dump(content, file)
@@ -282,13 +283,13 @@ class EmbeddedEtcd:
 
 
 def _reap(pid: int) -> None:
-    """Collect it where it was our child; elsewhere init does."""
+    """Reap the process if it is our child."""
     with contextlib.suppress(ChildProcessError):
         os.waitpid(pid, os.WNOHANG)
 
 
 def start_ticks(pid: int) -> int | None:
-    """When the process started, in clock ticks since boot; None when it is gone or a zombie."""
+    """Return the process's start time in clock ticks since boot; None if it is gone or a zombie."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except (OSError, ValueError):
@@ -311,7 +312,7 @@ async def _ended(pidfd: int, timeout: float) -> bool:
 
 
 async def _healthy(port: int, timeout: float) -> bool:
-    """GET /health says 200."""
+    """Check that GET /health returns 200."""
     try:
         async with asyncio.timeout(max(0.1, min(2.0, timeout))):
             reader, writer = await asyncio.open_connection("127.0.0.1", port)

@@ -1,14 +1,13 @@
-"""Ports for servers that we start and that keep their port over a restart.
+"""Picks ports for local servers that keep their port across restarts.
 
-Below the kernel's range for outgoing connections (32768 and up unless set otherwise): a port from that range may be
-some connection's own end just when its server comes back. Engines have 12000 to 29999.
-
-Between the choice and the server's `bind` nobody listens on the port, and another process, or the next call, would
-find it free too: a name that only one process can hold stands for it, for the last `HELD` ports of each process.
+Ports lie below the kernel's ephemeral range (32768 and up), where an outgoing connection could take them during a
+restart, and above the engines' range (12000 to 29999). To prevent a second choice of the same port before its server
+binds, each process reserves its last `HELD` ports with abstract Unix sockets.
 """
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import random
 import socket
@@ -22,8 +21,14 @@ HELD = 64
 _held: OrderedDict[int, socket.socket] = OrderedDict()
 
 
+@atexit.register
+def _release() -> None:
+    for reservation in _held.values():
+        reservation.close()
+
+
 def free_port(preferred: int | None = None, *, other_than: Collection[int] = ()) -> int:
-    """`preferred` where nobody listens there, else one that is free and given to nobody. Raises StartFailed."""
+    """Return `preferred` if it is free, else a free and unreserved port. Raises StartFailed."""
     if preferred and preferred not in other_than and _is_free(preferred):
         return preferred
     for port in random.sample(range(FIRST, LAST + 1), 200):
@@ -36,7 +41,7 @@ def free_port(preferred: int | None = None, *, other_than: Collection[int] = ())
 
 
 def free_ports(count: int) -> list[int]:
-    """Different ports, each free at this moment."""
+    """Return `count` distinct free ports."""
     found: list[int] = []
     for _ in range(count):
         found.append(free_port(other_than=found))
@@ -55,7 +60,7 @@ def _is_free(port: int) -> bool:
 
 
 def _take(port: int) -> bool:
-    """Nobody was given the port lately, of this network namespace's processes."""
+    """Reserve the port in this network namespace; return False if it is already reserved."""
     name = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         name.bind(f"\0infctl/port/{port}")

@@ -1,11 +1,9 @@
-"""The store port without a server: the same contract in one process, for tests and for a try-out without etcd.
+"""An in-memory `Store` for tests and for running without etcd; the store contract tests run against both.
 
-Keeps true: what it does differently from etcd would be a bug; `tests/contract/test_store_contract.py` runs on both.
-Every transaction is one revision, a transaction that changes nothing is none, and a value comparison with an absent
-key is false, as in etcd. Leases run by the loop's clock, stand still while `unavailable` and then get their full time
-again, as those of an etcd that was down do.
+As in etcd, a transaction that changes anything is one revision, and a value comparison with an absent key is false.
+Leases use the loop's clock, pause while `unavailable`, and then get their full TTL again.
 
-Hooks for tests: `unavailable`, `expire(lease)`, and `unclear_writes`: so many writes are applied but not confirmed.
+Test hooks: `unavailable`, `expire(lease)`, and `unclear_writes`, the number of writes to apply without confirming.
 """
 
 from __future__ import annotations
@@ -14,31 +12,36 @@ import asyncio
 import bisect
 import math
 import operator
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 import msgspec
 
-from infctl.adapters.memory_watch import MemoryWatch
 from infctl.domain.errors import Compacted, LeaseLost, StoreError, StoreUnavailable
 from infctl.ports.store import (
+    Alive,
     Compare,
     Delete,
+    Events,
     Get,
+    Interrupted,
     KeyValue,
     Lease,
     Op,
     Put,
     RangeResult,
     Relation,
+    Relist,
     StoreStatus,
     Target,
     TxnResult,
     WatchEvent,
+    WatchItem,
 )
 
 MAX_OPS = 128
 MAX_VALUE = 1_500_000
+ALIVE_S = 2.0
 
 _RELATIONS = {
     Relation.EQUAL: operator.eq,
@@ -65,6 +68,7 @@ class MemoryStore:
         self.history: list[WatchEvent] = []
         self.unclear_writes = 0
         self.replaced = ""
+        self.cluster_id = 1
         self._unavailable = False
         self._closed = False
         self._now: dict[str, KeyValue] = {}
@@ -97,7 +101,7 @@ class MemoryStore:
         self._write([Delete(key) for key in sorted(lease.keys)])
 
     def expect(self, cluster_id: int, revision: int) -> None:
-        """There is no other database here: what was known is not needed."""
+        """Do nothing: this database cannot be replaced."""
 
     async def get(self, key: str, *, timeout: float = 5.0) -> KeyValue | None:
         self._check()
@@ -107,7 +111,7 @@ class MemoryStore:
         self, prefix: str, *, limit: int = 0, revision: int = 0, keys_only: bool = False, timeout: float = 10.0
     ) -> RangeResult:
         self._check()
-        found = list(self._under(prefix) if not revision else self._under_at(prefix, revision))
+        found = list(self.under(prefix) if not revision else self._under_at(prefix, revision))
         if keys_only:
             found = [msgspec.structs.replace(kv, value=b"") for kv in found]
         cut = found[:limit] if limit else found
@@ -178,7 +182,10 @@ class MemoryStore:
     async def status(self, *, timeout: float = 5.0) -> StoreStatus:
         self._check()
         size = sum(len(kv.key) + len(kv.value) for kv in self._now.values())
-        return StoreStatus("memory", 1, 1, 1, self.revision, size, size)
+        return StoreStatus("memory", self.cluster_id, 1, 1, self.revision, size, size)
+
+    async def holds_only(self, prefix: str, *, timeout: float = 5.0) -> bool:
+        return all(kv.key.startswith(prefix) for kv in (await self.range("")).kvs)
 
     async def close(self) -> None:
         self._closed = True
@@ -218,7 +225,7 @@ class MemoryStore:
         lease.ends_at = loop.time() + lease.ttl
         lease.timer = loop.call_at(lease.ends_at, self.expire, lease_id)
 
-    def _under(self, prefix: str) -> Iterable[KeyValue]:
+    def under(self, prefix: str) -> Iterable[KeyValue]:
         return (self._now[key] for key in sorted(self._now) if key.startswith(prefix))
 
     def _under_at(self, prefix: str, revision: int) -> Iterable[KeyValue]:
@@ -233,7 +240,7 @@ class MemoryStore:
     def _holds(self, compare: Compare) -> bool:
         if not compare.prefix:
             return _holds(compare, self._now.get(compare.key))
-        under = list(self._under(compare.key))
+        under = list(self.under(compare.key))
         return all(_holds(compare, kv) for kv in under) if under else _holds(compare, None)
 
     def _check_puts(self, ops: Sequence[Op]) -> None:
@@ -245,19 +252,19 @@ class MemoryStore:
                     self._lease(op.lease)
 
     def _write(self, ops: Iterable[Op]) -> tuple[tuple[tuple[KeyValue, ...], ...], int]:
-        """Apply one branch as one revision; returns what its gets saw and how many keys were deleted."""
+        """Apply one branch as one revision; return its gets' results and the number of deleted keys."""
         revision, gets, deleted = self.revision + 1, [], 0
         events: list[WatchEvent] = []
         for op in ops:
             match op:
                 case Get():
                     one = self._now.get(op.key)
-                    found = list(self._under(op.key)) if op.prefix else [one] if one else []
+                    found = list(self.under(op.key)) if op.prefix else [one] if one else []
                     gets.append(tuple(found[: op.limit] if op.limit else found))
                 case Put():
                     events.append(self._put(op, revision))
                 case Delete():
-                    doomed = [kv.key for kv in self._under(op.key)] if op.prefix else [op.key]
+                    doomed = [kv.key for kv in self.under(op.key)] if op.prefix else [op.key]
                     gone = [self._delete(key, revision) for key in doomed if key in self._now]
                     deleted += len(gone)
                     events += gone
@@ -294,6 +301,66 @@ class MemoryStore:
             watch.wake()
 
 
+class MemoryWatch:
+    """An async iterator of `WatchItem` in the same order as `EtcdWatch`. A cancelled reader loses nothing."""
+
+    def __init__(
+        self, store: MemoryStore, prefix: str, start_revision: int, *, on_close: Callable[[MemoryWatch], None]
+    ) -> None:
+        self._store = store
+        self._prefix = prefix
+        self._next = start_revision or store.revision + 1
+        self._on_close = on_close
+        self._woken = asyncio.Event()
+        self._closed = False
+        self._interrupted = False
+        self._alive_at = 0.0
+
+    def wake(self) -> None:
+        self._woken.set()
+
+    def __aiter__(self) -> MemoryWatch:
+        return self
+
+    async def __anext__(self) -> WatchItem:
+        loop = asyncio.get_running_loop()
+        while not self._closed:
+            self._woken.clear()
+            item = self._pending(loop.time())
+            if item is not None:
+                self._alive_at = loop.time() + ALIVE_S
+                return item
+            try:
+                async with asyncio.timeout_at(None if self._store.unavailable else self._alive_at):
+                    await self._woken.wait()
+            except TimeoutError:
+                continue
+        raise StopAsyncIteration
+
+    async def aclose(self) -> None:
+        self._closed = True
+        self._on_close(self)
+        self.wake()
+
+    def _pending(self, now: float) -> WatchItem | None:
+        store = self._store
+        if store.unavailable:
+            if self._interrupted:
+                return None
+            self._interrupted = True
+            return Interrupted("the store is set unavailable")
+        recovered, self._interrupted = self._interrupted, False
+        if 0 < self._next <= store.compact_revision:
+            self._next = store.revision + 1
+            return Relist(tuple(store.under(self._prefix)), store.revision)
+        first = bisect.bisect_left(store.history, self._next, key=lambda event: event.mod_revision)
+        events = tuple(event for event in store.history[first:] if event.key.startswith(self._prefix))
+        self._next = max(self._next, store.revision + 1)
+        if events:
+            return Events(events, events[-1].mod_revision)
+        return Alive(store.revision) if recovered or now >= self._alive_at else None
+
+
 def _holds(compare: Compare, kv: KeyValue | None) -> bool:
     if kv is None and compare.target is Target.VALUE:
         return False
@@ -306,7 +373,7 @@ def _invalid(text: str) -> StoreError:
 
 
 def _validate(compares: Sequence[Compare], then: Sequence[Op], orelse: Sequence[Op]) -> None:
-    """What etcd refuses whatever the state is."""
+    """Reject what etcd rejects in any state."""
     if max(len(compares), len(then), len(orelse)) > MAX_OPS:
         raise _invalid("too many operations")
     for branch in (then, orelse):

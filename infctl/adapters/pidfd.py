@@ -1,6 +1,6 @@
-"""Processes by file descriptor, which no other process can take over as it can a pid.
+"""pidfd wrappers, which are safe against pid reuse.
 
-Python's own functions are missing where it was built for older systems, as conda-forge's is: the kernel is asked there.
+They fall back to raw system calls on Python builds that lack these functions, such as conda-forge's.
 """
 
 from __future__ import annotations
@@ -8,18 +8,18 @@ from __future__ import annotations
 import os
 import signal
 
-_OPEN, _SEND = 434, 424  # system calls, the same numbers on every machine type
+_OPEN, _SEND = 434, 424  # system call numbers, the same on all architectures
 
 
 def pidfd_open(pid: int, flags: int = 0) -> int:
-    """A descriptor that is readable once the process has ended. Raises OSError, ProcessLookupError among it."""
+    """Open a descriptor that becomes readable when the process exits. Raises OSError, e.g. ProcessLookupError."""
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid, flags)
     return _call(_OPEN, pid, flags)
 
 
 def pidfd_send_signal(fd: int, number: int) -> None:
-    """Raises OSError, ProcessLookupError among it."""
+    """Send a signal. Raises OSError, e.g. ProcessLookupError."""
     if hasattr(signal, "pidfd_send_signal"):
         signal.pidfd_send_signal(fd, number)
     else:

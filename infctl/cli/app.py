@@ -1,13 +1,13 @@
-"""The commands of `infctl`: how the help page groups and introduces them, and in which module each one lives."""
+"""The top-level command tree: help sections, one-line summaries and the module of each command."""
 
 from __future__ import annotations
 
 from importlib import import_module
 from typing import Any
 
-from infctl.cli.tree import Entry, Tree
+from infctl.cli.tree import Entry, LazyGroup
 
-# words from other tools, and what they are called here
+# Command names from other tools, and the infctl command to suggest for each.
 SYNONYMS = {
     "list": "get",
     "ls": "get",
@@ -17,6 +17,8 @@ SYNONYMS = {
     "log": "logs",
     "tail": "logs",
     "create": "apply",
+    "run": "serve",
+    "launch": "serve",
     "up": "dev up",
     "down": "dev down",
     "start": "dev up",
@@ -30,65 +32,68 @@ HELP = "Cluster manager for fleets of SGLang inference workers."
 
 EPILOG = """\b
 Exit codes: infctl help exit-codes
-Where the cluster is: infctl help contexts"""
+Selecting a cluster: infctl help contexts"""
 
 
-def build() -> Tree:
-    """The whole tree; a command's module is imported when its name is met."""
-    return Tree(
+def build() -> LazyGroup:
+    """Build the command tree. A command's module is imported only when the command is used."""
+    return LazyGroup(
         "infctl",
         help=HELP,
         epilog=EPILOG,
         synonyms=SYNONYMS,
         sections={
-            "Look": {
-                "get": _in("get", "Show objects of a kind, as a table or as documents."),
-                "describe": _in("describe", "Tell everything about one object, and what to do next."),
-                "doctor": _in("doctor", "Say what is wrong with the cluster, and what to do about it."),
-                "streams": _in("streams", "Look at running answers, and compare what another group would say."),
-                "debug": _in("debug", "Collect what others need to find out what is wrong."),
-                "explain": _in("explain", "Tell why something gets no requests, or was moved."),
-                "logs": _in("logs", "Show what a group's engine printed, also before it ended."),
-                "top": _in("top", "Show what nodes, groups, gpus or gateways carry now."),
-                "dashboard": _in("dashboard", "Watch the whole cluster live, and act on it."),
-                "plan": _in("plan", "Say whether streams would survive the loss of groups or nodes."),
-                "slo": _in("slo", "Say what faults cost clients, and which fault spent the budget."),
-                "events": _in("events", "Show what happened, what happens, and who did what."),
-                "wait": _in("wait", "Wait until something is ready, drained or deleted."),
+            "Serve": {
+                "serve": _in("serve", "Serve a model on this machine; takes SGLang's flags."),
+                "chat": _in("chat", "Chat with a pool, and see when a stream migrates."),
             },
-            "Change": {
-                "apply": _in("apply", "Make pools and groups as YAML files say."),
-                "diff": _in("diff", "Show what applying YAML files would change."),
+            "Inspect": {
+                "get": _in("get", "List objects as a table, JSON or YAML."),
+                "describe": _in("describe", "Show an object's details and suggested next steps."),
+                "doctor": _in("doctor", "Diagnose cluster problems and suggest fixes."),
+                "streams": _in("streams", "List, inspect, follow and replay streams."),
+                "debug": _in("debug", "Collect diagnostics for a bug report."),
+                "explain": _in("explain", "Explain routing decisions, migrations and faults."),
+                "logs": _in("logs", "Print a group's engine log."),
+                "top": _in("top", "Show the load on nodes, groups, GPUs or gateways."),
+                "dashboard": _in("dashboard", "Open the interactive terminal dashboard."),
+                "plan": _in("plan", "Check whether streams would survive losing groups or nodes."),
+                "slo": _in("slo", "Show recovery SLOs and error budgets."),
+                "events": _in("events", "Show cluster events or the audit log."),
+                "wait": _in("wait", "Wait until an object is ready, drained or deleted."),
+            },
+            "Manage": {
+                "apply": _in("apply", "Create or update pools and groups from YAML files."),
+                "diff": _in("diff", "Show what apply would change."),
                 "delete": _in("delete", "Delete a group or a pool."),
-                "policy": _in(
-                    "policy", "Show and edit what the cluster makes of GPU faults, and what faults may cost."
-                ),
+                "policy": _in("policy", "Show or edit the GPU fault policy and the SLOs."),
                 "drain": _in("drain", "Let a group or a node finish its streams, then stop it."),
-                "undrain": _in("undrain", "Take a drain back, or start again what was drained."),
-                "restart": _in("restart", "Start a group anew, after its streams have finished."),
+                "undrain": _in("undrain", "Cancel a drain, or restart what was drained."),
+                "restart": _in("restart", "Drain a group, then start it again."),
                 "migrate": _in("migrate", "Move running streams to another group."),
-                "cancel": _in("cancel", "End running streams."),
-                "bump": _in("bump", "Fence what a group runs, also where its daemon is dead."),
-                "cordon": _in("cordon", "Start no new launch on a node."),
-                "uncordon": _in("uncordon", "Let a node start launches again."),
+                "cancel": _in("cancel", "Cancel running streams."),
+                "tools": _in("tools", "List tool executions, and resolve unknown outcomes."),
+                "bump": _in("bump", "Fence a group's current launch, even if its daemon is down."),
+                "cordon": _in("cordon", "Block new launches on a node."),
+                "uncordon": _in("uncordon", "Allow new launches on a node again."),
             },
             "GPUs": {
-                "gpu": _in("gpu", "Show GPUs, what is wrong with them, and what that led to."),
-                "incident": _in("incident", "Fetch what daemons saved when a fault was found."),
-                "xid": _in("xid", "Tell what the driver's error numbers mean, and find them in a log."),
-                "node": _in("node", "Look at the host that you are on: what is wrong with its GPUs."),
+                "gpu": _in("gpu", "Inspect GPUs and clear their findings."),
+                "incident": _in("incident", "List and export GPU incident bundles."),
+                "xid": _in("xid", "Explain NVIDIA Xid errors and find them in kernel logs."),
+                "node": _in("node", "Diagnose the GPUs of this host."),
             },
-            "Try": {
-                "dev": _in("dev", "Run a cluster on this machine."),
-                "demo": _in("demo", "Kill a rank in mid-stream, and watch the stream go on."),
-                "drill": _in("drill", "Break something on purpose, and see whether every promise held."),
+            "Develop and test": {
+                "dev": _in("dev", "Run a local development cluster."),
+                "demo": _in("demo", "Kill a rank mid-stream and watch the stream recover."),
+                "drill": _in("drill", "Inject a fault and verify the recovery guarantees."),
             },
-            "Set up": {
-                "auth": _in("auth", "Say who may do what: roles in etcd, keys for the clients of gateways."),
-                "config": _in("config", "Show and choose contexts: the clusters known here."),
+            "Setup": {
+                "auth": _in("auth", "Manage etcd roles and gateway API keys."),
+                "config": _in("config", "List and switch cluster contexts."),
                 "completion": _in("completion", "Print a completion script for bash, zsh or fish."),
                 "version": _in("version", "Print the version."),
-                "help": _in("help_topics", "Explain a topic: exit-codes, contexts, changes and others."),
+                "help": _in("help_topics", "Show help on a command or a topic, such as exit-codes."),
             },
         },
     )

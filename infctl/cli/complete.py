@@ -1,7 +1,7 @@
-"""What a TAB press offers: `infctl __complete SHELL -- WORDS...`, the last word being the one under the cursor.
+"""Shell completion: `infctl __complete SHELL -- WORDS...`, where the last word is the one under the cursor.
 
-Kept true: it never raises, never prints to stderr, loads neither typer nor grpc, and asks the store for names within
-a short deadline only. The words come from `help/words.json`, made from the command tree by tests/cli/test_help.py.
+Invariants: it never raises, never writes to stderr, imports neither typer nor grpc, and queries etcd for names only
+with a short deadline. Commands and options come from `help/words.json`, which `make completions` generates.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     Node = dict[str, Any]
-    # (kind, flags that say which cluster) -> names
+    # (kind, cluster selection flags) -> names
     Names = Callable[[str, dict[str, str]], Iterable[str]]
 
 WORDS = os.path.join(os.path.dirname(__file__), "help", "words.json")
@@ -26,20 +26,20 @@ Offer = tuple[str, str]
 
 
 def answer(argv: list[str]) -> str:
-    """The lines for a shell: `word` for bash, `word<TAB>description` for the others; `:files` asks for file names."""
+    """Return one candidate per line: `word` for bash, else `word<TAB>description`. `:files` requests file names."""
     try:
         shell, _, *words = argv
         with open(WORDS, encoding="utf-8") as file:
             root = json.load(file)
         found = offers(root, _joined(words) if shell == "bash" else words, _names, bash=shell == "bash")
     except Exception:
-        # a completion that fails offers nothing: there is no place for a message in a half-written line
+        # An error message would corrupt the line being typed, so offer nothing.
         return ""
     return "".join(f"{w}\n" if shell == "bash" or not text else f"{w}\t{text}\n" for w, text in found)
 
 
 def offers(root: Node, words: list[str], names: Names, *, bash: bool = False) -> list[Offer]:
-    """What can stand in the place of the last word, with a description where there is one."""
+    """Return the candidates for the last word, each with its description."""
     *before, current = words or [""]
     node, given, flags, pending, literal = root, [], {}, "", False
     for word in before:
@@ -67,7 +67,7 @@ def offers(root: Node, words: list[str], names: Names, *, bash: bool = False) ->
         if not equals:
             return _fit([(o, known["help"]) for o, known in node["options"].items()], current)
         found = _fit(_values(node["options"].get(name, {}).get("values"), value, [], where, names), value)
-        # bash sees the part after the '=' as a word of its own
+        # bash treats the part after '=' as a separate word
         return found if bash else [(f"{name}={word}", text) for word, text in found]
     if "commands" in node:
         return _fit([(word, child["help"]) for word, child in node["commands"].items()], current)
@@ -75,7 +75,7 @@ def offers(root: Node, words: list[str], names: Names, *, bash: bool = False) ->
 
 
 def _values(what: Any, current: str, given: list[str], where: dict[str, str], names: Names) -> list[Offer]:
-    """The values an option or an argument takes: a list of words, or the name of a source."""
+    """Return the values of an option or argument. `what` is a list of words or the name of a source."""
     if isinstance(what, list):
         return [(word, "") for word in what]
     if what == "contexts":
@@ -102,7 +102,7 @@ def _values(what: Any, current: str, given: list[str], where: dict[str, str], na
 
 
 def _objects(current: str, given: list[str], where: dict[str, str], names: Names) -> list[Offer]:
-    """Kinds first, then names of the kind; or addresses all along."""
+    """Complete a kind and then its names, or KIND/NAME addresses once one has been used."""
     from infctl.view.kinds import WORDS as KINDS
     from infctl.view.kinds import Kind
 
@@ -131,7 +131,7 @@ def _fit(found: Iterable[Offer], current: str) -> list[Offer]:
 
 
 def _joined(words: list[str]) -> list[str]:
-    """Bash breaks words at '='; an option and its value are one word again, but for the one under the cursor."""
+    """Rejoin `--option=value`, which bash splits at '='."""
     found: list[str] = []
     for word in words:
         if word == "=" and found and found[-1].startswith("--") and "=" not in found[-1]:

@@ -1,13 +1,13 @@
-"""The console script. Kept true: every way out of here has a documented exit code, and one error form on stderr.
+"""The `infctl` entry point. Every exit has a documented code, and all errors share one format on stderr.
 
-Help and `infctl version` are answered before the command tree, or anything else that takes long to load, is there.
+Help and `infctl version` are answered before the command tree or any slow module is imported.
 """
 
 from __future__ import annotations
 
 import sys
 
-TYPE_CHECKING = False  # as typing has it, which takes long to load
+TYPE_CHECKING = False  # importing typing is slow
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from typing import NoReturn
@@ -20,19 +20,19 @@ def main(argv: Sequence[str] | None = None) -> None:
 
 
 def _leave(code: int) -> NoReturn:
-    """End the process without taking every module apart first, which is a sixth of a short command's time."""
+    """Exit without interpreter teardown, which takes a sixth of a short command's run time."""
     import atexit
     import os
 
     from infctl.cli import io
 
-    atexit._run_exitfuncs()
+    atexit._run_exitfuncs()  # noqa: SLF001
     io.close_quietly()
     os._exit(code)
 
 
 def run(argv: list[str]) -> int:
-    """Run one command line; returns the exit code and never raises."""
+    """Run one command line and return its exit code. Never raises."""
     from infctl.cli import io
 
     stdout = sys.stdout
@@ -40,19 +40,19 @@ def run(argv: list[str]) -> int:
         code = _dispatch(argv)
         io.flush()
         return code
-    except io.ReaderGone:
+    except io.StdoutClosed:
         io.close_quietly()
         return 141
-    except io.NotWritten as error:
+    except io.StdoutWriteError as error:
         from infctl.cli.errors import show_error
         from infctl.domain.errors import InfctlError
 
         io.close_quietly()
-        full = InfctlError(f"the output cannot be written: {error}", reason="NotWritten")
+        full = InfctlError(f"cannot write output: {error}", reason="NotWritten")
         show_error(full, as_json=wants_json(argv))
         return full.exit_code
     except SystemExit as error:
-        # typer ends so when its own help meets a closed pipe, after it has wrapped stdout
+        # typer exits this way, after wrapping stdout, when its help output hits a closed pipe
         if sys.stdout is not stdout:
             sys.stdout = stdout
             io.close_quietly()
@@ -64,7 +64,7 @@ def run(argv: list[str]) -> int:
 
 
 def wants_json(argv: Sequence[str]) -> bool:
-    """Whether errors should be JSON too; looked up in the raw words, since the line may not even parse."""
+    """Return whether errors should be JSON. Scans the raw arguments, because they may not parse."""
     for i, word in enumerate(argv):
         if word == "--":
             return False
@@ -83,18 +83,15 @@ def _dispatch(argv: list[str]) -> int:
         return 0
     import gc
 
-    gc.set_threshold(50_000, 20, 100)  # what is loaded from here on is no garbage, and looking for it takes long
+    gc.set_threshold(50_000, 20, 100)  # imports create no garbage, so collecting during them only wastes time
     from typer import Abort, Exit
     from typer._click.exceptions import ClickException, UsageError
 
     from infctl.cli import io
     from infctl.cli.app import build
     from infctl.cli.errors import show, show_bug, show_error
-    from infctl.cli.leaving import warnings
     from infctl.domain.errors import InfctlError
 
-    for line in warnings(argv):
-        io.err(line)
     as_json = wants_json(argv)
     try:
         result = build().main(args=argv, prog_name="infctl", standalone_mode=False)
@@ -120,7 +117,7 @@ def _dispatch(argv: list[str]) -> int:
 
 
 def _at_once(argv: list[str]) -> str | None:
-    """What needs no command tree; None for everything else."""
+    """Return the output of a command that needs no command tree, else None."""
     if argv in (["version"], ["--version"], ["-V"], ["version", "--short"]):
         from infctl import __version__
 

@@ -1,4 +1,4 @@
-"""Exit codes, and how an error is shown. Codes are a contract: docs/exit-codes.md is made from this table."""
+"""Exit codes and error formatting. The codes are a stable interface, listed in docs/reference/exit-codes.md."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from infctl.cli import io
 from infctl.domain.errors import InfctlError
 
 EXIT_CODES: Final = (
-    (0, "done"),
-    (1, "the operation failed, or what was waited for can no longer happen"),
-    (2, "usage or configuration: the command line or a file is wrong, nothing was done"),
-    (3, "control plane unreachable: no definite answer from etcd"),
-    (4, "timed out; the operation goes on"),
+    (0, "success"),
+    (1, "the operation failed, or the awaited condition can no longer be met"),
+    (2, "invalid command line or configuration; nothing was done"),
+    (3, "etcd is unreachable or gave no definite response"),
+    (4, "timed out; the operation continues"),
     (5, "not found"),
-    (6, "refused by a guard, or somebody else was faster; trying again is safe"),
-    (7, "partly done"),
-    (70, "a bug of infctl"),
-    (77, "not permitted"),
+    (6, "refused by a safety check or a concurrent change; safe to retry"),
+    (7, "partial success"),
+    (70, "internal error (a bug in infctl)"),
+    (77, "permission denied"),
     (130, "interrupted (Ctrl-C)"),
-    (141, "the reader of the output is gone (broken pipe)"),
+    (141, "stdout was closed (broken pipe)"),
     (143, "terminated (SIGTERM)"),
 )
 
@@ -31,7 +31,7 @@ def exit_code_table() -> str:
 
 
 def show_error(error: InfctlError, *, as_json: bool) -> None:
-    """The error form on stderr: one block for people, one line of JSON for programs."""
+    """Print an error to stderr, as a text block or as one line of JSON."""
     show(error.message, error.reason, error.hint, error.exit_code, as_json=as_json)
 
 
@@ -48,7 +48,7 @@ def show(message: str, reason: str, hint: str, exit_code: int, *, as_json: bool)
 
 
 def show_bug(error: BaseException, *, as_json: bool) -> None:
-    """An exception that nobody expected: the last frame for people, the traceback only when asked for."""
+    """Report an unexpected exception with its last frame; with INFCTL_TRACEBACK, also the full traceback."""
     import os
 
     if os.environ.get("INFCTL_TRACEBACK"):
@@ -58,7 +58,7 @@ def show_bug(error: BaseException, *, as_json: bool) -> None:
     show(
         f"{type(error).__name__}: {error}",
         f"Bug{where}",
-        "set INFCTL_TRACEBACK=1 and send us the traceback",
+        "rerun with INFCTL_TRACEBACK=1 and report the traceback",
         70,
         as_json=as_json,
     )

@@ -1,7 +1,7 @@
-"""The only module of the command line that writes to stdout and stderr.
+"""The only CLI module that writes to stdout and stderr.
 
-Data goes to stdout, talk to stderr. Colour needs a terminal that wants it (NO_COLOR, FORCE_COLOR, TERM=dumb are
-obeyed), and nothing is ever said by colour alone.
+Data goes to stdout, messages to stderr. Colour follows the terminal, NO_COLOR, FORCE_COLOR and TERM=dumb, and never
+carries information by itself.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import sys
 
 from infctl.view.printable import printable as printable
 
-TYPE_CHECKING = False  # as typing has it, which would cost 4 ms of every start
+TYPE_CHECKING = False  # importing typing would add 4 ms to every start
 if TYPE_CHECKING:
     from typing import TextIO
 
@@ -19,12 +19,12 @@ NO_INPUT = "INFCTL_NO_INPUT"
 _CODES = {"bold": "1", "dim": "2", "red": "31", "green": "32", "yellow": "33", "cyan": "36"}
 
 
-class ReaderGone(BaseException):
-    """Who read our stdout closed it. No Exception: nothing in between may take it for an error."""
+class StdoutClosed(BaseException):
+    """The reader closed stdout. A BaseException, so that ordinary error handlers do not catch it."""
 
 
-class NotWritten(BaseException):
-    """Our stdout takes nothing more, as on a full disk; the text says why. No Exception, for the same reason."""
+class StdoutWriteError(BaseException):
+    """Writing to stdout failed, for example on a full disk. A BaseException for the same reason."""
 
 
 def out(text: str = "", *, end: str = "\n") -> None:
@@ -42,11 +42,11 @@ def flush() -> None:
 
 
 def _lost(error: OSError) -> BaseException:
-    return ReaderGone() if isinstance(error, BrokenPipeError) else NotWritten(error.strerror)
+    return StdoutClosed() if isinstance(error, BrokenPipeError) else StdoutWriteError(error.strerror)
 
 
 def err(text: str = "", *, end: str = "\n") -> None:
-    """One line of talk; a terminal that is gone is not an error of ours."""
+    """Write a message to stderr, ignoring a closed terminal."""
     try:
         sys.stderr.write(text + end)
         sys.stderr.flush()
@@ -61,8 +61,8 @@ def is_tty(stream: TextIO) -> bool:
         return False
 
 
-def is_answered() -> bool:
-    """Whether somebody is there to answer a question: a terminal, and no word that nobody is to be asked."""
+def can_prompt() -> bool:
+    """Return whether prompting is possible: there is a terminal and `--no-input` is not set."""
     return is_tty(sys.stdin) and is_tty(sys.stderr) and not os.environ.get(NO_INPUT)
 
 
@@ -75,13 +75,13 @@ def wants_colour(stream: TextIO) -> bool:
 
 
 def paint(text: str, style: str, stream: TextIO | None = None) -> str:
-    """`text` in a style where the stream shows colour, else as it is."""
+    """Return `text` in `style` if the stream uses colour, else unchanged."""
     stream = stream or sys.stdout
     return f"\x1b[{_CODES[style]}m{text}\x1b[0m" if wants_colour(stream) else text
 
 
 def width(default: int = 0) -> int:
-    """Columns of the terminal; `default` off-TTY (0: without end)."""
+    """Return the terminal width, or `default` without a terminal. 0 means unlimited."""
     if not is_tty(sys.stdout):
         return default
     try:
@@ -91,7 +91,7 @@ def width(default: int = 0) -> int:
 
 
 def close_quietly() -> None:
-    """Once a stream takes nothing more: give the interpreter a place to flush to, so that it does not complain."""
+    """Redirect broken streams to /dev/null, so that the interpreter's final flush prints no warning."""
     null = os.open(os.devnull, os.O_WRONLY)
     for stream in (sys.stdout, sys.stderr):
         try:
@@ -101,5 +101,5 @@ def close_quietly() -> None:
 
 
 def stderr() -> TextIO:
-    """For asking whether talk is coloured."""
+    """Return stderr, for terminal and colour checks."""
     return sys.stderr

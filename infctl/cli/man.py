@@ -1,4 +1,4 @@
-"""The manual page, made of the help pages as they are shipped: `infctl help man | man -l -`."""
+"""Builds the man page from the pre-rendered help pages: `infctl help man | man -l -`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from infctl.cli.pages import file_of
 
 
 def man_page(topics: Mapping[str, str]) -> str:
-    """In roff. `topics`: further sections by their titles."""
+    """Return the man page as roff. `topics` maps the titles of extra sections to their text."""
     folder = os.path.dirname(file_of([]))
     names = sorted(name.removesuffix(".txt") for name in os.listdir(folder) if name.endswith(".txt"))
     pages = {name.replace(".", " "): _read(os.path.join(folder, f"{name}.txt")) for name in names}
@@ -20,13 +20,13 @@ def man_page(topics: Mapping[str, str]) -> str:
         ".SH SYNOPSIS",
         r"infctl COMMAND [OPTIONS] [ARGUMENTS]",
         ".SH DESCRIPTION",
-        *_as_it_stands(pages.pop("infctl")),
+        *_verbatim(pages.pop("infctl")),
         ".SH COMMANDS",
     ]
     for command, text in pages.items():
-        lines += [f".SS {_escaped(command)}", *_as_it_stands(text)]
+        lines += [f".SS {_escaped(command)}", *_verbatim(text)]
     for title, text in topics.items():
-        lines += [f".SH {title}", *_as_it_stands(text)]
+        lines += [f".SH {title}", *_verbatim(text)]
     return "\n".join(lines) + "\n"
 
 
@@ -35,11 +35,11 @@ def _read(path: str) -> str:
         return file.read()
 
 
-def _as_it_stands(text: str) -> Iterable[str]:
+def _verbatim(text: str) -> Iterable[str]:
     return [".nf", *(_escaped(line) for line in text.strip("\n").splitlines()), ".fi"]
 
 
 def _escaped(line: str) -> str:
-    """A line that roff shows as it is; one that begins with a dot or a quote would be a request."""
+    """Escape a line for roff, which treats a leading dot or quote as a request."""
     line = line.replace("\\", r"\e").replace("-", r"\-")
     return rf"\&{line}" if line.startswith((".", "'")) else line

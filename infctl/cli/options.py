@@ -1,4 +1,4 @@
-"""Options that several commands share, spelled the same everywhere."""
+"""Options shared by several commands."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ from enum import StrEnum
 from typing import Annotated
 
 import typer
+
+from infctl.domain.errors import UsageError
 
 
 class Output(StrEnum):
@@ -18,19 +20,26 @@ class Output(StrEnum):
 
 
 Endpoints = Annotated[
-    str, typer.Option("--endpoints", metavar="HOST:PORT,...", help="etcd members; wins over INFCTL_ENDPOINTS.")
+    str, typer.Option("--endpoints", metavar="HOST:PORT,...", help="etcd endpoints; overrides INFCTL_ENDPOINTS.")
 ]
-ContextName = Annotated[str, typer.Option("--context", metavar="NAME", help="A context of config.toml.")]
-Cluster = Annotated[str, typer.Option("--cluster", metavar="NAME", help="Name of the cluster in etcd.")]
-"""All three go to `client.connect.find_cluster`."""
+ContextName = Annotated[str, typer.Option("--context", metavar="NAME", help="Context from config.toml to use.")]
+Cluster = Annotated[str, typer.Option("--cluster", metavar="NAME", help="Cluster name in etcd.")]
 
 Labels = Annotated[
-    str, typer.Option("-l", "--selector", metavar="KEY=VALUE,...", help="The nodes with these labels (node.yaml).")
+    str, typer.Option("-l", "--selector", metavar="KEY=VALUE,...", help="Select nodes by label (set in node.yaml).")
 ]
 
-Reason = Annotated[str, typer.Option("-m", "--reason", metavar="TEXT", help="Why; shown to everybody.")]
-Yes = Annotated[bool, typer.Option("--yes", help="Do not ask.")]
-Confirm = Annotated[
-    str, typer.Option("--confirm", metavar="NAME", help="The name that would have to be typed; --yes is not enough.")
-]
-"""All three go to `cli.consent.Given`."""
+Reason = Annotated[str, typer.Option("-m", "--reason", metavar="TEXT", help="Reason, recorded in the audit log.")]
+Yes = Annotated[bool, typer.Option("--yes", help="Skip the y/N prompt.")]
+Confirm = Annotated[str, typer.Option("--confirm", metavar="NAME", help="Confirm by name where --yes is not enough.")]
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Show what would happen without changing anything.")]
+Format = Annotated[Output, typer.Option("-o", "--output", help="Output format.")]
+TableFormat = Annotated[str, typer.Option("-o", "--output", metavar="table|json|yaml", help="Output format.")]
+TextFormat = Annotated[str, typer.Option("-o", "--output", metavar="text|json|yaml", help="Output format.")]
+NoHeaders = Annotated[bool, typer.Option("--no-headers", help="Omit the header row.")]
+
+
+def check_output(output: str, *formats: str) -> None:
+    """Raise UsageError unless `output` is one of `formats`."""
+    if output not in formats:
+        raise UsageError(f"unknown output format {output!r}", hint=f"one of: {', '.join(formats)}")

@@ -1,6 +1,6 @@
-"""Help pages that were rendered beforehand: who asks for help waits for one file to be read, not for the command tree.
+"""Pre-rendered help pages, so that `--help` reads one file instead of importing the command tree.
 
-The files under `help/` are the tree's own words at 80 columns; tests/cli/test_help.py compares them and writes them.
+`make completions` renders the files in `help/` at 80 columns; tests/cli/test_help.py checks that they are current.
 """
 
 from __future__ import annotations
@@ -10,22 +10,22 @@ import os
 from infctl.cli import io
 
 WIDTH = 80
-# commands that only hold others: without another word they show their page
+# Commands that only have subcommands. They print their help when run without one.
 GROUPS = (
     *("", "debug", "streams", "gpu", "incident", "xid", "node", "dev", "drill"),
-    *("auth", "auth key", "config", "policy"),
+    *("auth", "auth key", "config", "policy", "tools"),
 )
 _FOLDER = os.path.join(os.path.dirname(__file__), "help")
 _LETTERS = frozenset("abcdefghijklmnopqrstuvwxyz-")
 
 
 def file_of(words: list[str]) -> str:
-    """Where the page of a command is, if there is such a command."""
+    """Return the path of a command's help page, whether or not it exists."""
     return os.path.join(_FOLDER, ".".join(["infctl", *words]) + ".txt")
 
 
 def page(argv: list[str]) -> str | None:
-    """The help that this line asks for. None: it does not, or the tree has to answer (a narrow terminal, a typo)."""
+    """Return the requested help page, or None if the command tree must answer (no help asked, narrow terminal)."""
     if argv and argv[-1] in ("-h", "--help"):
         words = argv[:-1]
     elif " ".join(argv) in GROUPS:

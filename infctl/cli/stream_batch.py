@@ -1,4 +1,4 @@
-"""`migrate` and `cancel`: which streams are meant, what will happen, and a line for each once it has."""
+"""Shared by `migrate` and `cancel`: selects streams, prints the plan and reports each outcome."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from datetime import datetime
 from typing import TYPE_CHECKING
 
 from infctl.cli import io
-from infctl.cli.follow import say_now
 from infctl.cli.output.data import print_json
-from infctl.client.stream_batch import Wish, carry_out
-from infctl.domain.bulk import Fate, Outcome, exit_code
+from infctl.cli.progress import print_progress
+from infctl.client.ops.stream_batch import BatchRequest, carry_out
 from infctl.domain.errors import Conflict, DeadlineExceeded, InfctlError, NotFound, PartialFailure, UsageError
-from infctl.domain.intents import IntentKind
+from infctl.domain.operations.bulk import Fate, Outcome, exit_code
+from infctl.domain.operations.intents import IntentKind
 from infctl.view.kinds import WORDS, Kind
-from infctl.view.stream_filter import StreamFilter, states_of
-from infctl.view.stream_outcomes import as_documents
+from infctl.view.streams.filter import StreamFilter, states_of
+from infctl.view.streams.outcomes import as_documents
 
 if TYPE_CHECKING:
     from infctl.ports.store import Store
     from infctl.store.keys import Keys
     from infctl.store.records import StreamRecord
-    from infctl.view.snapshot import Snapshot
+    from infctl.view.state.snapshot import Snapshot
 
 SAY_EVERY = 5.0
 _ERRORS = {1: (InfctlError, "Failed"), 4: (DeadlineExceeded, "DeadlineExceeded"), 6: (Conflict, "Refused"),
@@ -32,16 +32,16 @@ _ERRORS = {1: (InfctlError, "Failed"), 4: (DeadlineExceeded, "DeadlineExceeded")
 
 
 def meant_by(words: Sequence[str], chosen: StreamFilter) -> StreamFilter:
-    """`stream/ID...`, or `group/NAME` and `node/NAME`, beside what the options choose. Raises UsageError."""
+    """Add `stream/ID`, `group/NAME` and `node/NAME` arguments to the filter. Raises UsageError."""
     found: dict[Kind | None, set[str]] = {Kind.STREAM: set(), Kind.GROUP: set(), Kind.NODE: set()}
     for word in words:
         head, _, name = word.partition("/")
         kind = WORDS.get(head)
         if kind not in found or not name:
-            raise UsageError(f"{word!r} is no address", hint="write stream/ID, group/NAME or node/NAME")
+            raise UsageError(f"{word!r} is not an address", hint="use stream/ID, group/NAME or node/NAME")
         found[kind].add(name)
     if found[Kind.STREAM] and (found[Kind.GROUP] or found[Kind.NODE]):
-        raise UsageError("streams by name and whole groups do not go into one command")
+        raise UsageError("cannot combine stream IDs with groups or nodes")
     meant = replace(
         chosen,
         names=frozenset(found[Kind.STREAM]),
@@ -50,19 +50,20 @@ def meant_by(words: Sequence[str], chosen: StreamFilter) -> StreamFilter:
     )
     if meant.is_wide:
         raise UsageError(
-            "which streams?", hint="name them, a group or a node, or choose with --client, --contract, --older, ..."
+            "no streams selected",
+            hint="name streams, a group or a node, or filter with --client, --contract or --older",
         )
     return meant
 
 
 def to_confirm(meant: StreamFilter) -> str:
-    """What has to be typed, or given as --confirm: the one group or node that is meant, else `streams`."""
+    """Return the word that confirms the change: the only selected group or node, or `streams`."""
     places = [*(f"group/{name}" for name in meant.groups), *(f"node/{name}" for name in meant.nodes)]
     return places[0] if len(places) == 1 else "streams"
 
 
 def find(s: Snapshot, meant: StreamFilter) -> list[StreamRecord]:
-    """The streams meant; a named one is there though it has ended. Raises NotFound."""
+    """Return the selected streams, including finished ones that were named explicitly. Raises NotFound."""
     if meant.names:
         meant = replace(meant, states=states_of(["all"]))
     for kind, names, known in (("group", meant.groups, s.groups), ("node", meant.nodes, s.node_leases | s.node_specs)):
@@ -75,14 +76,14 @@ def find(s: Snapshot, meant: StreamFilter) -> list[StreamRecord]:
 
 
 async def run(
-    store: Store, keys: Keys, streams: Sequence[StreamRecord], wish: Wish, output: str, *, named: bool
+    store: Store, keys: Keys, streams: Sequence[StreamRecord], wish: BatchRequest, output: str, *, named: bool
 ) -> None:
-    """Say what became of each stream. Raises what the exit code of all together stands for."""
-    io.err(f"Ctrl-C stops what has not begun; at most {wish.at_once} at once")
+    """Run the operation and print each stream's outcome. Raises the error that matches the overall exit code."""
+    io.err(f"processing up to {wish.at_once} at a time; Ctrl-C skips those not yet started")
     outcomes: list[Outcome] = []
-    clock = asyncio.create_task(_say_how_far(outcomes, len(streams)))
+    clock = asyncio.create_task(_report_progress(outcomes, len(streams)))
     try:
-        async with aclosing(carry_out(store, keys, streams, wish, say_now)) as coming:
+        async with aclosing(carry_out(store, keys, streams, wish, print_progress)) as coming:
             async for outcome in coming:
                 outcomes.append(outcome)
                 if output == "text":
@@ -90,16 +91,16 @@ async def run(
     finally:
         clock.cancel()
         if output == "json":
-            _tell_programs(outcomes)
+            _print_as_json(outcomes)
         io.flush()
         if len(outcomes) < len(streams):
-            io.err(f"stopped after {len(outcomes)} of {len(streams)}; what has begun goes on")
+            io.err(f"stopped after {len(outcomes)} of {len(streams)}; operations already started continue")
     if code := exit_code(outcomes, named=named):
         kind, reason = _ERRORS[code]
         raise kind(summary(outcomes, wish.kind), reason=reason, hint="infctl streams ls")
 
 
-async def _say_how_far(outcomes: Sequence[Outcome], total: int) -> None:
+async def _report_progress(outcomes: Sequence[Outcome], total: int) -> None:
     while True:
         await asyncio.sleep(SAY_EVERY)
         io.flush()
@@ -107,9 +108,9 @@ async def _say_how_far(outcomes: Sequence[Outcome], total: int) -> None:
 
 
 def show_plan(outcomes: Sequence[Outcome], kind: IntentKind, output: str) -> None:
-    """What a dry run has to say of each stream."""
+    """Print the dry-run outcome of each stream."""
     if output == "json":
-        _tell_programs(outcomes)
+        _print_as_json(outcomes)
         return
     for outcome in outcomes:
         _tell(outcome, kind)
@@ -120,7 +121,7 @@ def _tell(outcome: Outcome, kind: IntentKind) -> None:
     io.out(io.printable(f"stream/{outcome.stream} {_word(outcome.fate, kind)}{message}"))
 
 
-def _tell_programs(outcomes: Sequence[Outcome]) -> None:
+def _print_as_json(outcomes: Sequence[Outcome]) -> None:
     print_json(as_documents(outcomes))
 
 
@@ -130,7 +131,7 @@ def _word(fate: Fate, kind: IntentKind) -> str:
 
 
 def summary(outcomes: Sequence[Outcome], kind: IntentKind) -> str:
-    """`12 streams: 9 migrated, 2 refused, 1 ended`."""
+    """Return a summary such as `12 streams: 9 migrated, 2 refused, 1 ended`."""
     counts = [(_word(fate, kind), sum(o.fate is fate for o in outcomes)) for fate in Fate]
     head = f"{len(outcomes)} stream{'' if len(outcomes) == 1 else 's'}"
     return f"{head}: {', '.join(f'{n} {word}' for word, n in counts if n)}"

@@ -1,4 +1,4 @@
-"""The options by which `streams ls`, `migrate` and `cancel` choose streams, spelled the same in all of them."""
+"""Stream filter options shared by `streams ls`, `migrate` and `cancel`."""
 
 from __future__ import annotations
 
@@ -9,23 +9,24 @@ import typer
 from infctl.domain.errors import UsageError
 
 if TYPE_CHECKING:
-    from infctl.view.stream_filter import StreamFilter
+    from infctl.view.streams.filter import StreamFilter
 
-OfGroup = Annotated[str, typer.Option("--group", metavar="GROUP,...", help="Only streams on these groups.")]
-OfNode = Annotated[str, typer.Option("--node", metavar="NODE", help="Only streams on groups of this node.")]
-OfState = Annotated[
+GroupFilter = Annotated[str, typer.Option("--group", metavar="GROUP,...", help="Only streams on these groups.")]
+NodeFilter = Annotated[str, typer.Option("--node", metavar="NODE", help="Only streams on groups of this node.")]
+StateFilter = Annotated[
     str, typer.Option("--state", metavar="STATE,...", help="running, ended, all, or a state such as decoding.")
 ]
-OfContract = Annotated[
-    str, typer.Option("--contract", metavar="exact|continuable|restart-only|none", help="Only with this promise.")
+ContractFilter = Annotated[
+    str, typer.Option("--contract", metavar="exact|continuable|none", help="Only streams with this recovery contract.")
 ]
-OfClient = Annotated[str, typer.Option("--client", metavar="KEY,...", help="Only requests that came with these keys.")]
-Older = Annotated[str, typer.Option("--older", metavar="TIME", help="Only those that began so long ago, like 5m.")]
-Younger = Annotated[str, typer.Option("--younger", metavar="TIME", help="Only those that began since then.")]
-AtOnce = Annotated[int, typer.Option("--max-concurrent", metavar="N", help="So many at the same time.")]
-DryRun = Annotated[bool, typer.Option("--dry-run", help="Say what would happen, and do nothing.")]
-As = Annotated[str, typer.Option("-o", "--output", metavar="text|json", help="How to print.")]
-MOST_AT_ONCE = 100  # their intents go in one transaction
+ClientFilter = Annotated[str, typer.Option("--client", metavar="KEY,...", help="Only streams of these API key names.")]
+Older = Annotated[str, typer.Option("--older", metavar="TIME", help="Only streams older than this, e.g. 5m.")]
+Younger = Annotated[str, typer.Option("--younger", metavar="TIME", help="Only streams younger than this.")]
+MaxConcurrent = Annotated[
+    int, typer.Option("--max-concurrent", metavar="N", help="Maximum number of streams in progress.")
+]
+TextOrJson = Annotated[str, typer.Option("-o", "--output", metavar="text|json", help="Output format.")]
+MAX_CONCURRENT = 100  # a batch of intents is written in one etcd transaction
 
 
 def chosen_by(
@@ -38,9 +39,9 @@ def chosen_by(
     younger: str = "",
     names: frozenset[str] = frozenset(),
 ) -> StreamFilter:
-    """Raises UsageError."""
-    from infctl.cli.follow import seconds_of
-    from infctl.view.stream_filter import StreamFilter, contracts_of, states_of
+    """Build a stream filter from option values. Raises UsageError."""
+    from infctl.cli.progress import seconds_of
+    from infctl.view.streams.filter import StreamFilter, contracts_of, states_of
 
     return StreamFilter(
         names=names,
@@ -55,21 +56,15 @@ def chosen_by(
 
 
 def _words(text: str, flag: str) -> frozenset[str]:
-    """`a,group/b` as names. Raises UsageError."""
+    """Parse a list such as `a,group/b` into bare names. Raises UsageError."""
     words = frozenset(word.strip().rpartition("/")[2] for word in text.split(",")) if text else frozenset()
     if "" in words:
-        raise UsageError(f"{flag}: {text!r} has an empty name in it")
+        raise UsageError(f"{flag}: {text!r} contains an empty name")
     return words
 
 
-def check_output(output: str) -> None:
-    """Raises UsageError."""
-    if output not in ("text", "json"):
-        raise UsageError(f"no output {output!r}", hint="one of: text, json")
-
-
 def at_once_of(number: int) -> int:
-    """Raises UsageError."""
-    if not 1 <= number <= MOST_AT_ONCE:
-        raise UsageError(f"--max-concurrent is from 1 to {MOST_AT_ONCE}, not {number}")
+    """Validate `--max-concurrent`. Raises UsageError."""
+    if not 1 <= number <= MAX_CONCURRENT:
+        raise UsageError(f"--max-concurrent must be between 1 and {MAX_CONCURRENT}, not {number}")
     return number

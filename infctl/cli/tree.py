@@ -1,4 +1,4 @@
-"""Groups of commands that are loaded when they are named: a command line pays for its own command only."""
+"""Command groups that import a subcommand only when it is used, to keep start-up fast."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from infctl.cli import io
 
 SETTINGS: dict[str, Any] = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
 
-# how each command is introduced in a list, and what makes it
+# A subcommand's one-line summary and its factory.
 Entry = tuple[str, Callable[[], Any]]
 
 
-class Tree(TyperGroup):
-    """A group of commands under headings, in the order given; without a word it shows its help.
+class LazyGroup(TyperGroup):
+    """A command group whose help lists subcommands under headings. Prints its help when run without arguments.
 
-    `synonyms` are words of other tools, and what they are called here.
+    `synonyms` maps command names from other tools to the subcommand to suggest.
     """
 
     def __init__(
@@ -58,12 +58,12 @@ class Tree(TyperGroup):
         longest = max(map(len, self._entries))
         for title, section in self.sections.items():
             with formatter.section(title):
-                # padded by hand: every section has the same second column
+                # pad by hand to align the summaries across sections
                 formatter.write_dl([(word.ljust(longest), entry[0]) for word, entry in section.items()])
 
 
 def leaf(name: str, callback: Callable[..., None], help: str) -> Any:
-    """One command. Whatever has a `--yes` may ask something, so it has a `--no-input`, too."""
+    """Build a command. Any command with `--yes` may prompt, so it also gets `--no-input`."""
     app = typer.Typer(
         add_completion=False, rich_markup_mode=None, pretty_exceptions_enable=False, context_settings=dict(SETTINGS)
     )
@@ -81,5 +81,5 @@ def _no_input() -> TyperOption:
         if given:
             os.environ[io.NO_INPUT] = "1"
 
-    words = f"Never ask, as without a terminal. Also {io.NO_INPUT}=1."
+    words = f"Never prompt; fail instead. Same as {io.NO_INPUT}=1."
     return TyperOption(param_decls=["--no-input"], is_flag=True, help=words, expose_value=False, callback=note)

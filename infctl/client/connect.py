@@ -1,8 +1,7 @@
-"""Where the cluster is: `--endpoints`, then `INFCTL_ENDPOINTS`, then the context.
+"""Finds the cluster to connect to: `--endpoints`, then `INFCTL_ENDPOINTS`, then the context.
 
-Each answer says where it came from. A context has its own certificates; endpoints from a flag or the environment are
-spoken to with those of the environment (INFCTL_ETCD_CA and so on). The token for the read-only APIs of daemons is that
-of INFCTL_READ_TOKEN_FILE, else of the context.
+A context has its own certificates; endpoints from the flag or the environment use INFCTL_ETCD_CA and the related
+variables. The token for the read-only APIs comes from INFCTL_READ_TOKEN_FILE, else from the context.
 """
 
 from __future__ import annotations
@@ -14,22 +13,22 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from infctl.config.store_tls import check_files, from_environment
+from infctl.config.security.tls_files import check_files, from_environment
 from infctl.domain.errors import UsageError
 from infctl.ports.login import PasswordLogin
 from infctl.ports.tls import TlsFiles
 
-if TYPE_CHECKING:  # completion reads this file, too
+if TYPE_CHECKING:  # shell completion imports this module
     from infctl.config.context import Context
     from infctl.ports.store import Store
     from infctl.store.keys import Keys
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
-    """A cluster to speak to; `origin` is for messages, `read_token_file` for the read-only APIs of its daemons.
+class ClusterTarget:
+    """Connection settings of a cluster. `origin` names their source, for messages.
 
-    `protected`: its context says that changes need more care (`cli.consent`).
+    `protected` clusters require extra confirmation for changes.
     """
 
     endpoints: tuple[str, ...]
@@ -41,29 +40,29 @@ class Place:
     login: PasswordLogin | None = None
 
 
-def find_cluster(endpoints: str = "", context: str = "", cluster: str = "") -> Place:
-    """The cluster meant by the flags, the environment and the contexts file. Raises UsageError or ConfigError."""
+def find_cluster(endpoints: str = "", context: str = "", cluster: str = "") -> ClusterTarget:
+    """Resolve the cluster from flags, environment and contexts file. Raises UsageError or ConfigError."""
     context = context or os.environ.get("INFCTL_CONTEXT", "")
     cluster = cluster or os.environ.get("INFCTL_CLUSTER", "")
     if endpoints:
-        return Place(_split(endpoints), cluster or "default", "--endpoints", from_environment(), _token())
+        return ClusterTarget(_split(endpoints), cluster or "default", "--endpoints", from_environment(), _token())
     if not context and (env := os.environ.get("INFCTL_ENDPOINTS", "")):
-        return Place(_split(env), cluster or "default", "INFCTL_ENDPOINTS", from_environment(), _token())
+        return ClusterTarget(_split(env), cluster or "default", "INFCTL_ENDPOINTS", from_environment(), _token())
     from infctl.config.context import load_contexts, unknown_context
 
     found = load_contexts()
     name = context or found.current
     if not name:
         raise UsageError(
-            "no cluster to speak to",
+            "no cluster is configured",
             reason="NoCluster",
-            hint=f"give --endpoints HOST:PORT, set INFCTL_ENDPOINTS, add a context to {found.path}, or: infctl dev up",
+            hint=f"use --endpoints HOST:PORT, INFCTL_ENDPOINTS or a context in {found.path}, or run infctl dev up",
         )
     chosen: Context | None = found.contexts.get(name)
     if chosen is None:
         raise unknown_context(name, found)
     token = _token() or chosen.read_token_file
-    return Place(
+    return ClusterTarget(
         chosen.endpoints,
         cluster or chosen.cluster,
         f"context {name}",
@@ -82,13 +81,13 @@ def _token() -> Path | None:
 def _split(text: str) -> tuple[str, ...]:
     found = tuple(part.strip() for part in text.split(",") if part.strip())
     if not found:
-        raise UsageError("an empty list of endpoints", hint="write HOST:PORT[,HOST:PORT...]")
+        raise UsageError("the list of endpoints is empty", hint="use HOST:PORT[,HOST:PORT...]")
     return found
 
 
 @asynccontextmanager
-async def open_cluster(place: Place) -> AsyncIterator[tuple[Store, Keys]]:
-    """A connected store and the keys of the cluster; closed at the end, whatever happens."""
+async def open_cluster(place: ClusterTarget) -> AsyncIterator[tuple[Store, Keys]]:
+    """Yield a store and the cluster's keys, and close the store on exit."""
     from infctl.adapters.etcd import EtcdStore
     from infctl.store.keys import Keys
 
@@ -97,3 +96,15 @@ async def open_cluster(place: Place) -> AsyncIterator[tuple[Store, Keys]]:
         yield store, Keys(place.cluster)
     finally:
         await store.close()
+
+
+def actor() -> str:
+    """Return user@host, for events and intents."""
+    import getpass  # not at the top: shell completion imports this module
+    import socket
+
+    try:
+        user = getpass.getuser()
+    except (KeyError, OSError):
+        user = str(os.getuid())
+    return f"{user}@{socket.gethostname()}"

@@ -1,8 +1,7 @@
-"""Names for completion, quickly: the keys of one prefix from etcd's JSON gateway, else what was known a while ago.
+"""Object names for shell completion, from etcd's JSON gateway or a local cache; grpc is too slow to import.
 
-Kept true: no more than a quarter of a second goes by, no value leaves the store but the status of nodes (it has the
-names of their GPUs), nothing is raised but OSError and InfctlError, and only legal names come out, whatever was written
-there. grpc would take longer to load than all of it.
+Invariant: a lookup takes at most `DEADLINE` seconds, reads no values except node status (for GPU names), raises only
+OSError and InfctlError, and returns only valid names.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ if TYPE_CHECKING:
 DEADLINE = 0.25
 FRESH, STALE = 5.0, 600.0
 MOST = 1000
-_MOST_BYTES = 1 << 20
+_MAX_BYTES = 1 << 20
 _LETTERS = frozenset("abcdefghijklmnopqrstuvwxyz0123456789-.")
 _PREFIXES = {
     "node": "nodes",
@@ -38,7 +37,7 @@ _PREFIXES = {
 
 
 def known_names(kind: str, endpoints: str = "", context: str = "", cluster: str = "") -> list[str]:
-    """The names of a kind, sorted; old ones where the store does not answer in time. Raises InfctlError."""
+    """Return the sorted names of a kind, from the cache if etcd is too slow. Raises InfctlError."""
     if kind not in _PREFIXES:
         return []
     place = find_cluster(endpoints, context, cluster)
@@ -60,14 +59,14 @@ def known_names(kind: str, endpoints: str = "", context: str = "", cluster: str 
 
 
 def read_names(endpoint: str, prefix: str, until: float, tls: TlsFiles | None = None) -> list[str]:
-    """The legal names right under a prefix. Raises OSError (late ones too), and ValueError for what is no answer."""
+    """Return the valid names directly under a prefix. Raises OSError, or ValueError for a bad response."""
     keys = [a2b_base64(kv["key"])[len(prefix) :].decode(errors="replace")
             for kv in _range(endpoint, prefix, until, tls, keys_only=True)]  # fmt: skip
     return _legal(key.partition("/")[0] for key in keys)
 
 
 def read_gpu_names(endpoint: str, prefix: str, until: float, tls: TlsFiles | None = None) -> list[str]:
-    """The legal names of the GPUs in the status of nodes. Raises as `read_names`."""
+    """Return the valid GPU names in node status records. Raises like `read_names`."""
     names = []
     for kv in _range(endpoint, prefix, until, tls, keys_only=False):
         if a2b_base64(kv["key"]).endswith(b"/status"):
@@ -91,11 +90,11 @@ def _legal(names: Iterable[str]) -> list[str]:
 
 
 def _post(endpoint: str, tls: TlsFiles | None, path: str, body: bytes, until: float) -> bytes:
-    """One exchange over HTTP/1.0: the server closes at the end, so nothing has to be framed."""
+    """Send one HTTP/1.0 request; the server closes the connection, so no framing is needed."""
     with _connect(endpoint, tls, until) as connection:
         connection.sendall(b"POST %s HTTP/1.0\r\nContent-Length: %d\r\n\r\n" % (path.encode(), len(body)) + body)
         answer = b""
-        while len(answer) < _MOST_BYTES:
+        while len(answer) < _MAX_BYTES:
             connection.settimeout(_left(until))
             part = connection.recv(65536)
             if not part:
@@ -103,7 +102,7 @@ def _post(endpoint: str, tls: TlsFiles | None, path: str, body: bytes, until: fl
             answer += part
     head, _, content = answer.partition(b"\r\n\r\n")
     if b" 200 " not in head.partition(b"\r\n")[0] + b" ":
-        raise ValueError("not answered with 200")
+        raise ValueError("response status is not 200")
     return content
 
 
@@ -137,7 +136,7 @@ def _encrypted(connection: socket.socket, files: TlsFiles, host: str, until: flo
 
 
 def _no_password() -> str:
-    raise ValueError("a TAB press asks for no password")
+    raise ValueError("completion cannot prompt for a password")
 
 
 def _left(until: float) -> float:
@@ -152,7 +151,7 @@ def _base64(data: bytes) -> str:
 
 
 def _cached(path: str, where: str) -> tuple[list[str], float]:
-    """What was known, and how many seconds ago (a lot where nothing was)."""
+    """Return the cached names and their age in seconds (`STALE` if there are none)."""
     try:
         age = time.time() - os.stat(path).st_mtime
         with open(path, encoding="utf-8") as file:
@@ -163,7 +162,7 @@ def _cached(path: str, where: str) -> tuple[list[str], float]:
 
 
 def _keep(path: str, where: str, names: list[str]) -> None:
-    """Best effort: a full disk must not spoil a TAB press."""
+    """Write the cache. Best effort: a full disk must not break completion."""
     fresh = f"{path}.{os.getpid()}"
     try:
         os.makedirs(os.path.dirname(path), mode=0o700, exist_ok=True)

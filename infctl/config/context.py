@@ -1,13 +1,13 @@
-"""Contexts: which cluster the command line speaks to. Read on every command, so nothing here imports more than tomllib.
+"""CLI contexts: which cluster to connect to. Every command reads them, so this module must stay cheap to import.
 
 current = "dev"
 [contexts.dev]
 endpoints = ["127.0.0.1:2379"]
 cluster = "default"
-ca = "etcd-ca.pem"          # with cert, key and server_name: TLS; relative paths start at the file's folder
-read_token_file = "token"   # what the read-only APIs of daemons ask for, where they ask for a token
-user, password_file         # where etcd knows its users by a password and not by certificates
-protected = true            # changes are asked about more, and need a reason (cli.consent)
+ca = "etcd-ca.pem"          # TLS, with cert, key and server_name; paths are relative to this file
+read_token_file = "token"   # for the daemons' read-only APIs, if they require one
+user, password_file         # if etcd authenticates by password instead of certificate
+protected = true            # changes need extra confirmation and a reason
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from pathlib import Path
 
 from infctl.config import context_edit as edit
 from infctl.config.replace_file import replace_file
-from infctl.config.store_tls import from_words, missing_half
+from infctl.config.security.tls_files import from_words, missing_half
 from infctl.domain.errors import ConfigError, UsageError
 from infctl.ports.login import PasswordLogin
 from infctl.ports.tls import TlsFiles
@@ -41,7 +41,7 @@ class Context:
 
     @property
     def words(self) -> dict[str, edit.Value]:
-        """Its table in the file, in order."""
+        """The context's TOML table, in file order."""
         words: dict[str, edit.Value] = {"endpoints": list(self.endpoints), "cluster": self.cluster}
         files = ((key, str(getattr(self.tls, key) or "")) for key in _TLS) if self.tls else ()
         words |= {key: word for key, word in files if word}
@@ -53,7 +53,7 @@ class Context:
 
 @dataclass(frozen=True, slots=True)
 class Contexts:
-    """The whole file. `current` is "" where none is chosen."""
+    """The contexts file; `current` is "" if none is selected."""
 
     path: Path
     current: str = ""
@@ -76,7 +76,7 @@ def cache_home() -> Path:
 
 
 def load_contexts(path: Path | None = None) -> Contexts:
-    """The contexts file; an absent one holds nothing. Raises ConfigError."""
+    """Load the contexts file; a missing one is empty. Raises ConfigError."""
     path = path or config_home() / "config.toml"
     try:
         return _parse(path.read_text(encoding="utf-8"), path)
@@ -89,7 +89,7 @@ def load_contexts(path: Path | None = None) -> Contexts:
 
 
 def _parse(text: str, path: Path) -> Contexts:
-    """The contexts in a text. Raises ConfigError with every problem."""
+    """Parse the contexts. Raises ConfigError listing every problem."""
     try:
         data = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
@@ -136,13 +136,13 @@ def _context(path: Path, name: str, entry: object, problems: list[str]) -> Conte
     keys = (*_TLS, *_LOGIN, "read_token_file")
     *words, user, password, token = named = [entry.get(key, "") for key in keys]
     if wrong := [k for k, word in zip(keys, named, strict=True) if not isinstance(word, str)]:
-        problems.extend(f"{path}: contexts.{name}.{key}: expected a text" for key in wrong)
+        problems.extend(f"{path}: contexts.{name}.{key}: expected a string" for key in wrong)
         return None
     if problem := missing_half(entry.get("cert"), entry.get("key")):
         problems.append(f"{path}: contexts.{name}: {problem}")
         return None
     if bool(user) != bool(password):
-        problems.append(f"{path}: contexts.{name}: user and password_file go together")
+        problems.append(f"{path}: contexts.{name}: user and password_file must be set together")
         return None
 
     def file(word: str) -> Path:
@@ -167,7 +167,7 @@ def save_context(context: Context, *, make_current: bool, path: Path | None = No
 
 
 def use_context(name: str, path: Path | None = None) -> bool:
-    """Make one context the current one; False when it is already. Raises UsageError when there is no such context."""
+    """Select a context; return False if it was already current. Raises UsageError if it does not exist."""
     have = load_contexts(path)
     if name not in have.contexts:
         raise unknown_context(name, have)
@@ -178,13 +178,13 @@ def use_context(name: str, path: Path | None = None) -> bool:
 
 
 def unknown_context(name: str, have: Contexts) -> UsageError:
-    """The error of a name that is not in the file; its hint lists those that are."""
+    """Build the error for an unknown context, listing the known ones."""
     known = ", ".join(sorted(have.contexts)) or "none"
     return UsageError(f"no context {name!r} in {have.path}", reason="NoContext", hint=f"known contexts: {known}")
 
 
 def remove_context(name: str, path: Path | None = None) -> bool:
-    """Forget one context; False when it is not there."""
+    """Remove a context; return False if it does not exist."""
     have = load_contexts(path)
     if name not in have.contexts:
         return False
@@ -198,7 +198,7 @@ def remove_context(name: str, path: Path | None = None) -> bool:
 
 
 def text_of(contexts: Contexts) -> str:
-    """The whole file, made anew."""
+    """Serialise the whole file."""
     text = edit.set_current("", contexts.current)
     for name, context in sorted(contexts.contexts.items()):
         text = edit.set_context(text, name, context.words)
@@ -206,7 +206,7 @@ def text_of(contexts: Contexts) -> str:
 
 
 def _write(wanted: Contexts, change: Callable[[str], str]) -> None:
-    """Change the text that is there; where that does not give what is wanted, write the whole file anew."""
+    """Edit the existing text; if the result does not parse to `wanted`, rewrite the whole file."""
     path = Path(os.path.realpath(wanted.path))
     try:
         text = change(path.read_text(encoding="utf-8"))

@@ -1,7 +1,6 @@
-"""Changes to the text of the contexts file that leave everything else as the operator wrote it, comments included.
+"""Text edits of the contexts file that preserve its formatting and comments.
 
-Text in, text out. The caller reads the result again and compares: a layout that this does not understand is its cue
-to write the file anew.
+The caller parses the result, and rewrites the whole file if the layout was not understood.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ _CURRENT = re.compile(r"\s*current\s*=")
 
 
 def set_current(text: str, name: str) -> str:
-    """`current = name`; an empty name takes the line away."""
+    """Set `current`; an empty name removes the line."""
     lines = text.splitlines()
     end = _first_header(lines)
     kept = [line for line in lines[:end] if not _CURRENT.match(line)]
@@ -26,7 +25,7 @@ def set_current(text: str, name: str) -> str:
 
 
 def set_context(text: str, name: str, words: Mapping[str, Value]) -> str:
-    """The table of one context, replaced where it stands or added at the end."""
+    """Replace a context's table in place, or append it."""
     table = [f"[contexts.{key_of(name)}]", *(f"{key} = {value_of(word)}" for key, word in words.items())]
     lines = text.splitlines()
     found = _table(lines, name)
@@ -39,7 +38,7 @@ def set_context(text: str, name: str, words: Mapping[str, Value]) -> str:
 
 
 def drop_context(text: str, name: str) -> str:
-    """The text without the table of one context."""
+    """Remove a context's table."""
     lines = text.splitlines()
     found = _table(lines, name)
     if found is None:
@@ -52,19 +51,19 @@ def drop_context(text: str, name: str) -> str:
 
 
 def key_of(name: str) -> str:
-    """A name as a key: bare where TOML allows it."""
+    """Format a TOML key, bare if possible."""
     return name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else quote(name)
 
 
 def value_of(word: Value) -> str:
-    """A text, a truth, or a list of texts."""
+    """Format a string, a boolean or a list of strings."""
     if isinstance(word, bool):
         return "true" if word else "false"
     return quote(word) if isinstance(word, str) else f"[{', '.join(quote(w) for w in word)}]"
 
 
 def quote(text: str) -> str:
-    """A TOML basic string."""
+    """Format a TOML basic string."""
     escaped = text.replace("\\", "\\\\").replace('"', '\\"')
     return '"' + "".join(c if c.isprintable() else _escape(c) for c in escaped) + '"'
 
@@ -78,13 +77,13 @@ def _first_header(lines: list[str]) -> int:
 
 
 def _comments(lines: list[str]) -> list[str]:
-    """The comment that heads the file."""
+    """Return the file's leading comment."""
     count = next((i for i, line in enumerate(lines) if not line.lstrip().startswith("#")), len(lines))
     return lines[:count]
 
 
 def _table(lines: list[str], name: str) -> tuple[int, int] | None:
-    """First line and end of the table of one context; blank lines and comments before the next header are not in it."""
+    """Return the line range of a context's table, without trailing blank lines and comments."""
     for start, line in enumerate(lines):
         if _HEADER.fullmatch(line) and _names(line) == name:
             end = start + 1 + _first_header(lines[start + 1 :])
@@ -95,7 +94,7 @@ def _table(lines: list[str], name: str) -> tuple[int, int] | None:
 
 
 def _names(header: str) -> str | None:
-    """The context whose table a header opens."""
+    """Return the context that a table header names."""
     try:
         data = tomllib.loads(header)
     except tomllib.TOMLDecodeError:

@@ -1,6 +1,6 @@
-"""The address by which other hosts reach the engines of this one: a literal IP, so that it can be bound as it is.
+"""Validates and formats the address at which other hosts reach this host's engines.
 
-Kept true: no name that resolves one way here and another way there, and nothing that only listens everywhere.
+It must be a literal IP address: names can resolve differently on each host, and a wildcard cannot be connected to.
 """
 
 from __future__ import annotations
@@ -12,18 +12,18 @@ LOOPBACK = "127.0.0.1"
 
 
 def host_address(text: str) -> str:
-    """The address in its shortest form. Raises ValueError."""
+    """Return the address in canonical form. Raises ValueError."""
     try:
-        ip = ipaddress.ip_address(text)
+        ip = ipaddress.ip_address(text.removeprefix("[").removesuffix("]"))
     except ValueError:
         raise ValueError(f"expected an IP address of this host, not {text!r}") from None
     if ip.is_unspecified or ip.is_multicast:
-        raise ValueError(f"{text} is no address that others can reach this host by")
+        raise ValueError(f"other hosts cannot reach this host at {text}")
     return str(ip)
 
 
 def is_loopback(address: str) -> bool:
-    """Only this host can reach it; a text that is no address is none of these."""
+    """Check whether the text is a loopback IP address."""
     try:
         return ipaddress.ip_address(address).is_loopback
     except ValueError:
@@ -31,12 +31,12 @@ def is_loopback(address: str) -> bool:
 
 
 def only_this_host(listen: str) -> bool:
-    """Whether a listener on this host part, an address or a name, is out of everybody else's reach."""
+    """Check whether a listener on this address or name is reachable only locally."""
     return listen == "localhost" or is_loopback(listen)
 
 
 def within_reach(url: str, at: str, here: str) -> bool:
-    """Whether who is at the loopback `here` reaches a listener that is at `at` ("": not known which that is)."""
+    """Check whether a client on loopback `here` can reach `url` on loopback `at` ("": unknown)."""
     try:
         host = urlsplit(url).hostname or ""
     except ValueError:
@@ -45,5 +45,10 @@ def within_reach(url: str, at: str, here: str) -> bool:
 
 
 def in_url(address: str) -> str:
-    """As the host part of a URL."""
+    """Format an address as the host of a URL."""
     return f"[{address}]" if ":" in address else address
+
+
+def dialable(url: str) -> str:
+    """Replace a listener's wildcard address with loopback, which a client on the same host can connect to."""
+    return url.replace("//0.0.0.0:", f"//{LOOPBACK}:", 1).replace("//[::]:", "//[::1]:", 1)

@@ -1,4 +1,4 @@
-"""Entries of `mediaUrlHosts`. A module of its own, so that a gateway started by flags does not load pydantic."""
+"""Validates `mediaUrlHosts` entries, without pydantic, which a gateway started from flags never loads."""
 
 from __future__ import annotations
 

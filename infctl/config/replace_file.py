@@ -1,4 +1,4 @@
-"""Writing a file of settings that others read meanwhile."""
+"""Replaces a configuration file atomically."""
 
 from __future__ import annotations
 
@@ -8,13 +8,16 @@ from pathlib import Path
 from infctl.domain.errors import ConfigError
 
 
-def replace_file(path: Path, text: str) -> None:
-    """The file is the old one or the new one, also after a power cut; whose it is stays. Raises ConfigError."""
+def replace_file(path: Path, text: str, *, mode: int = 0o666) -> None:
+    """Write the file atomically and durably, keeping its owner and mode. A new one gets `mode`.
+
+    Raises ConfigError.
+    """
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         fresh = path.with_name(f".{path.name}.{os.getpid()}")
         try:
-            with open(fresh, "w", encoding="utf-8") as file:
+            with open(fresh, "w", encoding="utf-8", opener=lambda name, flags: os.open(name, flags, mode)) as file:
                 file.write(text)
                 file.flush()
                 os.fsync(file.fileno())

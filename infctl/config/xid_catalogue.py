@@ -1,7 +1,4 @@
-"""The catalogue of Xids and SXids that is shipped with infctl: versioned CSV files under `data/xid`.
-
-Kept true: it is read once, and a row that does not parse is a bug of ours that the tests find.
-"""
+"""Loads the built-in catalogue of Xids and SXids from the versioned CSV files in `data/xid`."""
 
 from __future__ import annotations
 
@@ -11,11 +8,11 @@ from collections.abc import Iterator
 from functools import lru_cache
 from importlib.resources import files
 
-from infctl.domain.gpu import FaultClass
-from infctl.domain.kernel_line import Severity
-from infctl.domain.xid_decode import Catalogue, Rule
-from infctl.domain.xid_meaning import Meaning
-from infctl.domain.xid_nvlink import NvlinkRow
+from infctl.domain.gpu.kernel.line import Severity
+from infctl.domain.gpu.types import FaultClass
+from infctl.domain.gpu.xid.decode import Catalogue, Rule
+from infctl.domain.gpu.xid.meaning import XidMeaning
+from infctl.domain.gpu.xid.nvlink import NvlinkRow
 
 __all__ = ["Catalogue", "Rule", "load"]
 
@@ -39,8 +36,8 @@ def _rows(name: str) -> Iterator[dict[str, str]]:
     return iter(csv.DictReader(_text(name).splitlines()))
 
 
-def _xid(row: dict[str, str]) -> Meaning:
-    return Meaning(
+def _xid(row: dict[str, str]) -> XidMeaning:
+    return XidMeaning(
         number=int(row["number"]),
         name=row["name"],
         fault_class=FaultClass(row["class"]),
@@ -52,8 +49,8 @@ def _xid(row: dict[str, str]) -> Meaning:
     )
 
 
-def _sxid(row: dict[str, str]) -> Meaning:
-    return Meaning(
+def _sxid(row: dict[str, str]) -> XidMeaning:
+    return XidMeaning(
         number=int(row["number"]),
         name=row["name"],
         fault_class=FaultClass(row["class"]),
@@ -80,6 +77,6 @@ def _nvlink(row: dict[str, str]) -> NvlinkRow:
 
 
 def _bits(text: str) -> tuple[int, int]:
-    """`0xc2/10`: the lowest ten bits are 0xc2."""
+    """Parse `0xc2/10`, meaning that the lowest ten bits are 0xc2."""
     value, _, bits = text.partition("/")
     return int(value, 16), int(bits)

@@ -1,4 +1,4 @@
-"""An API key as a gateway knows it: whose it is, what it may do, and until when. The key itself is never here."""
+"""An API key's principal, limits and expiry. Only the key's digest is held, never the key."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class KeyLimits:
-    """What comes with a key. Numbers: 0 is no bound; no models: all of them.
+    """Per-key limits; 0 or an empty set means unlimited.
 
-    `tokens_per_minute` counts prompts and answers, `concurrent` the answers that are being generated.
+    `tokens_per_minute` counts prompt and output tokens, `concurrent` the choices being generated.
     """
 
     requests_per_minute: int = 0
@@ -23,8 +23,8 @@ class KeyLimits:
 
 @dataclass(frozen=True, slots=True)
 class ApiKey:
-    """`name` is the principal: two keys may share it while one replaces the other. Without a digest the entry is for
-    the client certificate of that name. `expires_at` in seconds since the epoch, 0: never."""
+    """`name` is the principal, which two keys may share during rotation. An entry without a digest applies to the
+    client certificate of that name. `expires_at` is in epoch seconds; 0: never."""
 
     name: str
     digest: bytes = b""

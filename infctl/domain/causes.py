@@ -1,19 +1,18 @@
-"""Why launches end: a closed list of causes, what follows from each, and the one function that names a cause.
+"""The causes for which a launch ends, their consequences, and the classifier that picks one.
 
-Kept true: every word that a fault notice, a status or an event gives as its reason is one of these; a cause that this
-version does not know is `other` and is told as it came; being full is never a fault. `classify` is total and pure: who
-saw the evidence collects it, nobody else decides what it means.
+Invariants: every reason in a fault notice, status or event is a `Cause`; an unknown one is treated as `other` and
+displayed unchanged; overload is never a fault. Callers only collect evidence; `classify` alone interprets it.
 """
 
 from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from enum import StrEnum
+from enum import IntEnum, StrEnum
 
 
 class Kind(StrEnum):
-    """Where a fault showed, and the two kinds of exit that are no fault of a serving engine."""
+    """The layer where a fault showed. Planned exits and failed starts are not faults of a serving engine."""
 
     PROCESS = "process"
     PROGRESS = "progress"
@@ -25,16 +24,16 @@ class Kind(StrEnum):
 
 
 class Recovery(StrEnum):
-    """What starting again does about it."""
+    """Whether a restart helps."""
 
-    RESTART = "restart"  # it can help
-    CHANGE = "change"  # seldom helps before the specification or the host is changed: few tries
-    NEVER = "never"  # would fail the same way: only a changed specification or an operator starts it again
-    NONE = "none"  # there is nothing to recover from: it was ordered, or it is no fault
+    RESTART = "restart"
+    CHANGE = "change"  # rarely before the spec or the host changes: few attempts
+    NEVER = "never"  # would fail again: wait for a new spec or an operator
+    NONE = "none"  # planned, or not a fault
 
 
 class Routing(StrEnum):
-    """What becomes of new requests while only this is known."""
+    """The effect on new requests while nothing more is known."""
 
     KEEP = "keep"
     LOWER = "lower"
@@ -42,7 +41,7 @@ class Routing(StrEnum):
 
 
 class Cause(StrEnum):
-    CRASH = "process-exited"  # also an exit code 0 that nobody asked for
+    CRASH = "process-exited"  # includes an unrequested exit with code 0
     OUT_OF_MEMORY = "out-of-memory"  # the kernel killed it, for its cgroup or for the host
     DEVICE_OUT_OF_MEMORY = "device-out-of-memory"
     XID = "xid"
@@ -73,11 +72,20 @@ class Cause(StrEnum):
     OTHER = "other"
 
 
+class Precedence(IntEnum):
+    """How likely an exit came first among those of one launch. Clocks cannot tell, least of all across hosts."""
+
+    UNKNOWN = 0
+    FOLLOWED = 1  # it lost a peer
+    FAILED = 2
+    KILLED = 3  # by a signal from outside the engine
+
+
 @dataclass(frozen=True, slots=True)
 class Traits:
-    """`unexplained`: a request may have done it, so it counts when a poisonous one is looked for (R8).
+    """`unexplained`: a request may have caused it, so it counts towards poison detection (R8).
 
-    `own_budget`: it is counted apart from the other ends, so that neither uses up the tries of the other.
+    `own_budget`: it has a restart budget separate from other failures.
     """
 
     kind: Kind
@@ -92,13 +100,13 @@ class Traits:
         return self.kind is Kind.PLANNED
 
 
-_LOGS = "the engine's last lines say more: infctl describe names the file"
+_LOGS = "check the end of the engine's log; infctl describe shows its path"
 _PLANNED = Traits(Kind.PLANNED, Recovery.NONE, Routing.STOP)
 _TABLE: dict[Cause, Traits] = {
     Cause.CRASH: Traits(Kind.PROCESS, Recovery.RESTART, Routing.STOP, unexplained=True, hint=_LOGS),
     Cause.OUT_OF_MEMORY: Traits(
         Kind.PROCESS, Recovery.RESTART, Routing.STOP, unexplained=True,
-        hint="the kernel ended it for want of memory: give the group more, or lower its caps",
+        hint="killed by the kernel's OOM killer: give the group more memory, or lower its request caps",
     ),
     Cause.DEVICE_OUT_OF_MEMORY: Traits(
         Kind.DEVICE, Recovery.RESTART, Routing.STOP, unexplained=True,
@@ -106,11 +114,11 @@ _TABLE: dict[Cause, Traits] = {
     ),
     Cause.XID: Traits(
         Kind.DEVICE, Recovery.RESTART, Routing.STOP, own_budget=True,
-        hint="infctl gpu ls shows the GPU; infctl xid explain tells what the number means",
+        hint="run infctl gpu ls to see the GPU, and infctl xid explain to look up the Xid",
     ),
     Cause.DEVICE: Traits(
         Kind.DEVICE, Recovery.NONE, Routing.STOP,
-        hint="infctl gpu ls shows what is to be done; nothing starts on the GPU before",
+        hint="run infctl gpu ls for the required action; nothing starts on the GPU until then",
     ),
     Cause.HANG: Traits(Kind.PROGRESS, Recovery.RESTART, Routing.STOP, hint=_LOGS),
     Cause.CONNECTION_CUT: Traits(Kind.DATA_PATH, Recovery.RESTART, Routing.LOWER),
@@ -119,7 +127,7 @@ _TABLE: dict[Cause, Traits] = {
     Cause.CANARY_FAILED: Traits(Kind.DATA_PATH, Recovery.RESTART, Routing.STOP),
     Cause.SPAWN_FAILED: Traits(Kind.START, Recovery.RESTART, Routing.STOP),
     Cause.PORT_TAKEN: Traits(
-        Kind.START, Recovery.RESTART, Routing.STOP, hint="ss -ltnp shows who holds it; or change spec.port"
+        Kind.START, Recovery.RESTART, Routing.STOP, hint="find its process with ss -ltnp, or change spec.port"
     ),
     Cause.MODEL_MISSING: Traits(
         Kind.START, Recovery.CHANGE, Routing.STOP, hint="is spec.modelPath mounted and readable on this node?"
@@ -160,7 +168,7 @@ _START = {
     "EngineTooOld": Cause.ENGINE_TOO_OLD,
     "HubRefused": Cause.MODEL_REFUSED,
 }
-# what torch and SGLang print when a device has no room left
+# what torch and SGLang print when a device is out of memory
 _DEVICE_FULL = (
     "cuda out of memory",
     "hip out of memory",
@@ -175,22 +183,27 @@ _ARGUMENT_ERRORS = {
     2: re.compile(r"^[\w .-]+: error: (.+)", re.MULTILINE),
     1: re.compile(r'^  File ".*/sglang/srt/arg_groups/.*\n(?:    .*\n)*((?:Value|Assertion)Error.*)', re.MULTILINE),
 }
+# what SGLang's main process prints before it kills its children and itself
+_CHILD_FAILED = ("sigquit", "died during initialization")
+# what a rank prints when another one is gone: Gloo, NCCL and the simulator
+_PEER_LOST = ("closed by peer", "reset by peer", "remote process exited", "a peer of this process is gone")
+_SIGABRT = -6  # NCCL's watchdog aborts a rank whose peer is gone
 _QUOTED = 400  # characters
 
 
 def traits(word: str) -> Traits:
-    """What follows from a cause, also one that another version wrote."""
+    """Return the traits of a cause, including one written by another version."""
     return _TABLE[named(word)]
 
 
 def explains(word: str, other: str) -> bool:
-    """The one says why, and the other is an end that nobody could explain: it may have followed from the first."""
+    """Check whether cause `word` may be the root cause of the unexplained exit `other`."""
     known = traits(word)
     return traits(other).unexplained and not known.unexplained and known.kind not in (Kind.START, Kind.MEMBERSHIP)
 
 
 def named(word: str) -> Cause:
-    """The cause of a reason word; `other` where this version does not know it."""
+    """Parse a reason; unknown ones become `other`."""
     try:
         return Cause(word)
     except ValueError:
@@ -199,9 +212,9 @@ def named(word: str) -> Cause:
 
 @dataclass(frozen=True, slots=True)
 class Evidence:
-    """What was seen when a launch ended. `exit_code` is 0…255, or minus the signal; None where nobody knows.
+    """Observations at the end of a launch. `exit_code` is 0…255, minus the signal, or None if unknown.
 
-    `output`: the engine's last lines; `oom_kills`: those of its cgroup since it began.
+    `output` is the engine's last lines; `oom_kills` counts OOM kills in its cgroup.
     """
 
     ordered: Cause | None = None
@@ -222,6 +235,19 @@ def argument_error(seen: Evidence) -> str:
         if seen.exit_code in (code, None) and (found := pattern.search(last)):
             return found[1][:_QUOTED]
     return ""
+
+
+def child_failed(output: str) -> bool:
+    """Check whether the engine's last lines say that its main process is ending it because a child failed."""
+    return any(words in output.lower() for words in _CHILD_FAILED)
+
+
+def precedence(exit_code: int | None, output: str) -> Precedence:
+    """Rate an exit by its status and the engine's last lines."""
+    if exit_code is not None and exit_code < 0 and exit_code != _SIGABRT and not child_failed(output):
+        return Precedence.KILLED
+    lost = any(words in output.rpartition("Traceback (most recent call last):")[2].lower() for words in _PEER_LOST)
+    return Precedence.FOLLOWED if lost else Precedence.FAILED
 
 
 def classify(seen: Evidence) -> Cause:

@@ -1,4 +1,4 @@
-"""The one tree of errors. Each carries a stable reason, a hint and whether trying again can help.
+"""The exception hierarchy. Every error has a stable reason, a hint, an exit code, and says whether a retry can help.
 
 InfctlError
 ├─ UsageError · ConfigError                         exit 2
@@ -6,24 +6,24 @@ InfctlError
 ├─ Conflict                                         exit 6
 ├─ PermissionDenied                                 exit 77
 ├─ StoreError                                       exit 3
-│  ├─ StoreUnavailable   the default for every answer we do not understand: fences nothing (R5)
-│  │  └─ StoreDenied     etcd does not let us: to a daemon an outage, to a person exit 77
-│  ├─ LeaseLost          definite: the store says the lease id is gone
-│  ├─ Compacted          definite: the revision asked for is no longer kept
+│  ├─ StoreUnavailable   any unrecognised failure; never a reason to fence (R5)
+│  │  └─ StoreDenied     permission denied: an outage for daemons, exit 77 in the CLI
+│  ├─ LeaseLost          definite: the lease no longer exists
+│  ├─ Compacted          definite: the revision is no longer available
 │  └─ StoreFull          definite: NOSPACE; deletes still work
 ├─ EngineError                                      exit 1
 │  ├─ StartFailed · NotReady · Rejected · Crashed
 ├─ NodeUnreachable                                  exit 1
 ├─ DeadlineExceeded                                 exit 4
 ├─ PartialFailure                                   exit 7
-└─ InvariantBroken       a bug of ours              exit 70
+└─ InvariantBroken       a bug in infctl            exit 70
 """
 
 from __future__ import annotations
 
 
 class InfctlError(Exception):
-    """Base of every error that we raise on purpose."""
+    """Base class of all errors that infctl raises deliberately."""
 
     reason = "Error"
     hint = ""
@@ -40,14 +40,14 @@ class InfctlError(Exception):
 
 
 class UsageError(InfctlError):
-    """The command line does not say what to do."""
+    """The command line is invalid."""
 
     reason = "Usage"
     exit_code = 2
 
 
 class ConfigError(InfctlError):
-    """One or more values of a file are wrong; the message has one line for each, with file, key and line."""
+    """A file has invalid values; the message lists each with its file, line and key."""
 
     reason = "InvalidConfig"
     exit_code = 2
@@ -59,7 +59,7 @@ class NotFound(InfctlError):
 
 
 class Conflict(InfctlError):
-    """A guard refused, or somebody else was faster. Trying again is safe."""
+    """A precondition failed or a concurrent change won. Retrying is safe."""
 
     reason = "Conflict"
     recoverable = True
@@ -77,7 +77,7 @@ class StoreError(InfctlError):
 
 
 class StoreUnavailable(StoreError):
-    """No definite answer. What was sent may or may not have been applied; nothing may be fenced on it."""
+    """The outcome is unknown: a write may or may not have been applied. Never a reason to fence."""
 
     reason = "StoreUnavailable"
     recoverable = True
@@ -85,21 +85,21 @@ class StoreUnavailable(StoreError):
 
 
 class StoreDenied(StoreUnavailable):
-    """etcd does not let this user do it, which says nothing about any lease or key."""
+    """etcd denied the operation, which says nothing about any lease or key."""
 
     reason = "StorePermissionDenied"
-    hint = "the user is the CN of the client certificate: infctl auth init gives it a role"
+    hint = "the etcd user is the client certificate's CN; grant it a role with infctl auth init"
     exit_code = 77
 
 
 class LeaseLost(StoreError):
-    """The store says definitely that this lease no longer exists."""
+    """The store confirmed that the lease no longer exists."""
 
     reason = "LeaseLost"
 
 
 class Compacted(StoreError):
-    """The asked revision is compacted away; list again. `compact_revision` is the oldest one kept."""
+    """The requested revision was compacted; list again. `compact_revision` is the oldest one available."""
 
     reason = "Compacted"
     recoverable = True
@@ -131,7 +131,7 @@ class NotReady(EngineError):
 
 
 class Rejected(EngineError):
-    """The engine answered, and the answer is no."""
+    """The engine rejected the request."""
 
     reason = "Rejected"
 
@@ -142,14 +142,14 @@ class Crashed(EngineError):
 
 
 class NodeUnreachable(InfctlError):
-    """A node's daemon does not answer; what runs there may go on."""
+    """A node's daemon does not respond; its engines may still be running."""
 
     reason = "NodeUnreachable"
     recoverable = True
 
 
 class DeadlineExceeded(InfctlError):
-    """Waiting ended; what was waited for may go on."""
+    """A wait timed out; the operation may still be running."""
 
     reason = "DeadlineExceeded"
     recoverable = True
@@ -162,7 +162,7 @@ class PartialFailure(InfctlError):
 
 
 class InvariantBroken(InfctlError):
-    """A promise of our own code does not hold: a bug, never the operator's fault."""
+    """An internal invariant was violated: a bug in infctl."""
 
     reason = "InvariantBroken"
     exit_code = 70

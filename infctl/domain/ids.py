@@ -1,6 +1,6 @@
-"""Names and ids: one grammar each, checked where they enter, so that no key or command line is ever ambiguous.
+"""The syntax of names and ids, validated on entry so that keys and command lines are unambiguous.
 
-Random bytes and the time of day are arguments: this module reads no clock and no entropy.
+The time and random bytes are arguments: this module reads neither a clock nor entropy.
 """
 
 from __future__ import annotations
@@ -14,38 +14,38 @@ from infctl.domain.errors import UsageError
 NAME = re.compile(r"[a-z0-9]([-a-z0-9.]{0,61}[a-z0-9])?")
 _STREAM = re.compile(r"r[a-z2-7]{26}([0-9a-f]{2})?")
 _ADDRESSED = re.compile(r"[a-z0-9]([-a-z0-9.]*[a-z0-9])?")
-# digits first, as in ASCII: the text then sorts like the number it stands for
+# digits first, as in ASCII, so that the text sorts like the number
 _BASE32 = "234567abcdefghijklmnopqrstuvwxyz"
 _DIGITS = (_BASE32 * 8).encode()
-# five bits to a byte, by halves: the digits that stay where they are, and how far the others move
+# masks and shifts that spread 5-bit groups into bytes, halving the block size at each step
 _SPREAD = [(sum((1 << 5 * n) - 1 << at for at in range(0, 256, 16 * n)), 3 * n) for n in (16, 8, 4, 2, 1)]
 
 
 def check_name(text: str, what: str = "name") -> str:
-    """Return `text` when it is a legal name (`[a-z0-9]([-a-z0-9.]*[a-z0-9])?`, at most 63), else UsageError."""
+    """Return `text` if it is a valid name. Raises UsageError."""
     if not NAME.fullmatch(text):
         raise UsageError(
-            f"{what} {text!r} is not a legal name",
+            f"{what} {text!r} is not a valid name",
             hint="lower-case letters, digits, '-' and '.', at most 63, starting and ending with a letter or digit",
         )
     return text
 
 
 def base32(raw: bytes, length: int) -> str:
-    """The first `length` characters (1 to 32; 5 bits each, big endian) of `raw` in lower-case base32."""
-    number = int.from_bytes(raw) << 5 * length >> 8 * len(raw)  # `b32encode` takes a tenth of a head start (ADR 11)
+    """Encode the first `length` characters (1 to 32) of `raw` in lower-case base32, big endian."""
+    number = int.from_bytes(raw) << 5 * length >> 8 * len(raw)  # faster than `b32encode`
     for stay, move in _SPREAD:
         number = number & stay | (number & ~stay) << move
     return number.to_bytes(length).translate(_DIGITS).decode()
 
 
 def stream_id(now_ms: int, entropy: bytes) -> str:
-    """A stream id: `r` and 26 base32 characters; ids made later sort later. Needs 11 bytes of entropy."""
+    """Make a time-ordered stream id, `r` and 26 base32 characters, from 11 bytes of entropy."""
     return "r" + base32(now_ms.to_bytes(6, "big") + entropy[:11], 26)
 
 
 def made_at(stream: str) -> int:
-    """The `now_ms` of a stream id."""
+    """Return the creation time of a stream id in epoch milliseconds."""
     return sum(_BASE32.index(digit) << 5 * place for place, digit in enumerate(stream[10:0:-1])) >> 2
 
 
@@ -54,23 +54,23 @@ def is_stream_id(text: str) -> bool:
 
 
 def request_of(stream: str) -> str:
-    """The request that a stream is one of several answers to; "" where it is the only one."""
+    """Return the request id of a stream that is one of several choices, else ""."""
     return stream[:-2] if len(stream) == 29 and _STREAM.fullmatch(stream) else ""
 
 
 def launch_id(group: str, entropy: bytes) -> str:
-    """A launch id: `<group>-` and 8 base32 characters. Needs 5 bytes of entropy."""
+    """Make a launch id, `<group>-` and 8 base32 characters, from 5 bytes of entropy."""
     return f"{group}-{base32(entropy, 8)}"
 
 
 def is_launch_id(text: str, group: str) -> bool:
-    """Whether `text` is the id of a launch of `group`; nothing else may become part of a path."""
+    """Check that `text` is a launch id of `group`, and therefore safe in a path."""
     return text.startswith(f"{group}-") and re.fullmatch(f"[{_BASE32}]{{8}}", text[len(group) + 1 :]) is not None
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Epoch:
-    """Who may speak for a request (R3): `term` changes only in the store, `attempt` only in its owner."""
+    """A request's fencing token (R3): `term` changes only in the store, `attempt` only in the owning gateway."""
 
     term: int
     attempt: int
@@ -80,7 +80,7 @@ FIRST = Epoch(1, 1)  # most requests have no other
 
 
 def engine_rid(stream: str, epoch: Epoch, gateway: int) -> str:
-    """The id under which an engine knows one attempt. Fixed length: SGLang aborts by prefix (R3).
+    """Return the engine's request id for one attempt. Its length is fixed because SGLang aborts by prefix (R3).
 
     `gateway` is the gateway's incarnation; its low 16 bits are used.
     """
@@ -88,7 +88,7 @@ def engine_rid(stream: str, epoch: Epoch, gateway: int) -> str:
 
 
 def room_of(rid: str) -> int:
-    """The number (63 bits) under which both halves of a pair know one attempt; as new as the attempt (R3)."""
+    """Return the 63-bit bootstrap room that identifies one attempt to both workers of a pair (R3)."""
     return int.from_bytes(blake2b(rid.encode(), digest_size=8).digest(), "big") >> 1
 
 
@@ -102,7 +102,7 @@ def parse_address(text: str, kinds: dict[str, str]) -> tuple[str, str]:
         )
     if not _ADDRESSED.fullmatch(name):
         raise UsageError(
-            f"{name!r} in {text!r} is not a legal name",
+            f"{name!r} in {text!r} is not a valid name",
             hint="lower-case letters, digits, '-' and '.', starting and ending with a letter or digit",
         )
     return kinds[word], name

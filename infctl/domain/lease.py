@@ -1,8 +1,7 @@
-"""Lease arithmetic: what its holder may believe, from the moments it sent and what was answered (R5, R7).
+"""Tracks how long a lease holder may rely on its lease (R5, R7).
 
-A lease is ours until `deadline` = the moment the last successful renewal was *sent* + the TTL it was granted,
-on our own monotonic clock. The store may keep it longer (it hands back a full TTL after a restart), never shorter.
-An unknown answer changes nothing; only a definite one loses the lease.
+The deadline is the time the last successful renewal was *sent* plus the granted TTL, on the holder's monotonic clock.
+The store may keep the lease longer (a restart resets the TTL), never shorter. Only a definite response loses it.
 """
 
 from __future__ import annotations
@@ -11,12 +10,12 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 
 
-class Holding(StrEnum):
+class LeaseState(StrEnum):
     """What the holder may do now."""
 
     HELD = "held"  # inside the deadline: act as owner
     UNCERTAIN = "uncertain"  # past the deadline without a definite answer: start nothing new, fence nothing
-    LOST = "lost"  # the store said so
+    LOST = "lost"  # confirmed by the store
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,20 +32,20 @@ class LeaseClock:
         return LeaseClock(lease, ttl, sent_at + ttl)
 
     def renewed(self, ttl: float, sent_at: float) -> LeaseClock:
-        """A renewal was answered. An answer that comes late and out of order never shortens the deadline."""
+        """Record a renewal. A late, out-of-order response never shortens the deadline."""
         if self.lost or ttl <= 0:
             return self
         return replace(self, ttl=ttl, deadline=max(self.deadline, sent_at + ttl))
 
     def answered_gone(self) -> LeaseClock:
-        """The store said definitely that the lease does not exist."""
+        """Record that the store confirmed the lease is gone."""
         return replace(self, lost=True)
 
-    def holding(self, now: float) -> Holding:
+    def holding(self, now: float) -> LeaseState:
         if self.lost:
-            return Holding.LOST
-        return Holding.HELD if now < self.deadline else Holding.UNCERTAIN
+            return LeaseState.LOST
+        return LeaseState.HELD if now < self.deadline else LeaseState.UNCERTAIN
 
     def next_renewal(self, now: float, floor: float = 0.1) -> float:
-        """Seconds to wait before renewing: half of what remains, so that a slow answer still leaves a second try."""
+        """Return the seconds until the next renewal: half the remaining time, which leaves room for a retry."""
         return max(floor, (self.deadline - now) / 2)

@@ -1,7 +1,4 @@
-"""What the cluster is made of: specs (wanted), registrations (durable facts) and views for routing.
-
-Plain frozen data. Durations are seconds unless the name says `_ms`.
-"""
+"""Shared value types: roles, endpoints, recovery contracts and cluster timers. Durations are seconds."""
 
 from __future__ import annotations
 
@@ -12,7 +9,7 @@ Variant = tuple[str, str]  # revision and tokenizer digest: one request uses one
 
 
 class Role(StrEnum):
-    """What a group does. `unified` serves both halves of a request."""
+    """A group's role; `unified` does both prefill and decode."""
 
     UNIFIED = "unified"
     PREFILL = "prefill"
@@ -20,9 +17,9 @@ class Role(StrEnum):
 
 
 class EndpointState(StrEnum):
-    """Which endpoint gets new requests.
+    """Whether an endpoint gets new requests.
 
-    A suspect one is stalled and may only be busy, so it is its pool's last resort (R6). An unfit one gets none.
+    A suspect one is stalled but may only be busy, so it is its pool's last resort (R6). An unfit one gets none.
     """
 
     READY = "ready"
@@ -32,7 +29,7 @@ class EndpointState(StrEnum):
 
 
 class Contract(StrEnum):
-    """What a request is promised at admission (docs/design.md)."""
+    """The recovery guarantee that a request gets at admission (docs/concepts/recovery.md)."""
 
     EXACT = "exact"
     CONTINUABLE = "continuable"
@@ -40,9 +37,12 @@ class Contract(StrEnum):
     NONE = "none"
 
 
+CONTINUED = frozenset({Contract.EXACT, Contract.CONTINUABLE})  # the contracts under which output can be replayed
+
+
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """One group as the gateway routes to it: the registration of one launch."""
+    """A launch's registration, as gateways route to it."""
 
     group: str
     pool: str
@@ -63,6 +63,7 @@ class Endpoint:
     engine_version: str = ""
     gateways: int = 1  # that send to it
     role: Role = Role.UNIFIED
+    capabilities: frozenset[str] = frozenset()  # the request state that it can restore in a replay
 
     @property
     def variant(self) -> Variant:
@@ -75,15 +76,16 @@ class Endpoint:
 
     @property
     def queue(self) -> int:
-        """Requests without a first token that one gateway may have there: together they must find a place in its own
-        queue, or it refuses them. Halves of a pair refuse nobody (SGLang 0.5.23).
+        """How many requests without a first token one gateway may have here: its share of the engine's queue.
+
+        Prefill and decode workers never reject for a full queue (SGLang 0.5.23).
         """
         return max(1, self.max_queued // self.gateways) if self.role is Role.UNIFIED else self.capacity
 
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """The timers of one cluster; see `problems` for how they bind each other (R4)."""
+    """A cluster's timers; `problems` checks the constraints between them (R4)."""
 
     loads_poll: float = 1.0
     stall: float = 2.0
@@ -94,16 +96,19 @@ class Limits:
     drain_deadline: float = 900.0
     detach_grace: float = 15.0
     resume_window: float = 120.0
-    request_deadline: float = 600.0
+    request_deadline: float = 0.0  # 0: no cap
+    no_progress: float = 600.0
     relaunch_delay: float = 2.0
     migrations: int = 3
 
     def problems(self) -> list[tuple[str, str]]:
-        """Every broken rule between the timers, as (field, sentence); empty when they fit together."""
+        """Return each violated constraint as (field, message)."""
         found: list[tuple[str, str]] = []
         for name in self.__slots__:
             if not getattr(self, name) >= 0:
-                found.append((name, f"{name} must be a number that is not negative"))
+                found.append((name, f"{name} must be a non-negative number"))
+        if not 0 < self.no_progress < float("inf"):
+            found.append(("no_progress", "no_progress must be a finite number above 0"))
         for low, high in (
             ("probe", "stall"),
             ("loads_poll", "stall"),

@@ -1,7 +1,7 @@
-"""Takes out of text what must not leave a host: keys, passwords, addresses of people and machines, prompts.
+"""Redacts keys, passwords, email and IP addresses, and prompts from text that leaves a host.
 
-Kept true: what is taken out is gone, not hidden; the same address gets the same placeholder within one text, so that
-what belongs together can still be seen; figures that diagnosis needs (PCI addresses, times, token counts) stay.
+Redaction is irreversible. An address gets the same placeholder throughout, so lines can still be correlated. Values
+needed for diagnosis (PCI addresses, times, token counts) are kept.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ _SHAPES = r"sk-[A-Za-z0-9_-]{16,}|hf_[A-Za-z0-9]{16,}|gh[pousr]_[A-Za-z0-9]{20,}
 
 
 def _kept(before: str, secret: str, flags: re.RegexFlag = re.IGNORECASE) -> tuple[re.Pattern[str], str]:
-    """What stands before a secret stays."""
+    """Build a pattern that redacts `secret` and keeps the text `before` it."""
     return re.compile(f"({before}){secret}", flags), rf"\1{GONE}"
 
 
 _PATTERNS = (
     _kept(r"\bauthorization[\"']?\s{0,4}[:=]\s{0,4}[\"']?", r"(?:(?:bearer|basic|digest)\s+)?[^\s\"',}]+"),
     _kept(r"\b(?:bearer|basic)\s+", r"[A-Za-z0-9+/=._~-]{8,}"),
-    # the last word of a flag says that a secret follows: --tokenizer-path and --max-total-tokens are none
+    # only the flag's last word counts: --tokenizer-path and --max-total-tokens are not secrets
     _kept(rf"{_FLAG}(?:=|\s+)", _VALUE),
     _kept(rf"[\"']{_FLAG}[\"']\s{{0,4}},\s{{0,4}}", _VALUE),
     _kept(rf"\b{_VARIABLE}[\"']?\s?[=:]\s?", _VALUE, re.RegexFlag(0)),
@@ -51,25 +51,25 @@ _MAY_HOLD = re.compile(r"key|token|secret|pass|credential|bearer|basic|authoriza
 _MAIL = re.compile(r"(?<![\w.+-])[\w.+-]{1,64}@[\w-]{1,63}(?:\.[\w-]{1,63}){1,8}")
 _IPV4 = re.compile(r"(?<![\w.])\d{1,3}(?:\.\d{1,3}){3}(?![\w]|\.\d)")
 _IPV6 = re.compile(r"(?<![\w:.])(?:[0-9A-Fa-f]{0,4}:){2,7}[0-9A-Fa-f]{0,4}(?![\w:])")
-# fields that hold what a client sent or was sent; #prompt-token and prompt_tokens are figures
+# fields with request or response content; #prompt-token and prompt_tokens are only counts
 _PROMPT = re.compile(
     r"(?:input|output|token|prompt)_ids\b|\b(?:text|prompts?|messages|content|completion)[\"']?\s*[=:](?!=)", re.I
 )
 
 
 class Redactor:
-    """Redacts the texts of one bundle. `secrets` are words known to be secret, whatever stands around them."""
+    """Redacts the texts of one bundle. `secrets` are removed wherever they occur."""
 
     def __init__(self, secrets: Iterable[str] = ()) -> None:
         self._secrets = sorted({word for word in secrets if len(word) >= 8}, key=len, reverse=True)
         self._names: dict[str, str] = {}
 
     def text(self, text: str) -> str:
-        """The text, line by line; lines are cut to a bounded length."""
+        """Redact line by line, truncating long lines."""
         return "\n".join(self._line(line) for line in _lines(text))
 
     def engine_log(self, text: str, *, prompts: bool = False) -> str:
-        """What an engine printed; lines that hold what clients sent are left out, unless they were asked for."""
+        """Redact an engine log, omitting lines with request content unless `prompts` is set."""
         return "\n".join(self._line(line) for line in (_lines(text) if prompts else _without(_lines(text))))
 
     def _line(self, line: str) -> str:
@@ -100,12 +100,12 @@ class Redactor:
 
 
 def _lines(text: str) -> list[str]:
-    """Only line feeds end a line. A key file that was printed spans several, and goes as a whole."""
+    """Split at line feeds, after removing PEM private keys, which span lines."""
     return _PEM.sub(GONE, text).replace("\r", "").split("\n")
 
 
 def _without(lines: Iterable[str]) -> Iterator[str]:
-    """The lines without prompts; how many were left out is said in their place."""
+    """Replace runs of lines that contain prompts with their count."""
     left_out = 0
     for line in lines:
         if _PROMPT.search(line):
@@ -124,5 +124,5 @@ def _said(lines: int) -> str:
 
 
 def redact(text: str, secrets: Iterable[str] = ()) -> str:
-    """One text by itself."""
+    """Redact a single text."""
     return Redactor(secrets).text(text)

@@ -1,6 +1,6 @@
-"""Why two processes cannot speak TLS, from what OpenSSL says: a stable reason, a sentence and what to do. Pure.
+"""Translates OpenSSL errors into a stable reason, a message and a hint.
 
-What is said of a certificate depends on who refuses it: we that of the other side, or the other side (an alert) ours.
+A verification error concerns the peer's certificate; an alert means that the peer rejected ours.
 """
 
 from __future__ import annotations
@@ -22,55 +22,55 @@ class TlsFailure:
     hint: str
 
 
-# signs in the text (lower case), reason, what is wrong, hint; the first that fits counts. {} is the other side
+# (lower-case patterns, reason, message, hint); the first match wins, and {} is the peer
 _KINDS = (
     (
         ("certificate has expired",),
         EXPIRED,
         "the certificate of {} has expired",
-        "renew it where it is shown; is this machine's clock right?",
+        "renew the certificate, and check this machine's clock",
     ),
     (
         ("certificate is not yet valid",),
         EXPIRED,
         "the certificate of {} is not valid yet",
-        "is this machine's clock right?",
+        "check this machine's clock",
     ),
     (
         ("unable to get local issuer", "self-signed certificate", "self signed certificate", "unable to verify"),
         UNKNOWN_CA,
-        "the certificate of {} is signed by a CA that we do not trust",
-        "name the CA file that signs it; docs/security.md says which setting that is",
+        "the certificate of {} is signed by an untrusted CA",
+        "configure the CA file that signed it; see docs/operate/security.md",
     ),
     (
         ("certificate is not valid for", "hostname mismatch", "ip address mismatch"),
         ANOTHER_NAME,
         "the certificate of {} is for another name or address",
-        "its subjectAltName must hold the name or address by which it is asked",
+        "its subjectAltName must contain the name or address used to connect",
     ),
     (
         ("certificate purpose",),
         PURPOSE,
-        "the certificate of {} is for another use",
-        "its extendedKeyUsage must allow serverAuth, and clientAuth where it is shown to a server",
+        "the certificate of {} does not allow this use",
+        "its extendedKeyUsage must allow serverAuth, and clientAuth if it is used as a client certificate",
     ),
     (
         ("wrong_version_number", "wrong version number", "record layer failure"),
         NO_TLS,
-        "{} does not speak TLS",
-        "give it a certificate, or ask it with http://",
+        "{} does not use TLS",
+        "give it a certificate, or connect with http://",
     ),
     (
         ("alert",),
         REFUSED,
-        "{} hangs up: it refuses our certificate, or misses one",
-        "it must be signed by the CA that is trusted there, be in date and allow clientAuth",
+        "{} closed the connection: our certificate is missing or was rejected",
+        "the certificate must be valid, allow clientAuth and be signed by a CA that the peer trusts",
     ),
 )
 
 
 def explain(text: str, who: str) -> TlsFailure | None:
-    """What an error's text means; `who` is the other side, as in "the engine". None where it is not about TLS."""
+    """Explain an error text, or return None if it is not about TLS. `who` names the peer, as in "the engine"."""
     low = text.lower()
     if "ssl" not in low and "tls" not in low and "certificate" not in low:
         return None

@@ -1,6 +1,6 @@
-"""Values of which each request makes some: frozen for the type checker, and not once more while they are made.
+"""Cheap value classes for the request path: frozen for the type checker, but not at run time.
 
-A frozen dataclass sets each field through `object.__setattr__`, which makes it several times as dear.
+A frozen dataclass sets each field through `object.__setattr__`, which is several times slower.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ Kind = TypeVar("Kind")
 
 @dataclass_transform(frozen_default=True)
 def value(kind: type[Kind]) -> type[Kind]:
-    """As `dataclass(frozen=True)`: equal by type and fields, hashable, and never changed."""
+    """Make a hashable dataclass that must not be mutated."""
     return dataclass(unsafe_hash=True)(kind)
 
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 else:
 
     def replace(original: Any, /, **changes: Any) -> Any:
-        """That of `dataclasses` for a `value`, for a tenth of its price."""
+        """Copy a `value` with changes, like `dataclasses.replace` but much faster."""
         changed = object.__new__(type(original))
         changed.__dict__.update(original.__dict__, **changes)
         return changed

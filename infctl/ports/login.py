@@ -1,4 +1,4 @@
-"""Who we are to an etcd that knows its users by a password."""
+"""Credentials for etcd password authentication."""
 
 from __future__ import annotations
 

@@ -1,19 +1,16 @@
-"""The store port: what we ask of etcd, and nothing that only one implementation could give.
+"""The `Store` port: the subset of etcd that infctl uses.
 
-Promises every implementation keeps (tests/contract/test_store_contract.py runs on each of them):
-
-* an answer that is not definite raises `StoreUnavailable`; the write may or may not have been applied;
-* `LeaseLost`, `Compacted` and `StoreFull` are raised only on a definite answer;
-* a watch delivers each event after its start revision once and in order; where that cannot be done because
-  the history was compacted, the caller gets one `Relist` with the whole prefix, and events go on from there;
-* a watch never ends by itself: it reconnects until it is closed. While it is cut off from every member
-  it yields `Interrupted` once, so that a reader can show how old its view is;
-* a database that is certainly another one (cluster id, or a revision that fell) is never read or written: `replaced`;
+Every implementation guarantees (checked by the store contract tests):
+* an unknown outcome raises `StoreUnavailable`; the write may or may not have been applied;
+* `LeaseLost`, `Compacted` and `StoreFull` are raised only when the store confirms them;
+* a watch delivers each event from its start revision once and in order; after a compaction it yields one `Relist` of
+  the whole prefix and continues from there;
+* a watch reconnects until it is closed, and yields `Interrupted` once per outage;
 * every call ends within its `timeout` (seconds);
-* a database that was replaced under us (restored, wiped, another cluster at the address) is not served: calls raise
-  `StoreUnavailable` with the reason `StoreReplaced` until this process restarts, and no lease is lost on its word.
+* a replaced database (restored, wiped, or another cluster) is never used: calls raise `StoreUnavailable` with the
+  reason `StoreReplaced` until this process restarts, and it cannot cause a lost lease.
 
-Keys are `str`, values `bytes`. Revisions are the store's own, strictly rising.
+Keys are `str`, values `bytes`. Revisions increase strictly.
 """
 
 from __future__ import annotations
@@ -45,7 +42,7 @@ class RangeResult(Struct, frozen=True):
 
 
 class Target(StrEnum):
-    """What a comparison looks at. An absent key counts as 0, and no comparison with its VALUE holds (not even !=)."""
+    """The field that a comparison tests. An absent key counts as 0, but fails every VALUE comparison, even !=."""
 
     VALUE = "value"
     MOD = "mod_revision"
@@ -62,8 +59,7 @@ class Relation(StrEnum):
 
 
 class Compare(Struct, frozen=True):
-    """One condition of a transaction. With `prefix` it must hold for every key that exists under `key`,
-    and where there is none, for an absent key."""
+    """One condition of a transaction. With `prefix` it must hold for all keys under `key`, or for an absent one."""
 
     key: str
     target: Target
@@ -81,12 +77,12 @@ class Compare(Struct, frozen=True):
 
     @staticmethod
     def unchanged(key: str, mod_revision: int) -> Compare:
-        """The key still is as it was at `mod_revision` (0: still absent)."""
+        """Require that the key was last modified at `mod_revision` (0: is absent)."""
         return Compare(key, Target.MOD, Relation.EQUAL, mod_revision)
 
     @staticmethod
     def held_by(key: str, lease: int) -> Compare:
-        """The key still carries this lease."""
+        """Require that the key is attached to this lease."""
         return Compare(key, Target.LEASE, Relation.EQUAL, lease)
 
 
@@ -144,27 +140,27 @@ class WatchEvent(Struct, frozen=True):
 
 
 class Events(Struct, frozen=True):
-    """All events of one answer, in order; `revision` is the last event's."""
+    """The events of one response, in order; `revision` is the last event's."""
 
     events: tuple[WatchEvent, ...]
     revision: int
 
 
 class Relist(Struct, frozen=True):
-    """The history between was compacted: this is the whole prefix now; forget what is not in it."""
+    """The history was compacted: replace the local view with this listing of the prefix."""
 
     kvs: tuple[KeyValue, ...]
     revision: int
 
 
 class Interrupted(Struct, frozen=True):
-    """The watch lost its member and is looking for one; what we know gets older from now on."""
+    """The watch is reconnecting; the local view is going stale."""
 
     reason: str
 
 
 class Alive(Struct, frozen=True):
-    """Nothing new, but the member answered: the view is as fresh as this moment. Never a resume point."""
+    """The member responded without changes, so the view is current. Never a resume point."""
 
     revision: int
 
@@ -172,8 +168,11 @@ class Alive(Struct, frozen=True):
 WatchItem = Events | Relist | Interrupted | Alive
 
 
+SOME_LEADER = -1
+
+
 class StoreStatus(Struct, frozen=True):
-    """`leader` 0 means no quorum as far as the asked member knows; sizes in bytes, `quota` 0 where it is not told."""
+    """`leader` is 0 without a quorum, and SOME_LEADER if its id is unknown. Sizes are bytes; 0 if not reported."""
 
     version: str
     cluster_id: int
@@ -186,7 +185,7 @@ class StoreStatus(Struct, frozen=True):
 
 
 class Store(Protocol):
-    """See the module docstring for the promises. All timeouts are seconds."""
+    """See the module docstring for the guarantees. Timeouts are seconds."""
 
     async def get(self, key: str, *, timeout: float = 5.0) -> KeyValue | None: ...
 
@@ -212,34 +211,47 @@ class Store(Protocol):
         *,
         timeout: float = 5.0,
     ) -> TxnResult:
-        """All or nothing. Raises LeaseLost when a put names a lease that is gone."""
+        """Apply a transaction atomically. Raises LeaseLost if a put names a lease that is gone."""
         ...
 
     async def grant(self, ttl_s: float, *, timeout: float = 5.0) -> Lease: ...
 
     async def keep_alive(self, lease_id: int, *, timeout: float = 1.5) -> float:
-        """Renew once; returns the TTL granted anew in seconds. Raises LeaseLost when it is gone."""
+        """Renew once; return the new TTL in seconds. Raises LeaseLost."""
+        ...
+
+    async def time_to_live(self, lease_id: int, *, timeout: float = 5.0) -> float:
+        """Return the lease's remaining seconds. Raises LeaseLost."""
         ...
 
     async def revoke(self, lease_id: int, *, timeout: float = 5.0) -> None:
-        """End a lease and its keys; a lease that is gone already is fine."""
+        """Revoke a lease and delete its keys; succeeds if it is already gone."""
         ...
 
     def watch(self, prefix: str, *, start_revision: int) -> AsyncIterator[WatchItem]:
-        """Everything under `prefix` from `start_revision` on (that one included). Close it with `aclose()`."""
+        """Watch `prefix` from `start_revision`, inclusive. Close the watch with `aclose()`."""
         ...
 
     @property
     def replaced(self) -> str:
-        """Why this store is held for another database than it was; every call is refused from then on. Empty if not."""
+        """Why the database is considered replaced, which fails all calls; empty if it is not."""
+        ...
+
+    @property
+    def cluster_id(self) -> int:
+        """The id in the responses so far; 0 before the first."""
         ...
 
     def expect(self, cluster_id: int, revision: int) -> None:
-        """What is known from an earlier life: another database, or an older state of it, is not believed."""
+        """Reject any other cluster or older revision than a previous run saw."""
         ...
 
     async def compact(self, revision: int, *, timeout: float = 5.0) -> None: ...
 
     async def status(self, *, timeout: float = 5.0) -> StoreStatus: ...
+
+    async def holds_only(self, prefix: str, *, timeout: float = 5.0) -> bool:
+        """Check that no key lies outside `prefix`. Raises StoreDenied if the caller may not read all keys."""
+        ...
 
     async def close(self) -> None: ...

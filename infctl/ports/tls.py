@@ -1,4 +1,4 @@
-"""Which files TLS is spoken with, and the name to expect of the server."""
+"""The files and the expected server name of a TLS connection."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from pathlib import Path
 
 @dataclass(frozen=True, slots=True)
 class TlsFiles:
-    """PEM files of mutual TLS. To etcd the certificate's CN is the user, so there is no token that could expire.
+    """PEM files for mutual TLS. etcd uses the certificate's CN as the user, so no token is needed.
 
-    Without `ca` the machine's trusted CAs count. `server_name` is expected of the server in place of its address.
+    Without `ca` the system's CAs are trusted. `server_name` is verified instead of the server's address.
     """
 
     ca: Path | None = None
@@ -20,5 +20,5 @@ class TlsFiles:
 
     @property
     def paths(self) -> tuple[Path, ...]:
-        """The files that are named."""
+        """The configured files."""
         return tuple(path for path in (self.ca, self.cert, self.key) if path is not None)

@@ -1,4 +1,4 @@
-"""A small client for gateways: streams that survive a lost connection, without a gap or a repeat.
+"""A Python client for infctl gateways, whose streams survive lost connections without gaps or duplicates.
 
     from infctl.sdk import Client
 
@@ -6,8 +6,8 @@
     for chunk in client.chat(model="qwen", messages=[{"role": "user", "content": "Hello"}]):
         print(chunk.text, end="", flush=True)
 
-`AsyncClient` does the same under `async for`. Kept true: a token that was shown is not shown again, the next one shown
-is the next one generated, and every wait ends. `docs/sdk.md` has the rest.
+`AsyncClient` works the same way with `async for`. Each token is delivered once and in order, and every wait has a
+deadline. `client.tool` runs a tool call at most once. See `docs/clients/sdk.md`.
 """
 
 from infctl.sdk.blocking import Client, Stream
@@ -25,13 +25,18 @@ from infctl.sdk.errors import (
     Overloaded,
     Poison,
     StreamConflict,
+    ToolCallClaimed,
+    ToolConflict,
     Unauthorized,
     Unavailable,
     Unreachable,
 )
 from infctl.sdk.progress import Chunk
+from infctl.sdk.tool_errors import ToolError, ToolFailed, ToolOutcomeUnknown, ToolResultNotRecorded, ToolResultOmitted
+from infctl.sdk.tool_run import RUN_AGAIN
 
 __all__ = [
+    "RUN_AGAIN",
     "AsyncClient",
     "AsyncStream",
     "Cancelled",
@@ -49,6 +54,13 @@ __all__ = [
     "Settings",
     "Stream",
     "StreamConflict",
+    "ToolCallClaimed",
+    "ToolConflict",
+    "ToolError",
+    "ToolFailed",
+    "ToolOutcomeUnknown",
+    "ToolResultNotRecorded",
+    "ToolResultOmitted",
     "Unauthorized",
     "Unavailable",
     "Unreachable",

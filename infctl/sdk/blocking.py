@@ -1,4 +1,4 @@
-"""The blocking client. What happens next is decided in `course`; here it is done."""
+"""The blocking client. It does the I/O; `session` makes the decisions."""
 
 from __future__ import annotations
 
@@ -10,26 +10,27 @@ from typing import Any
 
 import httpx
 
-from infctl.sdk.calls import Answer, Calls, settings_of
-from infctl.sdk.course import Course, stream_url
+from infctl.sdk.calls import Calls, StreamBase, settings_of
 from infctl.sdk.errors import GatewayError, Unreachable, refused
-from infctl.sdk.links import CANCEL_S, LIMITS, MOST_REFUSAL, be_patient, links, waits
 from infctl.sdk.progress import Chunk
+from infctl.sdk.session import StreamSession, stream_url
+from infctl.sdk.tools import ToolExecutor
+from infctl.sdk.transport import CANCEL_S, LIMITS, MOST_REFUSAL, be_patient, links, waits
 
 
-class Stream(Answer):
-    """The answer to one request: iterate over its chunks, once.
+class Stream(StreamBase):
+    """The response to one request. Iterate over it once to get its chunks.
 
-    As a context manager it ends a request that its caller leaves early; otherwise the gateway does after its grace.
+    As a context manager it cancels an unfinished request on exit; otherwise the gateway does after a grace period.
     """
 
-    def __init__(self, client: Client, course: Course) -> None:
+    def __init__(self, client: Client, course: StreamSession) -> None:
         super().__init__(course)
         self._client = client
         self._chunks: Generator[Chunk] | None = None
 
     def __iter__(self) -> Iterator[Chunk]:
-        """Raises GatewayError."""
+        """Iterate over the chunks. Raises GatewayError."""
         self._chunks = self._all()
         return self._chunks
 
@@ -54,10 +55,10 @@ class Stream(Answer):
                 if course.done:
                     return
                 course.left(time.monotonic())
-        raise Unreachable("the stream was cut")
+        raise Unreachable("the stream was interrupted")
 
     def close(self) -> None:
-        """End the request if it still runs. Raises nothing: where no gateway is reached, its grace ends it."""
+        """Cancel the request if it is still running. Never raises: if that fails, the grace period ends it."""
         if self._chunks is not None:
             self._chunks.close()
         if self._course.running:
@@ -71,18 +72,18 @@ class Stream(Answer):
         self.close()
 
 
-class Client(Calls[Stream]):
-    """Streams through the gateways of one cluster; threads may share it. Keywords: `Settings`."""
+class Client(Calls[Stream], ToolExecutor[httpx.Client]):
+    """A client for the gateways of one cluster; threads may share it. Keyword arguments are those of `Settings`."""
 
     def __init__(self, addresses: str | Sequence[str], **settings: Any) -> None:
         self.settings = settings_of(addresses, settings)
         self.http = httpx.Client(headers=self.settings.headers, verify=self.settings.tls, limits=LIMITS)
 
-    def _stream(self, course: Course) -> Stream:
+    def _stream(self, course: StreamSession) -> Stream:
         return Stream(self, course)
 
     def cancel(self, stream: str) -> None:
-        """End a request at once, whichever gateway has it. Raises GatewayError."""
+        """Cancel a request, whichever gateway owns it. Raises GatewayError."""
         for address in self.settings.addresses:
             try:
                 with links():
@@ -105,7 +106,7 @@ class Client(Calls[Stream]):
 
 
 def _some(answer: httpx.Response) -> bytes:
-    """The body of a refusal, as far as one is ever long."""
+    """Read an error response's body, up to a size limit."""
     said = b""
     for data in answer.iter_raw():
         said += data

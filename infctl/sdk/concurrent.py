@@ -1,4 +1,4 @@
-"""The client for asyncio. What happens next is decided in `course`; here it is done."""
+"""The asyncio client. It does the I/O; `session` makes the decisions."""
 
 from __future__ import annotations
 
@@ -11,26 +11,27 @@ from typing import Any
 
 import httpx
 
-from infctl.sdk.calls import Answer, Calls, settings_of
-from infctl.sdk.course import Course, stream_url
+from infctl.sdk.calls import Calls, StreamBase, settings_of
 from infctl.sdk.errors import GatewayError, Unreachable, refused
-from infctl.sdk.links import CANCEL_S, LIMITS, MOST_REFUSAL, be_patient, links, waits
 from infctl.sdk.progress import Chunk
+from infctl.sdk.session import StreamSession, stream_url
+from infctl.sdk.tools import ToolExecutor
+from infctl.sdk.transport import CANCEL_S, LIMITS, MOST_REFUSAL, be_patient, links, waits
 
 
-class AsyncStream(Answer):
-    """The answer to one request: iterate over its chunks, once.
+class AsyncStream(StreamBase):
+    """The response to one request. Iterate over it once to get its chunks.
 
-    As a context manager it ends a request that its caller leaves early; otherwise the gateway does after its grace.
+    As a context manager it cancels an unfinished request on exit; otherwise the gateway does after a grace period.
     """
 
-    def __init__(self, client: AsyncClient, course: Course) -> None:
+    def __init__(self, client: AsyncClient, course: StreamSession) -> None:
         super().__init__(course)
         self._client = client
         self._chunks: AsyncGenerator[Chunk] | None = None
 
     def __aiter__(self) -> AsyncIterator[Chunk]:
-        """Raises GatewayError."""
+        """Iterate over the chunks. Raises GatewayError."""
         self._chunks = self._all()
         return self._chunks
 
@@ -59,10 +60,10 @@ class AsyncStream(Answer):
                     if course.done:
                         return
                     course.left(time.monotonic())
-        raise Unreachable("the stream was cut")
+        raise Unreachable("the stream was interrupted")
 
     async def close(self) -> None:
-        """End the request if it still runs. Raises nothing: where no gateway is reached, its grace ends it."""
+        """Cancel the request if it is still running. Never raises: if that fails, the grace period ends it."""
         if self._chunks is not None:
             await self._chunks.aclose()
         if self._course.running:
@@ -76,18 +77,18 @@ class AsyncStream(Answer):
         await self.close()
 
 
-class AsyncClient(Calls[AsyncStream]):
-    """Streams through the gateways of one cluster; tasks of one loop share it. Keywords: `Settings`."""
+class AsyncClient(Calls[AsyncStream], ToolExecutor[httpx.AsyncClient]):
+    """An asyncio client for one cluster; tasks of one loop may share it. Keyword arguments are those of `Settings`."""
 
     def __init__(self, addresses: str | Sequence[str], **settings: Any) -> None:
         self.settings = settings_of(addresses, settings)
         self.http = httpx.AsyncClient(headers=self.settings.headers, verify=self.settings.tls, limits=LIMITS)
 
-    def _stream(self, course: Course) -> AsyncStream:
+    def _stream(self, course: StreamSession) -> AsyncStream:
         return AsyncStream(self, course)
 
     async def cancel(self, stream: str) -> None:
-        """End a request at once, whichever gateway has it. Raises GatewayError."""
+        """Cancel a request, whichever gateway owns it. Raises GatewayError."""
         for address in self.settings.addresses:
             try:
                 with links():
@@ -110,7 +111,7 @@ class AsyncClient(Calls[AsyncStream]):
 
 
 async def _some(answer: httpx.Response) -> bytes:
-    """The body of a refusal, as far as one is ever long."""
+    """Read an error response's body, up to a size limit."""
     said = b""
     async for data in answer.aiter_raw():
         said += data

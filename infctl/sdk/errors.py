@@ -1,6 +1,6 @@
-"""What can go wrong for a client: one class for each `error.type` of a gateway, and one for having no gateway at all.
+"""The SDK's exceptions: one for each `error.type` of a gateway, and `Unreachable`.
 
-`retryable` is the gateway's own word: whether the same request may succeed later. `docs/errors.md` says what to do.
+`retryable` says whether the same request may succeed later. See `docs/clients/errors.md`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from infctl.domain.errors import InfctlError
 
 
 class GatewayError(InfctlError):
-    """A request that did not end well. `status` is HTTP's, 0 where there was none; `retry_after` is in seconds."""
+    """A request failed. `status` is the HTTP status, or 0 if there was none; `retry_after` is in seconds."""
 
     def __init__(
         self,
@@ -34,11 +34,11 @@ class GatewayError(InfctlError):
 
 
 class InvalidRequest(GatewayError):
-    """`param` names the field at fault."""
+    """The request is invalid; `param` names the field."""
 
 
 class NoSuchStream(InvalidRequest):
-    """The gateways know no stream of this id that is ours."""
+    """No stream with this id exists for this principal."""
 
 
 class ModelNotFound(GatewayError):
@@ -70,11 +70,19 @@ class NotRecoverable(GatewayError):
 
 
 class Poison(GatewayError):
-    """This request ended more than one engine. Do not send it again."""
+    """This request crashed several engines. Do not send it again."""
 
 
 class StreamConflict(GatewayError):
-    """What was shown already cannot be continued, or an idempotency key belongs to another request."""
+    """The delivered output cannot be continued, or the idempotency key belongs to another request."""
+
+
+class ToolCallClaimed(StreamConflict):
+    """The response cannot start again, because one of its tool calls was claimed."""
+
+
+class ToolConflict(GatewayError):
+    """A tool call was claimed with other arguments or by a later executor, or its request was restarted."""
 
 
 class InternalError(GatewayError):
@@ -82,7 +90,7 @@ class InternalError(GatewayError):
 
 
 class Unreachable(GatewayError):
-    """No gateway could be talked to, or what came was cut or made no sense, more often than the budget allows."""
+    """The retries ran out because no gateway was reachable, or its responses were truncated or invalid."""
 
     def __init__(self, message: str, *, silent: bool = False) -> None:
         super().__init__(message, code="unreachable", retryable=True)
@@ -102,18 +110,21 @@ BY_TYPE: dict[str, type[GatewayError]] = {
     "conflict": StreamConflict,
     "internal": InternalError,
 }
+BY_CODE: dict[str, type[GatewayError]] = {
+    "not_found": NoSuchStream,
+    "tool_call_claimed": ToolCallClaimed,
+    **dict.fromkeys(("tool_call_mismatch", "tool_call_superseded", "tool_claim_lost"), ToolConflict),
+}
 
 
 def told(error: Any, status: int = 0, retry_after: float = 0.0) -> GatewayError:
-    """The object under `error` of a body or a frame as an exception; whatever it is, something typed comes out."""
+    """Convert the `error` object of a response or frame into an exception, whatever its shape."""
     if not isinstance(error, dict):
         error = {}
     code, param = error.get("code"), error.get("param")
-    kind = BY_TYPE.get(str(error.get("type")), InternalError)
-    if code == "not_found":
-        kind = NoSuchStream
+    kind = BY_CODE.get(str(code)) or BY_TYPE.get(str(error.get("type")), InternalError)
     return kind(
-        str(error.get("message") or f"the gateway answered {status or 'an error'} without a word"),
+        str(error.get("message") or f"the gateway returned {status or 'an error'} without a message"),
         code=code if isinstance(code, str) else "",
         param=param if isinstance(param, str) else None,
         retryable=error.get("retryable") is True,
@@ -123,7 +134,7 @@ def told(error: Any, status: int = 0, retry_after: float = 0.0) -> GatewayError:
 
 
 def refused(status: int, headers: Mapping[str, str], body: bytes) -> GatewayError:
-    """An answer other than 200. One that is not a gateway's own (a proxy before it) is tried again from 500 on."""
+    """Convert a non-200 response. One from something else, such as a proxy, is retryable if its status is 5xx."""
     try:
         said = json.loads(body)
     except (ValueError, RecursionError):
@@ -132,10 +143,10 @@ def refused(status: int, headers: Mapping[str, str], body: bytes) -> GatewayErro
     if isinstance(said, dict) and isinstance(said.get("error"), dict):
         return told(said["error"], status, wait)
     kind = Unavailable if status >= 500 else InternalError
-    message = f"something other than a gateway answered {status}"
+    message = f"received status {status} from something other than a gateway"
     return kind(message, retryable=status >= 500, status=status, retry_after=wait)
 
 
 def _seconds(text: str) -> float:
-    """A date is legal in `Retry-After`, too; gateways never send one."""
+    """Parse `Retry-After` as seconds; gateways never send the date form."""
     return float(text) if text.isascii() and text.isdigit() and len(text) < 7 else 0.0

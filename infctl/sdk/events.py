@@ -1,4 +1,4 @@
-"""Bytes of a stream into its events. An event counts once its blank line came: a cut never shows half of one."""
+"""Parses server-sent events. An event is complete only after its blank line, so a truncated one is never delivered."""
 
 from __future__ import annotations
 
@@ -9,42 +9,49 @@ from typing import Any
 
 from infctl.sdk.errors import Unreachable
 
-MOST_BYTES = 64 << 20  # of one event: frames of `/generate` repeat the whole answer
+MOST_BYTES = 64 << 20  # per event: `/generate` frames repeat the whole output
 END = "[DONE]"
 
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """`body` is the frame's object, None for the end of the stream; `mark` its `id:` line, "" for a frame without."""
+    """`body` is the JSON object, or None at the end of the stream; `mark` is the event id, or "".
+
+    `migrated`: the gateway reports that the stream has moved to another worker.
+    """
 
     body: dict[str, Any] | None
     mark: str
+    migrated: bool = False
 
 
 class Reader:
-    """Takes the bytes of one connection as they come."""
+    """Parses the bytes of one connection incrementally."""
 
     def __init__(self) -> None:
         self._rest = b""
         self._data: list[bytes] = []
         self._mark = ""
+        self._migrated = False
 
     def feed(self, data: bytes) -> Iterator[Event]:
-        """The events that `data` completes. Raises Unreachable for what no gateway sends."""
+        """Yield the events that `data` completes. Raises Unreachable for invalid ones."""
         *lines, self._rest = (self._rest + data).split(b"\n")
         if len(self._rest) > MOST_BYTES:
-            raise Unreachable("an event of the stream has no end")
+            raise Unreachable("a stream event exceeds the size limit")
         for line in lines:
             if line.startswith(b"data:"):
                 self._data.append(line[5:].strip())
             elif line.startswith(b"id:"):
                 self._mark = line[3:].strip().decode("ascii", "replace")
+            elif line.startswith(b": infctl migrated"):
+                self._migrated = True
             elif not line.rstrip(b"\r") and self._data:
                 yield self._event()
 
     def _event(self) -> Event:
-        said, mark = b"\n".join(self._data), self._mark
-        self._data, self._mark = [], ""
+        said, mark, migrated = b"\n".join(self._data), self._mark, self._migrated
+        self._data, self._mark, self._migrated = [], "", False
         if said == END.encode():
             return Event(None, mark)
         try:
@@ -52,5 +59,5 @@ class Reader:
         except (ValueError, RecursionError):
             body = None
         if not isinstance(body, dict):
-            raise Unreachable("an event of the stream is no JSON object")
-        return Event(body, mark)
+            raise Unreachable("a stream event is not a JSON object")
+        return Event(body, mark, migrated)

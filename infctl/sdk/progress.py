@@ -1,8 +1,8 @@
-"""What a client has been shown of a stream: nothing twice, nothing left out, however often the connection is cut.
+"""Tracks what a stream has delivered, so that reconnects cause neither duplicates nor gaps.
 
-An event with tokens says how many there are through it, and their digest. One that was shown is dropped. One that does
-not follow on what was shown, or whose digest does not fit, is never shown: its connection counts as broken, and the
-stream is read again from `mark`. Events without tokens (role, finish, usage) are told apart by what they say.
+An event's id holds the token count and digest so far. Duplicates are dropped. After a gap or a wrong digest, the
+connection counts as broken and the stream resumes from the last good id. Events without tokens (role, finish, usage)
+are deduplicated by content.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from infctl.sdk.events import Event
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
-    """One event as the caller gets it: what is new in it, and its whole `body` as the gateway sent it.
+    """One stream event: its new `text` and `token_ids`, and the full `body` that the gateway sent.
 
-    `index` tells the answers of one request apart; `usage` comes with the last chunk where it was asked for. `rewound`:
-    the answer begins again with this chunk, and what was shown of it before is void.
+    `index` identifies the choice. `usage` is in the last chunk, if requested. `rewound`: the output restarts with this
+    chunk, so discard everything before it. `migrated`: this is the first chunk from another worker.
     """
 
     body: Mapping[str, Any]
@@ -33,6 +33,7 @@ class Chunk:
     finish_reason: str | None = None
     usage: Mapping[str, int] | None = None
     rewound: bool = False
+    migrated: bool = False
 
 
 @dataclass(slots=True)
@@ -43,24 +44,24 @@ class _Answer:
 
 
 class Progress:
-    """`mark` is the last id that was shown: what `Last-Event-ID` says. `begun`: the caller has seen something."""
+    """`mark` is the last delivered event id, sent as `Last-Event-ID`. `begun`: the caller has received a chunk."""
 
     def __init__(self) -> None:
         self.mark = ""
         self.begun = False
         self.tokens = 0
         self._answers: dict[int, _Answer] = {}
-        self._once: set[str] = set()  # what an answer says only once, and was shown
-        self._since: set[str] = set()  # other events without tokens that were shown after `mark`
+        self._once: set[str] = set()  # delivered events that occur once per choice
+        self._since: set[str] = set()  # other events without tokens delivered since `mark`
 
     def take(self, event: Event) -> Chunk | None:
-        """What is new in the event, None when nothing is. Raises Unreachable for one that does not fit."""
+        """Return the event's new content, or None. Raises Unreachable if it is inconsistent."""
         assert event.body is not None
         try:
             chunk = _generated(event.body) if "output_ids" in event.body else _chosen(event.body)
             new = self._marked(event, chunk) if event.mark else self._unmarked(chunk)
         except (ValueError, TypeError, AttributeError, KeyError, IndexError, struct.error):
-            raise Unreachable("an event of the stream has a shape that no gateway sends") from None
+            raise Unreachable("a stream event has an unexpected shape") from None
         self.begun = self.begun or new is not None
         return new
 
@@ -75,11 +76,11 @@ class Progress:
         if chunk.token_ids:
             before = len(chunk.token_ids) - (through - answer.count)
             if before != (answer.count if "output_ids" in chunk.body else 0):
-                raise Unreachable(f"tokens {answer.count} to {through} came as {len(chunk.token_ids)}")
+                raise Unreachable(f"expected tokens {answer.count} to {through}, got {len(chunk.token_ids)} tokens")
             ids = chunk.token_ids[before:]
             crc = zlib.crc32(struct.pack(f"<{len(ids)}I", *ids), answer.crc)
             if int(digest, 16) != self._digest(len(positions), chunk.index, crc):
-                raise Unreachable(f"the digest of {through} tokens does not fit them")
+                raise Unreachable(f"digest mismatch after {through} tokens")
             new = self._cut(chunk, answer, ids)
             answer.crc = crc
         self.tokens += through - answer.count
@@ -88,7 +89,7 @@ class Progress:
         return new
 
     def _digest(self, answers: int, index: int, crc: int) -> int:
-        """Of one answer its own; of several one over all of theirs."""
+        """Return the digest of a single choice, or the digest over those of all choices."""
         if answers == 1:
             return crc
         crcs = [self._answers[i].crc if i in self._answers else 0 for i in range(answers)]
@@ -106,7 +107,7 @@ class Progress:
 
     @staticmethod
     def _cut(chunk: Chunk, answer: _Answer, ids: Sequence[int]) -> Chunk:
-        """`/generate` repeats the whole answer in each event; only what is new counts."""
+        """Keep only what is new: `/generate` repeats the whole output in each event."""
         if "output_ids" not in chunk.body:
             return chunk
         text = chunk.text[answer.letters :]
@@ -115,17 +116,17 @@ class Progress:
 
 
 def _said_once(chunk: Chunk) -> str:
-    """What an event without tokens is, where an answer has only one of its kind; else ""."""
+    """Return a key for an event that occurs only once per choice, else ""."""
     if chunk.finish_reason is not None:
         return f"finish {chunk.index}"
     choices = chunk.body.get("choices")
     if not choices:
-        return "usage"
+        return "sglext" if "sglext" in chunk.body else "usage"
     return f"role {chunk.index}" if "role" in choices[0].get("delta", ()) and not chunk.text else ""
 
 
 def _chosen(body: Mapping[str, Any]) -> Chunk:
-    """Of a completion or a chat."""
+    """Decode a completion or chat event."""
     if not body["choices"]:
         return Chunk(body, usage=body.get("usage"))
     choice = body["choices"][0]

@@ -1,0 +1,1 @@
+"""The cluster's state in etcd: keys, records and leases."""

@@ -1,7 +1,7 @@
-"""Values in the store: JSON with a schema version `v`; fields that we do not know survive a rewrite.
+"""Encodes records as JSON with a schema version `v`. Unknown fields survive a rewrite.
 
-What comes out of the store was written by another version or by a stranger: anything that does not decode raises
-`BadRecord`, and the reader decides whether to skip it.
+Stored values may come from another version or program: invalid ones raise `BadRecord`, and the caller decides whether
+to skip them.
 """
 
 from __future__ import annotations
@@ -15,9 +15,10 @@ from infctl.domain.errors import InfctlError
 
 
 class BadRecord(InfctlError):
-    """A value that is not what its key promises."""
+    """A stored value does not match its key's record type."""
 
     reason = "BadRecord"
+    hint = "infctl doctor names unreadable records; infctl apply replaces that of a pool, a group or the policy"
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=False):
@@ -52,7 +53,7 @@ class Stored(Generic[R]):
     mod_revision: int = 0
 
     def encode(self, record: R) -> bytes:
-        """`record` in place of ours, the unknown fields kept."""
+        """Encode `record`, keeping the unknown fields."""
         return msgspec.json.encode(_merged(msgspec.to_builtins(record), self.unknown))
 
 
@@ -67,7 +68,7 @@ def decode_stored(kind: type[R], value: bytes, mod_revision: int = 0) -> Stored[
 
 
 def _unknown(record: msgspec.Struct, raw: dict[str, Any]) -> dict[str, Any]:
-    """The fields of `raw` that the type of `record` does not have, also inside nested records."""
+    """Return the fields of `raw` that `record` lacks, recursively."""
     found: dict[str, Any] = {}
     for name, value in raw.items():
         if name not in record.__struct_fields__:

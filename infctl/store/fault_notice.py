@@ -1,6 +1,6 @@
-"""The end of a launch as one transaction: endpoint and key out, notice in, the launch's record ended, an event.
+"""The transaction that ends a launch: delete endpoint and secret, write the notice, the launch record and an event.
 
-Kept true: whoever ends a launch, a daemon that saw a fault or an operator, leaves the same keys behind.
+Daemons and the CLI share it, so that both leave the same keys.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from infctl.store.records import EventRecord, FaultNotice, LaunchRecord
 
 
 def withdrawn(keys: Keys, group: str) -> list[Op]:
-    """Nobody is sent there any more."""
+    """Return the operations that take a group out of routing."""
     return [Delete(keys.endpoint(group)), Delete(keys.secret(group))]
 
 
 def ended(keys: Keys, notice: FaultNotice, begun: LaunchRecord, lease: int) -> list[Op]:
-    """What is written of the end; notice and event fade with `lease`. `begun` is what the owner wrote of the launch."""
+    """Return the writes that record the end of launch `begun`. Notice and event expire with `lease`."""
     record = msgspec.structs.replace(begun, ended_at=notice.at, ended_by=notice.by, ended_why=notice.reason)
     event = EventRecord(
         at=notice.at,
@@ -40,6 +40,6 @@ def ended(keys: Keys, notice: FaultNotice, begun: LaunchRecord, lease: int) -> l
 
 
 def event_of(notice: FaultNotice) -> str:
-    """In order of time among the other events, as the ids of faults are: "f…", and "gpu-…" of a GPU's finding."""
+    """Derive a time-ordered event id from a fault id ("f…", or "gpu-…" for a finding)."""
     _, dash, rest = notice.fault_id.partition("gpu-")
     return f"e{rest if dash else notice.fault_id[1:]}-{notice.group}"

@@ -1,6 +1,6 @@
-"""What `nodes/<node>/status` holds of a host's GPUs, and the `policy`, most of which is about their faults.
+"""The GPU records in `nodes/<node>/status`, and the cluster `policy`.
 
-Nothing here changes with every sample: temperatures, memory and counters are read from the daemon itself.
+Values that change with every sample (temperature, memory, counters) are read from the daemon instead.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from infctl.store.slo_records import SloPolicy
 
 
 class FindingRecord(msgspec.Struct, frozen=True, kw_only=True, rename={"fault_class": "class"}):
-    """One open `domain.gpu_finding.Finding`. `evidence` is cut to 256 characters."""
+    """One open GPU finding. `evidence` is truncated to 256 characters."""
 
     id: str
     key: str
@@ -27,10 +27,12 @@ class FindingRecord(msgspec.Struct, frozen=True, kw_only=True, rename={"fault_cl
 
 
 class GpuRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """One GPU of the node. `name` is that of its address; `state` a `domain.gpu.GpuState`, `reason` the key of the
-    worst finding, `action` what the operator is to do about it ("" when nothing). `held`: nothing is started on it.
-    `check_due`: but for a check below the model, which its host makes before it starts something there.
-    `groups`: whose ranks use it. `recovery_action` is the driver's own word, -1 where it has none."""
+    """One GPU of a node. `state` is a `GpuState`, `reason` the worst finding's key, `action` the recommended fix.
+
+    `held`: no launch may start on it; `check_due`: only because a hardware canary must pass first. `groups` use it.
+    `recovery_action` is the driver's, or -1 if unknown. `default_rank` is the local rank that uses it in a group that
+    names no GPUs: -1 for none, None from an older daemon.
+    """
 
     name: str
     pci: str
@@ -48,10 +50,11 @@ class GpuRecord(msgspec.Struct, frozen=True, kw_only=True):
     groups: list[str] = msgspec.field(default_factory=list)
     findings: list[FindingRecord] = msgspec.field(default_factory=list)
     since: str = ""
+    default_rank: int | None = None
 
 
 class XidRule(msgspec.Struct, frozen=True, kw_only=True, rename={"fault_class": "class"}):
-    """What this cluster makes of one Xid (or SXid), whatever the catalogue says."""
+    """The cluster's override of the catalogue for one Xid or SXid."""
 
     number: int
     fault_class: str
@@ -60,14 +63,14 @@ class XidRule(msgspec.Struct, frozen=True, kw_only=True, rename={"fault_class": 
 
 
 class GpuResetPolicy(msgspec.Struct, frozen=True, kw_only=True):
-    """Whether a daemon may reset a GPU by itself, `per_day` times each at most; never by default."""
+    """Whether daemons may reset GPUs automatically, at most `per_day` times each."""
 
     enabled: bool = False
     per_day: int = 1
 
 
 class DrillPolicy(msgspec.Struct, frozen=True, kw_only=True):
-    """Whether daemons make faults that a drill asks them for; never by default."""
+    """Whether daemons inject the faults that drills request."""
 
     enabled: bool = False
 

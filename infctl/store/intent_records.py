@@ -1,7 +1,4 @@
-"""Records of what operators want done once, of what became of it, and of groups that are held or taken away on purpose.
-
-As in `store.records`: snake_case, durations in seconds unless the name ends in `_ms`, times RFC 3339 UTC.
-"""
+"""Records of operator intents, their statuses, group holds and disruptions. Conventions as in `records`."""
 
 from __future__ import annotations
 
@@ -13,9 +10,9 @@ from infctl.store.codec import Record
 
 
 class Hold(Record, frozen=True, kw_only=True):
-    """`groups/<g>/hold`: no launch of the group is started. `by` is what was drained: the group or its node.
+    """`groups/<g>/hold`: blocks new launches. `by` is what was drained: the group or its node.
 
-    `state` is "draining" until its launch is stopped, then "drained".
+    `state` is "draining" until the launch has stopped, then "drained".
     """
 
     group: str
@@ -28,11 +25,11 @@ class Hold(Record, frozen=True, kw_only=True):
 
 
 class Intent(Record, frozen=True, kw_only=True):
-    """`intents/<id>`: what an operator wants done once. Written by infctl, carried out by the target's daemon.
+    """`intents/<id>`: a one-time operation, written by the CLI and executed by the target's daemon.
 
-    `generation` is the one that the target had when the operator looked (0: none, or a node). Who has not begun it by
-    `not_after_ms` (epoch milliseconds) leaves it alone. `executors` are the nodes whose daemons carry out what is
-    wanted of a node, itself first: each does its share and has a status of its own. Empty: the group's owner does.
+    `generation` is the target's when the intent was written (0: none, or a node). It expires unless started while
+    the lease `timer` lasts, which is until `not_after_ms` on its writer's clock. For a node, `executors` lists the
+    nodes involved, the target first; each has its own status. If empty, the group's owner executes it.
     """
 
     intent: str
@@ -43,12 +40,13 @@ class Intent(Record, frozen=True, kw_only=True):
     reason: str = ""
     at: str = ""
     not_after_ms: float = 0.0
+    timer: int = 0
     executors: list[str] = msgspec.field(default_factory=list)
     parameters: dict[str, Any] = msgspec.field(default_factory=dict)
 
 
 class DrainProgress(msgspec.Struct, frozen=True, kw_only=True):
-    """How far one group is. Counts are of running streams; `next` is what happens at `next_at` at the latest."""
+    """One group's drain progress. Counts are of running streams; `next` happens by `next_at`."""
 
     group: str
     stage: str
@@ -86,7 +84,7 @@ class IntentStatus(Record, frozen=True, kw_only=True):
 
 
 class Disruption(msgspec.Struct, frozen=True, kw_only=True):
-    """One group that is being taken away on purpose, by the daemon of `node`."""
+    """A group that the daemon of `node` is draining."""
 
     node: str
     intent: str
@@ -94,7 +92,7 @@ class Disruption(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Disruptions(Record, frozen=True, kw_only=True):
-    """`disruptions/<p>`: every group of the pool that is being taken away now. Written by compare-and-swap only."""
+    """`disruptions/<p>`: the pool's groups that are being drained. Written only by compare-and-swap."""
 
     pool: str
     groups: dict[str, Disruption] = msgspec.field(default_factory=dict)

@@ -1,21 +1,24 @@
-"""Every key of the cluster's state, in one place (docs/design.md). Nobody else joins strings into keys."""
+"""The etcd key layout (docs/reference/etcd-keys.md). All keys are built here."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
 from infctl.domain.model import Role
+from infctl.domain.tools.key import ToolKey
+
+ALL_CLUSTERS = "/infctl/"
 
 
 @dataclass(frozen=True, slots=True)
 class Keys:
-    """The keys of one cluster. Names are checked where they enter (`domain.ids.check_name`), so none holds a '/'."""
+    """The keys of one cluster. Names are validated on entry (`check_name`), so none contains '/'."""
 
     cluster: str = "default"
 
     @property
     def root(self) -> str:
-        return f"/infctl/v1/{self.cluster}/"
+        return f"{ALL_CLUSTERS}v1/{self.cluster}/"
 
     # nodes
     @property
@@ -40,7 +43,7 @@ class Keys:
         return f"{self.pools}{pool}/spec"
 
     def pool_answer(self, pool: str, role: Role = Role.UNIFIED) -> str:
-        """The canary's known answer, recorded once by compare-and-swap and compared ever after."""
+        """Return the key of the expected canary answer, which is written by compare-and-swap."""
         return f"{self.pools}{pool}/answer{'' if role is Role.UNIFIED else f'-{role}'}"
 
     def pool_commit(self, pool: str, model: str) -> str:
@@ -65,14 +68,14 @@ class Keys:
         return f"{self.groups}{group}/generation"
 
     def group_hold(self, group: str) -> str:
-        """There while the group is drained: no launch of it is started."""
+        """Return the key that blocks launches while the group is drained."""
         return f"{self.groups}{group}/hold"
 
     def group_launch(self, group: str, launch: str) -> str:
         return f"{self.groups}{group}/launches/{launch}"
 
     def launch_plan(self, group: str, launch: str) -> str:
-        """What every host of a launch over several hosts starts; it goes with the launch's record."""
+        """Return the key of a multi-host launch's plan, which is deleted with the launch record."""
         return f"{self.group_launch(group, launch)}/plan"
 
     def group_rank(self, group: str, launch: str, host: str) -> str:
@@ -117,7 +120,7 @@ class Keys:
 
     @property
     def peer_key(self) -> str:
-        """What gateways show one another; made by the first one, durable."""
+        """The shared secret of the gateways; durable, created by the first one."""
         return f"{self.root}peer-key"
 
     @property
@@ -139,15 +142,15 @@ class Keys:
         return f"{self.root}tokens/"
 
     def stream_tokens(self, stream: str) -> str:
-        """Every segment of a stream, all terms."""
+        """Return the prefix of a stream's segments in all terms."""
         return f"{self.tokens}{stream}/"
 
     def request_tokens(self, request: str) -> str:
-        """Every segment of each of a request's answers."""
+        """Return the prefix of the segments of all choices of a request."""
         return f"{self.tokens}{request}"
 
     def segment(self, stream: str, term: int, number: int) -> str:
-        """Append-only; `number` is that of its first token, so that it sorts in the order it was written."""
+        """Return a segment's key; `number` is its first token's position, so keys sort in write order."""
         return f"{self.tokens}{stream}/{term:04x}/{number:08x}"
 
     @property
@@ -155,10 +158,40 @@ class Keys:
         return f"{self.root}idem/"
 
     def idem(self, principal: str, digest: str) -> str:
-        """`digest`: of the client's idempotency key, in hex."""
+        """Return the key for the hex `digest` of a client's idempotency key."""
         return f"{self.idems}{principal}/{digest}"
 
-    # what operators want, and what became of it
+    def response(self, request: str) -> str:
+        return f"{self.root}responses/{request}"
+
+    def response_deleted(self, request: str) -> str:
+        """Return the key that marks a response as deleted."""
+        return f"{self.response(request)}/deleted"
+
+    # the tool ledger
+    @property
+    def tool_calls(self) -> str:
+        return f"{self.root}tools/calls/"
+
+    def tool_calls_of(self, request: str, principal: str = "") -> str:
+        """Return the prefix of a request's calls that `principal`, or anyone, has claimed."""
+        return f"{self.tool_calls}{request}/{principal and f'{principal}/'}"
+
+    def tool_call(self, key: ToolKey, principal: str) -> str:
+        """Return the prefix of a call's record and of its executor's lease."""
+        return f"{self.tool_calls_of(key.request, principal)}{key}/"
+
+    def tool_data(self, key: ToolKey, principal: str) -> str:
+        return f"{self.root}tool-data/{key}/{principal}"
+
+    def tool_restart(self, request: str, principal: str) -> str:
+        """Return the key that blocks claims of a request's calls, because another request has replaced it."""
+        return f"{self.root}tools/restarted/{request}/{principal}"
+
+    def tool_counts(self, principal: str) -> str:
+        return f"{self.root}tools/counts/{principal}/"
+
+    # intents and events
     @property
     def intents(self) -> str:
         return f"{self.root}intents/"
@@ -170,7 +203,7 @@ class Keys:
         return f"{self.intents}{intent}/status/"
 
     def intent_status(self, intent: str, executor: str) -> str:
-        """`executor` carries it out: the name of a node, or `@infctl` for what infctl did itself when it wrote it."""
+        """Return a status key; `executor` is a node name, or `@infctl` if the CLI applied the intent itself."""
         return f"{self.intent_statuses(intent)}{executor}"
 
     @property
@@ -196,6 +229,11 @@ class Keys:
         """The version of this layout; written once by compare-and-swap."""
         return f"{self.root}format"
 
+    @property
+    def dedicated(self) -> str:
+        """Present if `infctl auth init` found no other program's keys in etcd."""
+        return f"{self.root}dedicated"
+
     def parts(self, key: str) -> tuple[str, ...]:
-        """The segments after the root; empty when the key is of another cluster."""
+        """Split a key below the root; return () for a key of another cluster."""
         return tuple(key[len(self.root) :].split("/")) if key.startswith(self.root) else ()

@@ -1,14 +1,8 @@
-"""`LeaseKeeper`: holds one lease for as long as the store can be reached, and knows exactly what it may claim.
+"""Keeps one lease alive and tracks whether its holder may rely on it (R5); `domain.lease` has the arithmetic.
 
-Keeps true (R5):
-
-* the lease is ours until `deadline`, the moment the last successful renewal was *sent* + its TTL, on our own clock. The
-  server may keep it longer (it gives a full TTL again after a restart), so only the holder can tell when it is unsafe;
-* only the store's definite "gone" makes it `lost`. An unavailable store makes it *uncertain* past the deadline, and a
-  later renewal makes it held again;
-* renewal comes at half of the *remaining* time, so that one slow answer always leaves room for another try.
-
-A holder asks `holding` right before it acts: after a freeze of this process the events come late, the clock does not.
+Only the store's confirmation makes a lease *lost*. An unavailable store makes it *uncertain* after the deadline, until
+a renewal succeeds. Holders must check `holding` right before they act: after a process pause, events arrive late but
+the clock is correct.
 """
 
 from __future__ import annotations
@@ -21,19 +15,19 @@ from types import TracebackType
 from typing import Self
 
 from infctl.domain.errors import InvariantBroken, LeaseLost, StoreError
-from infctl.domain.lease import Holding, LeaseClock
+from infctl.domain.lease import LeaseClock, LeaseState
 from infctl.ports.store import Lease, Store
 
 _log = logging.getLogger(__name__)
 
-TRY_S = 1.5  # one renewal; a member that hangs costs no more than this before the next one is asked
+TRY_S = 1.5  # timeout of one renewal, after which the next member is tried
 RETRY_S = 0.2
 
 
 class LeaseKeeper:
-    """Grants a lease at `start()` and renews it in the background until `stop()` or its definite loss.
+    """Grants a lease at `start()` and renews it in the background until `stop()` or its confirmed loss.
 
-    `lost` and `uncertain` are events to wait for; `on_change` is called with each new `Holding`, in the loop.
+    `lost` and `uncertain` are events to wait for; `on_change` is called on the loop with each new `LeaseState`.
     """
 
     def __init__(
@@ -42,7 +36,7 @@ class LeaseKeeper:
         ttl_s: float,
         clock: Callable[[], float] = time.monotonic,
         *,
-        on_change: Callable[[Holding], None] | None = None,
+        on_change: Callable[[LeaseState], None] | None = None,
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
     ) -> None:
         self._store = store
@@ -51,7 +45,7 @@ class LeaseKeeper:
         self._on_change = on_change
         self._sleep = sleep
         self._clock: LeaseClock | None = None
-        self._told = Holding.HELD
+        self._told = LeaseState.HELD
         self._tasks: list[asyncio.Task[None]] = []
         self._answered = asyncio.Event()
         self.lost = asyncio.Event()
@@ -63,23 +57,23 @@ class LeaseKeeper:
 
     @property
     def deadline(self) -> float:
-        """Until then (on the clock given) nobody else can have got what this lease protects."""
+        """The time until which nobody else can hold what this lease protects."""
         return self._known.deadline
 
     @property
     def ttl_s(self) -> float:
-        """What the store granted."""
+        """The granted TTL."""
         return self._known.ttl
 
     @property
-    def holding(self) -> Holding:
+    def holding(self) -> LeaseState:
         """What the holder may do at this moment."""
         return self._known.holding(self._now())
 
     async def start(self, *, resume: int = 0, timeout: float = 5.0) -> int:
-        """Grant, or take over the lease `resume` of an earlier life, and begin to renew; returns the lease id.
+        """Grant a lease, or `resume` one from a previous run, and start renewing it; return its id.
 
-        Raises StoreError, and may be tried again; LeaseLost only when the lease to resume is really gone.
+        Raises StoreError and may be retried; raises LeaseLost only if the lease to resume is gone.
         """
         if self._clock is not None:
             raise InvariantBroken("a lease keeper starts once; a new lease needs a new keeper")
@@ -96,7 +90,7 @@ class LeaseKeeper:
         return lease.id
 
     async def stop(self, *, revoke: bool = True, timeout: float = 2.0) -> None:
-        """End the renewal. With `revoke` the keys go at once; where the store is away they go with the TTL."""
+        """Stop renewing. With `revoke` the keys are deleted now or, if the store is unavailable, at expiry."""
         tasks, self._tasks = self._tasks, []
         for task in tasks:
             task.cancel()
@@ -132,10 +126,10 @@ class LeaseKeeper:
                 ttl = await self._store.keep_alive(self._known.lease, timeout=TRY_S)
             except LeaseLost:
                 self._clock = self._known.answered_gone()
-            except Exception as error:  # whatever it was, it is not the store saying that the lease is gone
+            except Exception as error:  # any other error leaves the lease's fate unknown
                 if not failed:
                     level = logging.WARNING if isinstance(error, StoreError) else logging.ERROR
-                    _log.log(level, "lease %x was not renewed, trying on: %s", self._known.lease, error)
+                    _log.log(level, "lease %x was not renewed, retrying: %s", self._known.lease, error)
                 failed = True
             else:
                 self._clock = self._known.renewed(ttl, sent_at)
@@ -144,13 +138,13 @@ class LeaseKeeper:
             self._tell()
 
     async def _guard(self) -> None:
-        """Notice the deadline at its moment, also while a renewal is under way."""
+        """Report the deadline on time, even during a renewal."""
         while not self._known.lost:
             left = self._known.deadline - self._now()
             if left > 0:
                 await self._sleep(left)
                 continue
-            # past it only an answer changes anything
+            # after the deadline only a response changes the state
             self._answered.clear()
             self._tell()
             await self._answered.wait()
@@ -160,9 +154,9 @@ class LeaseKeeper:
         if holding is self._told:
             return
         self._told = holding
-        if holding is Holding.LOST:
+        if holding is LeaseState.LOST:
             self.lost.set()
-        if holding is Holding.UNCERTAIN:
+        if holding is LeaseState.UNCERTAIN:
             self.uncertain.set()
         else:
             self.uncertain.clear()
@@ -170,4 +164,4 @@ class LeaseKeeper:
             try:
                 self._on_change(holding)
             except Exception:
-                _log.exception("the listener of lease %x failed; the lease is renewed all the same", self._known.lease)
+                _log.exception("the listener of lease %x failed; renewal continues", self._known.lease)

@@ -1,7 +1,7 @@
-"""What the values under `store.keys` hold. Field names are the ones in etcd (snake_case); times are RFC 3339 UTC.
+"""The records stored under the keys in `keys`. Fields are snake_case; times are RFC 3339 UTC.
 
-Durations are seconds unless the name ends in `_ms`. Adding a field with a default is compatible; anything else
-raises `v`.
+Durations are seconds unless the name ends in `_ms`. Adding a field with a default is compatible; any other change
+increments `v`.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import msgspec
 
 from infctl.store.codec import Record
 from infctl.store.gpu_records import FindingRecord, GpuRecord
+from infctl.store.routing_choice import RoutingChoice
 
 
 class NodeLease(Record, frozen=True, kw_only=True):
@@ -26,6 +27,8 @@ class NodeLease(Record, frozen=True, kw_only=True):
     version: str = ""
     started_at: str = ""
     content_revisions: bool = False  # False: a daemon that knows only legacy revisions
+    kv_events: bool = False  # it follows `LaunchPlan.kv_events`
+    engine_plugin: bool = False  # it follows `LaunchPlan.engine_plugin`
 
 
 class NodeStatus(Record, frozen=True, kw_only=True):
@@ -49,16 +52,16 @@ class NodeSpec(Record, frozen=True, kw_only=True):
     cordoned: bool = False
     reason: str = ""
     actor: str = ""
-    # the intent that drained it; its groups are held as long as this stands
+    # the intent that drained the node; its groups are held while this is set
     drain: str = ""
 
 
 class PoolSpec(Record, frozen=True, kw_only=True):
-    """`pools/<p>/spec`: `model` is the name clients ask for.
+    """`pools/<p>/spec`: `model` is the name that clients request.
 
-    `disruptions`: how many of its groups may be down on purpose at once. `recovery_tokens`: how many tokens may be
-    prefilled again after faults at once (R8); 0: as many as its largest group holds. `canary_answer` is the
-    operator's own word on the answer, of the revision `canary_revision` alone where that is not empty.
+    `disruptions`: how many groups may be drained at once. `recovery_tokens`: how many tokens may be replayed at once
+    (R8); 0: the largest group's load. `canary_answer` is the expected answer, only for `canary_revision` if that is
+    set.
     """
 
     name: str
@@ -70,10 +73,13 @@ class PoolSpec(Record, frozen=True, kw_only=True):
     canary_tokens: int = 8
     canary_answer: list[int] = msgspec.field(default_factory=list)
     canary_revision: str = ""
+    aliases: list[str] = msgspec.field(default_factory=list)  # other names for `model`
+    routing: str = "cache-aware"
+    seed_requests: bool = False  # gateways give a seed to every sampled request without one
 
 
 class Voice(msgspec.Struct, frozen=True, kw_only=True):
-    """What one group answered last."""
+    """A group's latest canary output."""
 
     group: str
     output_ids: list[int]
@@ -81,10 +87,10 @@ class Voice(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class KnownAnswer(Record, frozen=True, kw_only=True):
-    """`pools/<p>/answer`: what the canary must give, for one model revision and prompt.
+    """`pools/<p>/answer`: the expected canary output for one model revision and prompt.
 
-    `output_ids` is provisional until two groups or the operator have said it. `voices` gave it, `refused` gave others.
-    The record is about the revision that changed last; `revisions` holds it and earlier ones, the newest first.
+    `output_ids` is provisional until two groups or the operator confirm it. `voices` agree with it, `refused` do not.
+    The record describes the most recently changed revision; `revisions` holds that and earlier ones, newest first.
     """
 
     revision: str
@@ -119,9 +125,9 @@ class Restart(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Drain(msgspec.Struct, frozen=True, kw_only=True):
-    """Instants of a drain from its start: hand over from `hand_over`, SIGTERM at `sigterm`, SIGKILL at `deadline`.
+    """Seconds from the start of a drain: hand-over at `hand_over`, SIGTERM at `sigterm`, SIGKILL at `deadline`.
 
-    `kill_grace` is the time between the two signals, also where a group is stopped without a drain.
+    `kill_grace` is the time between the two signals, also for a stop without a drain.
     """
 
     hand_over: float = 120.0
@@ -142,7 +148,7 @@ class Health(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Host(msgspec.Struct, frozen=True, kw_only=True):
-    """One host's part of a group: its GPUs by UUID or by index, in the order of its ranks; none named: not pinned."""
+    """One host of a group, with its GPUs by UUID or index in rank order; empty if not pinned."""
 
     node: str
     gpus: list[str] = msgspec.field(default_factory=list)
@@ -172,12 +178,14 @@ class GroupSpec(Record, frozen=True, kw_only=True):
     max_queued: int
     context_length: int = 0
     deterministic: bool = False
+    engine_plugin: bool = True
     port: int = 0
     engine_args: list[str] = msgspec.field(default_factory=list)
     env: dict[str, str] = msgspec.field(default_factory=dict)
     restart: Restart = msgspec.field(default_factory=Restart)
     drain: Drain = msgspec.field(default_factory=Drain)
     health: Health = msgspec.field(default_factory=Health)
+    created_at: str = ""  # when it was first applied; "" if 0.1.0 did that
 
     @property
     def ranks(self) -> int:
@@ -195,10 +203,10 @@ class GroupSpec(Record, frozen=True, kw_only=True):
 
 
 class Generation(Record, frozen=True, kw_only=True):
-    """`groups/<g>/generation`: the highest generation ever and the launch it registers. Never deleted (R1).
+    """`groups/<g>/generation`: the highest generation so far and its launch. Never deleted (R1).
 
-    `owner` wrote it: the launch's node, or `@infctl`. `fenced`: an operator raised it, and no endpoint of an older
-    generation gets new work until the launch is registered anew; the streams that it has go on.
+    `owner` wrote it: the launch's node, or `@infctl`. `fenced`: an operator raised it, so older endpoints get no new
+    requests until the launch registers again; running streams continue.
     """
 
     generation: int
@@ -206,6 +214,8 @@ class Generation(Record, frozen=True, kw_only=True):
     owner: str = ""
     at: str = ""
     fenced: bool = False
+    created_at: str = ""  # of the group whose launches `restarts` counts
+    restarts: int = 0
 
 
 class LaunchRecord(Record, frozen=True, kw_only=True):
@@ -239,13 +249,15 @@ class LaunchPlan(Record, frozen=True, kw_only=True):
     at: str = ""
     content: str = ""  # the content revision or label; `revision` is the weight version that engines are started with
     commit: str = ""  # where the model is a Hugging Face id
+    kv_events: bool = False  # the engine publishes KV events to the owner
+    engine_plugin: bool = False  # all ranks load it, or they would disagree about a replay
 
 
 class RankPart(Record, frozen=True, kw_only=True):
-    """`groups/<g>/ranks/<launch>/<node>`, leased by that host: its part of a launch over several hosts.
+    """`groups/<g>/ranks/<launch>/<node>`, leased by that host: its status in a multi-host launch.
 
-    `state` is waiting, loading, loaded or stuck; `ranks` were seen of the `wanted` ones. `doubt`: what is held against
-    a GPU of this host, `finding` the id of what was found; with `drain` the launch is to end when its streams have.
+    `state` is waiting, loading, loaded or stuck; `ranks` of `wanted` are running. `doubt` describes a suspected GPU
+    fault and `finding` is its id; with `drain`, the launch should stop once its streams finish.
     """
 
     launch: str
@@ -264,7 +276,7 @@ class RankPart(Record, frozen=True, kw_only=True):
 
 
 class Condition(msgspec.Struct, frozen=True, kw_only=True):
-    """One answer about a group's health since `since`: `status` is True, False or Unknown, as text."""
+    """One health condition of a group, unchanged since `since`. `status` is "True", "False" or "Unknown"."""
 
     type: str
     status: str
@@ -274,7 +286,7 @@ class Condition(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class GroupStatus(Record, frozen=True, kw_only=True):
-    """`groups/<g>/status`: the owner's last word on its group. `hint`: what helps, or what makes it begin again."""
+    """`groups/<g>/status`: the owner's latest report. `hint` tells the operator what to do."""
 
     group: str
     node: str
@@ -322,12 +334,12 @@ class EndpointRecord(Record, frozen=True, kw_only=True):
     deterministic: bool = False
     adapters: list[str] = msgspec.field(default_factory=list)
     engine_version: str = ""
-    # SGLang's names of how this model writes thinking and calls of tools; "": they are plain text
+    # SGLang's parser names for this model; "": reasoning and tool calls are plain text
     reasoning_parser: str = ""
     tool_call_parser: str = ""
     read_api: str = ""
     published_at: str = ""
-    # while it drains: since when its gateways are to move running streams to other groups; "": they stay
+    # during a drain: since when gateways should migrate running streams; "": not yet
     hand_over_at: str = ""
     hang_seconds: float = 300.0  # `spec.health.hangSeconds` of the launch
     # sent with every request, so that KV in shared storage belongs to one model identity; "": no shared storage
@@ -335,6 +347,12 @@ class EndpointRecord(Record, frozen=True, kw_only=True):
     # the revision that the first release computes for the same files; "": `revision` is that one
     legacy_revision: str = ""
     rank_stopped: bool = False  # a signal has stopped a rank, so the engine is not working on any request
+    replicas: int = 1  # data-parallel ones, each with its own prefix cache
+    kv_feed: bool = False  # `read_api` serves the launch's block hashes
+    # the request state that this launch was proved to restore in a replay: grammar, penalties, stop_regex,
+    # thinking_budget, seed
+    capabilities: list[str] = msgspec.field(default_factory=list)
+    plugin_problem: str = ""  # why capabilities are missing
 
 
 class Secret(Record, frozen=True, kw_only=True):
@@ -345,9 +363,9 @@ class Secret(Record, frozen=True, kw_only=True):
 
 
 class FaultNotice(Record, frozen=True, kw_only=True):
-    """`faults/<g>/<launch>`: this launch is over; its streams move at once. `at_ms` is epoch milliseconds.
+    """`faults/<g>/<launch>`: the launch has ended, and its streams migrate at once. `at_ms` is epoch milliseconds.
 
-    `caused_by`: the fault id of what explains it, where that became known after the notice was written.
+    `caused_by` is the fault id of a root cause that was found after the notice was written.
     """
 
     fault_id: str
@@ -360,6 +378,7 @@ class FaultNotice(Record, frozen=True, kw_only=True):
     at: str = ""
     at_ms: float = 0.0
     caused_by: str = ""
+    precedence: int = 0  # a `causes.Precedence`: of several hosts, the highest saw the first exit
 
 
 class Suspicion(Record, frozen=True, kw_only=True):
@@ -374,11 +393,10 @@ class Suspicion(Record, frozen=True, kw_only=True):
 
 
 class LaunchLoad(msgspec.Struct, frozen=True, kw_only=True):
-    """What a gateway has on one launch: running streams, their tokens so far, and since when the oldest runs.
+    """A gateway's load on one launch: running streams, their tokens so far, and the start of the oldest.
 
-    The times are of the last minute, null where nothing was heard: to the first token (its median, and what one in
-    twenty exceeds) and between tokens. What the engine's own counters told: tokens a second that it prefills, and how
-    many its KV cache holds (0: not told).
+    TTFT (p50 and p95) and ITL cover the last minute; null without samples. The prefill rate and the KV cache size (0:
+    unknown) come from the engine's counters.
     """
 
     streams: int = 0
@@ -390,6 +408,10 @@ class LaunchLoad(msgspec.Struct, frozen=True, kw_only=True):
     itl_ms: float | None = None
     prefill_tokens_per_s: float | None = None
     kv_tokens: int = 0
+    # of about the last minute's prompts: all tokens, those expected in the prefix cache, and those found there
+    prompt_tokens: int = 0
+    predicted_tokens: int = 0
+    cached_tokens: int = 0
 
 
 class GatewayRecord(Record, frozen=True, kw_only=True):
@@ -407,7 +429,7 @@ class GatewayRecord(Record, frozen=True, kw_only=True):
     # every change of an endpoint up to this revision is in the gateway's routing table
     endpoints_revision: int = 0
     launches: dict[str, LaunchLoad] = msgspec.field(default_factory=dict)
-    # by launch: of each stream on trial there, now or when it ended, how many engines ended under it (R8)
+    # by launch: the crash count of each poison suspect on trial there, now or when it ended (R8)
     trials: dict[str, list[int]] = msgspec.field(default_factory=dict)
     started_at: str = ""
     updated_at: str = ""
@@ -417,10 +439,10 @@ class GatewayRecord(Record, frozen=True, kw_only=True):
 class StreamRecord(Record, frozen=True, kw_only=True):
     """`streams/<id>`: written at admission, at each change of epoch and at the end.
 
-    `chain` is [(term, upto)]: the tokens up to number `upto` were committed in `term` or before. `incarnation` is the
-    owner's, as it stands in `rid`; `owner_peer` where other gateways reach it, and `owner_loopback` which loopback that
-    is, if it is one. `parent` is the client's request, of which this stream is one answer ("": itself). `prefill` is
-    the launch that computes the prompt for `launch`, until its cache has arrived there.
+    `chain` is [(term, upto)]: tokens up to `upto` were committed in `term` or earlier. `incarnation` is the owner's, as
+    in `rid`. `owner_peer` is its peer address, and `owner_loopback` identifies the network namespace if that is a
+    loopback address. `parent` is the request of which this stream is one choice, or "". `prefill` is the prefill launch
+    until the KV transfer is done.
     """
 
     stream: str
@@ -443,7 +465,9 @@ class StreamRecord(Record, frozen=True, kw_only=True):
     committed: int = 0
     migrations: int = 0
     replayed_tokens: int = 0
-    # engines that ended for no known reason while they ran it, and what it had said on the last of them (R8)
+    cached_tokens: int = 0
+    routing: RoutingChoice | None = None  # of its last attempt
+    # unexplained engine crashes while it ran, and its tokens on the last of those engines (R8)
     ends: int = 0
     said: int = 0
     finish_reason: str = ""
@@ -462,6 +486,14 @@ class StreamRecord(Record, frozen=True, kw_only=True):
     started_at: str = ""
     updated_at: str = ""
     deadline_at: str = ""
+    # if set, the stream has no deadline and may go this many seconds without a token; only 0.1.0 reads `deadline_at`
+    no_progress: float = 0.0
+    capabilities: list[str] = msgspec.field(default_factory=list)  # that a worker needs to continue it
+
+    @property
+    def deadline(self) -> str:
+        """When the stream is cut, or "" if it has no deadline."""
+        return "" if self.no_progress else self.deadline_at
 
 
 class EventRecord(Record, frozen=True, kw_only=True):

@@ -1,8 +1,8 @@
-"""Who may read and write which keys: the roles that `infctl auth init` writes into etcd.
+"""The etcd roles that `infctl auth init` creates, and the keys that each may read and write.
 
-Kept true: what clients asked and were answered (`prompts/`, `tokens/`), and the keys of engines and gateways
-(`secrets/`, `peer-key`), are read by those alone who cannot work without them. etcd knows ranges of keys and no
-exceptions, so who writes the status of a group could write its spec, too: of daemons that is accepted, of gateways not.
+Prompts, output (`tokens/`, `responses/`, `tool-data/`) and credentials (`secrets/`, `peer-key`) are readable only by
+roles that need them. etcd grants whole key ranges, so whoever writes a group's status could also write its spec; that
+is accepted for daemons, but not for gateways.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ class Role(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Grant:
-    """Everything that begins with `prefix`, which is also how single keys are watched; `write` means both."""
+    """Access to all keys under `prefix`, which is also how single keys are watched; `write` includes reading."""
 
     prefix: str
     write: bool = False
@@ -32,31 +32,31 @@ class Grant:
 
 _SHOWN = (
     *("nodes/", "pools/", "groups/", "endpoints/", "faults/", "suspicions/", "gateways/", "streams/", "intents/"),
-    *("disruptions/", "events/", "policy", "format"),
+    *("disruptions/", "events/", "policy", "format", "dedicated", "tools/"),
 )
 _WRITES = {
     Role.VIEWER: (),
-    # a cordon stands in the node's spec
-    Role.OPERATOR: ("intents/", "events/", "nodes/"),
+    # a cordon is stored in the node's spec
+    Role.OPERATOR: ("intents/", "events/", "nodes/", "tools/", "tool-data/"),
     Role.DAEMON: (
         *("nodes/", "pools/", "groups/", "endpoints/", "secrets/", "faults/", "streams/", "intents/"),
         *("disruptions/", "events/", "format"),
     ),
     Role.GATEWAY: (
         *("suspicions/", "gateways/", "streams/", "prompts/", "tokens/", "idem/", "intents/", "events/"),
-        *("peer-key", "format"),
+        *("responses/", "tools/", "tool-data/", "peer-key", "format"),
     ),
 }
 _READS = {Role.GATEWAY: ("secrets/",)}
 
 
 def role_name(keys: Keys, role: Role) -> str:
-    """As etcd knows it: several clusters may share one etcd."""
+    """Return the role's name in etcd, which several clusters may share."""
     return f"infctl-{keys.cluster}-{role}"
 
 
 def grants(keys: Keys, role: Role) -> Iterator[Grant]:
-    """Every grant of the role; no two of them overlap."""
+    """Yield the role's grants, which never overlap."""
     if role is Role.ADMIN:
         yield Grant(keys.root, write=True)
         return

@@ -1,4 +1,4 @@
-"""Wall-clock stamps and ids for records. The only place that turns a clock into text."""
+"""Wall-clock timestamps and time-ordered ids for records."""
 
 from __future__ import annotations
 
@@ -8,19 +8,25 @@ from datetime import UTC, datetime
 
 from infctl.domain.ids import base32
 
+_YEAR_9999 = datetime(9999, 1, 1, tzinfo=UTC).timestamp()
+
 
 def now_text() -> str:
-    """This moment as RFC 3339 UTC with milliseconds."""
+    """Return the current time as RFC 3339 UTC with milliseconds."""
     return text_of(now_ms())
 
 
 def text_of(epoch_ms: float) -> str:
-    """A moment in epoch milliseconds as RFC 3339 UTC."""
-    return datetime.fromtimestamp(epoch_ms / 1000.0, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    """Format epoch milliseconds as RFC 3339 UTC. A deadline beyond the format's range becomes the year 9999."""
+    return (
+        datetime.fromtimestamp(min(epoch_ms / 1000.0, _YEAR_9999), UTC)
+        .isoformat(timespec="milliseconds")
+        .replace("+00:00", "Z")
+    )
 
 
 def ms_of(text: str) -> float:
-    """Epoch milliseconds of an RFC 3339 text. Raises ValueError."""
+    """Parse RFC 3339 into epoch milliseconds. Raises ValueError."""
     return datetime.fromisoformat(text).timestamp() * 1000.0
 
 
@@ -29,7 +35,7 @@ def now_ms() -> float:
 
 
 def event_id() -> str:
-    """Time-ordered: 10 characters of milliseconds, 8 random ones."""
+    """Make a time-ordered id: milliseconds followed by random bits."""
     return "e" + base32(int(now_ms()).to_bytes(6, "big") + os.urandom(6), 19)
 
 

@@ -1,7 +1,7 @@
-"""What an intent about running streams says, and the records that it is made from.
+"""Builds and writes intents that target running streams.
 
-Kept true: it names the gateways that own the streams, and the term of each that was seen; who owns one by a later term
-finds it expired. Intents about streams fade by themselves, their statuses with them.
+An intent names the owning gateways and each stream's term, so it expires if a stream changes owner. These intents and
+their statuses are leased and disappear on their own.
 """
 
 from __future__ import annotations
@@ -10,21 +10,21 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from infctl.domain.ids import is_stream_id
-from infctl.domain.intents import IntentKind
+from infctl.domain.operations.intents import IntentKind
 from infctl.ports.store import Store
 from infctl.store.codec import BadRecord, decode, encode
 from infctl.store.intent_records import Intent
+from infctl.store.intent_timer import with_timer
 from infctl.store.keys import Keys
 from infctl.store.records import StreamRecord
-from infctl.store.stamp import intent_id, now_ms, now_text
-from infctl.store.young import read_patiently
+from infctl.store.stamp import intent_id, now_text
+from infctl.store.stream_lookup import read_patiently
 
-NOT_AFTER = 600.0
 KEPT = 6 * 3600.0
 
 
 async def read_streams(store: Store, keys: Keys, request: str) -> list[StreamRecord]:
-    """The records of one stream, or of every answer of one request. Raises StoreError."""
+    """Read the record of one stream, or of all choices of one request. Raises StoreError."""
     if not is_stream_id(request):
         return []
     return await read_patiently(request, lambda: _read_streams(store, keys, request))
@@ -51,7 +51,7 @@ def about_streams(
     reason: str = "",
     parameters: Mapping[str, Any] | None = None,
 ) -> Intent:
-    """Of at least one record of a stream that runs."""
+    """Build an intent from the records of running streams; there must be at least one."""
     terms = {r.stream: r.term for r in records}
     return about(
         kind,
@@ -82,13 +82,12 @@ def about(
         actor=by,
         reason=reason,
         at=now_text(),
-        not_after_ms=now_ms() + NOT_AFTER * 1000.0,
         executors=executors,
         parameters=dict(parameters),
     )
 
 
 async def write(store: Store, keys: Keys, intent: Intent) -> int:
-    """The revision it was written at. Raises StoreError."""
+    """Write the intent and return the revision. Raises StoreError."""
     lease = (await store.grant(KEPT)).id
-    return await store.put(keys.intent(intent.intent), encode(intent), lease=lease)
+    return await store.put(keys.intent(intent.intent), encode(await with_timer(store, intent)), lease=lease)

@@ -1,6 +1,6 @@
-"""What a stream can be gone on with by another gateway: its prompt, its committed tokens, and the keys that join it.
+"""The records that let another gateway continue a stream: its prompt, committed tokens and idempotency key.
 
-All under the leases of the stream's record. As in `store.records`: snake_case, times RFC 3339 UTC.
+All share the lease of the stream's record. Conventions as in `records`.
 """
 
 from __future__ import annotations
@@ -11,9 +11,12 @@ import msgspec
 
 from infctl.store.codec import Record
 
+# Appended to `surface` for a request that 0.1.0 would continue wrongly. It takes over no request of an unknown API.
+STATEFUL = "+state"
+
 
 class Prompt(msgspec.Struct, frozen=True, kw_only=True):
-    """One more prompt of a request, as `PromptRecord` has the first."""
+    """An additional prompt of a batch request; `PromptRecord` holds the first."""
 
     ids: list[int]
     text: str = ""
@@ -21,12 +24,12 @@ class Prompt(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PromptRecord(Record, frozen=True, kw_only=True):
-    """`prompts/<id>`: what the client asked for, as far as the records of its streams lack it. Written once, at
-    admission, under the id of the first stream; `stream` is the request's own.
+    """`prompts/<id>`: the parts of a request that its stream records lack. Written once at admission, under the first
+    stream's id; `stream` is the request id.
 
-    `surface` is `chat`, `completion` or `generate`, `created` the response's time in seconds, `text` the prompt's
-    where it is echoed. `asked` and `bundle` are the gateway's own reading of the request (`gateway.asked`), without
-    the ids; each prompt has as many answers as the bundle says. `trace` is the client's `traceparent`.
+    `surface` is `chat`, `completion` or `generate`; `created` is the response's timestamp; `text` is the prompt if it
+    is echoed. `asked` and `bundle` are the gateway's parsed request without token ids; `bundle` gives the number of
+    choices per prompt. `trace` is the client's `traceparent`.
     """
 
     stream: str
@@ -41,11 +44,15 @@ class PromptRecord(Record, frozen=True, kw_only=True):
     sync: bool = False
     trace: str = ""
 
+    @property
+    def api(self) -> str:
+        return self.surface.removesuffix(STATEFUL)
+
 
 class SegmentRecord(Record, frozen=True, kw_only=True):
-    """`tokens/<id>/<term>/<n>`: committed ids from number `start` of the stream on (from 0).
+    """`tokens/<id>/<term>/<n>`: committed token ids from position `start`.
 
-    The segments of a term begin at 0: whoever takes a stream over writes all of it under its own term.
+    Each term starts at 0: a gateway that takes over a stream rewrites all of it under its own term.
     """
 
     start: int
@@ -53,10 +60,9 @@ class SegmentRecord(Record, frozen=True, kw_only=True):
 
 
 class ListedSegment(SegmentRecord, frozen=True, kw_only=True):
-    """A segment of a stream with log probabilities.
+    """A segment with log probabilities.
 
-    `logprobs` are the gateway's lists (`gateway.logprobs`), each with one entry for an id; `about_prompt` is what the
-    engine said of the prompt, in the first segment of a term.
+    Each list in `logprobs` has one entry per id. `about_prompt` holds the prompt's, in the first segment of a term.
     """
 
     logprobs: dict[str, list[Any]] = msgspec.field(default_factory=dict)
@@ -64,9 +70,21 @@ class ListedSegment(SegmentRecord, frozen=True, kw_only=True):
 
 
 class IdemRecord(Record, frozen=True, kw_only=True):
-    """`idem/<principal>/<digest>`: the request that an idempotency key stands for; `body` is its digest in hex."""
+    """`idem/<principal>/<digest>`: the request for an idempotency key; `body` is the request body's hex digest."""
 
     stream: str
     body: str
     gateway: str = ""
     at: str = ""
+
+
+class ResponseRecord(Record, frozen=True, kw_only=True):
+    """`responses/<id>`: a response object of the Responses API, and all items of the conversation before it.
+
+    It is on a lease of its own, and counts as absent from the Unix time `expires_ms` on.
+    """
+
+    principal: str
+    input: list[dict[str, Any]]
+    response: dict[str, Any]
+    expires_ms: float = 0.0

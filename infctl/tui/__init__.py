@@ -1,5 +1,5 @@
-"""The live dashboard. Loaded by `infctl dashboard` alone: it needs Textual, which takes long to load."""
+"""The terminal dashboard. Only `infctl dashboard` imports it, because Textual is slow to load."""
 
 import os
 
-os.environ.setdefault("ESCDELAY", "25")  # milliseconds; Textual reads it when it is loaded (see `terminal`)
+os.environ.setdefault("ESCDELAY", "25")  # milliseconds; Textual reads it at import time (see `terminal`)

@@ -1,7 +1,6 @@
-"""What can be done from the dashboard. Each action is a command of `infctl`, run as it is shown: letter for letter what
-an operator would type, with the same rules, the same record of who and why, and the same outcome.
+"""Dashboard actions. Each runs exactly the `infctl` command shown, so it has the same checks and audit record.
 
-Kept true: no action has a bare letter as its key; nothing is done before the dialog has named what it concerns.
+Invariants: no action is bound to a bare letter, and none runs before a dialog has named its targets.
 """
 
 from __future__ import annotations
@@ -15,22 +14,18 @@ from infctl.view.kinds import Kind
 
 @dataclass(frozen=True, slots=True)
 class Action:
-    """`command` of infctl, for things of these `kinds`. `then`: what follows from it, in a sentence; with `plan` the
-    command itself can say it (`--dry-run`). `together`: one command takes all the names. `named`: of these kinds it
-    ends something for good, and the name has to be typed. `yes` is on the button, where that is not the label.
-    `why`: it is not done without a reason.
-    """
+    """An `infctl` command that can be run on selected objects of the given `kinds`."""
 
     key: str
     command: tuple[str, ...]
     label: str
     kinds: frozenset[Kind]
-    then: str
-    plan: bool = False
-    together: bool = False
-    named: frozenset[Kind] = frozenset()
-    yes: str = ""
-    why: bool = False
+    then: str  # one sentence on its effect
+    plan: bool = False  # supports --dry-run
+    together: bool = False  # one invocation takes all selected streams
+    named: frozenset[Kind] = frozenset()  # kinds for which it is irreversible, so the name must be typed
+    yes: str = ""  # button text, if not the label
+    why: bool = False  # requires a reason
 
     @property
     def word(self) -> str:
@@ -40,29 +35,29 @@ class Action:
 _NODE, _GROUP, _STREAM = Kind.NODE, Kind.GROUP, Kind.STREAM
 ACTIONS = (
     Action("ctrl+d", ("drain",), "drain", frozenset({_NODE, _GROUP}),
-           "Running streams finish or move; then it is stopped, and stays so until it is undrained.", plan=True),
+           "Running streams finish or migrate, then it stays stopped until it is undrained.", plan=True),
     Action("ctrl+u", ("undrain",), "undrain", frozenset({_NODE, _GROUP}),
-           "A drain is taken back; what it has stopped is started again."),
+           "Cancels the drain and restarts whatever it stopped."),
     Action("ctrl+o", ("cordon",), "cordon", frozenset({_NODE}),
-           "No new launch begins there; what runs goes on."),
-    Action("ctrl+n", ("uncordon",), "uncordon", frozenset({_NODE}), "Launches begin there again."),
+           "Blocks new launches on the node; running groups are not affected."),
+    Action("ctrl+n", ("uncordon",), "uncordon", frozenset({_NODE}), "Allows new launches again."),
     Action("ctrl+r", ("restart",), "restart", frozenset({_GROUP}),
-           "Its streams finish or move as in a drain, then it is stopped and started anew."),
+           "Streams finish or migrate as in a drain, then the group restarts."),
     Action("ctrl+g", ("bump",), "bump", frozenset({_GROUP}),
-           "Its launch is over at once, also where its daemon is dead: streams move, and it is started anew."),
+           "Fences the current launch at once, even if its daemon is down. Streams migrate and the group restarts."),
     Action("ctrl+t", ("migrate",), "migrate", frozenset({_STREAM, _GROUP, _NODE}),
-           "Streams go on elsewhere with their next token.", plan=True, together=True),
+           "Streams continue on another group from their next token.", plan=True, together=True),
     Action("ctrl+x", ("cancel",), "cancel", frozenset({_STREAM, _GROUP, _NODE}),
-           "The streams end, and their clients get the error `cancelled`.", plan=True, together=True,
-           named=frozenset({_GROUP, _NODE}), yes="End the streams"),
+           "Stops the streams; their clients receive the error `cancelled`.", plan=True, together=True,
+           named=frozenset({_GROUP, _NODE}), yes="Cancel streams"),
     Action("ctrl+k", ("gpu", "clear"), "clear findings", frozenset({Kind.GPU}),
-           "Its findings are closed; a fault that is still there is found again.", why=True),
+           "Closes the GPU's findings. A fault that persists is detected again.", why=True),
 )  # fmt: skip
 BY_KEY = {action.key: action for action in ACTIONS}
 
 
 def to_type(action: Action, kind: Kind, targets: Sequence[str]) -> str:
-    """What has to be typed before it is done: the name, or how many there are; "" where a button is enough."""
+    """Return the text to type as confirmation: the name, the number of targets, or "" if the button is enough."""
     if kind not in action.named:
         return ""
     return targets[0].partition("/")[2] if len(targets) == 1 else str(len(targets))
@@ -71,9 +66,7 @@ def to_type(action: Action, kind: Kind, targets: Sequence[str]) -> str:
 def commands(
     action: Action, kind: Kind, targets: Sequence[str], cluster: Iterable[str], reason: str = ""
 ) -> list[tuple[str, ...]]:
-    """The words behind `infctl`, one line for each command, for somebody who has said yes to it. `cluster`: the flags
-    that say which one is meant.
-    """
+    """Return the argument lists of the confirmed commands. `cluster` holds the cluster selection flags."""
     several = action.together and kind is Kind.STREAM
     of = [tuple(targets)] if several else [(target,) for target in targets]
     why = ("-m", reason) if reason else ()
@@ -84,7 +77,7 @@ def commands(
 
 
 def plans(action: Action, kind: Kind, targets: Sequence[str], cluster: Iterable[str]) -> list[tuple[str, ...]]:
-    """What can be asked beforehand, and changes nothing."""
+    """Return the argument lists of the action's dry runs, if it has any."""
     if not action.plan:
         return []
     several = action.together and kind is Kind.STREAM
@@ -93,5 +86,5 @@ def plans(action: Action, kind: Kind, targets: Sequence[str], cluster: Iterable[
 
 
 def line(words: Iterable[str]) -> str:
-    """As one would type it."""
+    """Format arguments as a shell command."""
     return shlex.join(("infctl", *words))

@@ -1,7 +1,7 @@
-"""The dashboard: one picture of the cluster, kept by a feed, and views that are projections of it.
+"""The dashboard application. A feed maintains one cluster snapshot, and every view is derived from it.
 
-Kept true: nothing is fetched when a view is opened; the age of the data is always in sight; what is old is said to be
-old, stays on the screen, and cannot be acted upon.
+Invariants: opening a view fetches nothing; the age of the data is always visible; stale data stays on screen, is marked
+as stale, and disables actions.
 """
 
 from __future__ import annotations
@@ -23,38 +23,37 @@ from textual.events import Event, Key
 from textual.filter import LineFilter
 from textual.widgets import Input
 
-from infctl.client.connect import Place
+from infctl.client.connect import ClusterTarget
 from infctl.tui.actions import ACTIONS, BY_KEY, Action
-from infctl.tui.ascii import Ascii, ascii_of
-from infctl.tui.ask import FILTER, Ask
-from infctl.tui.feed import Beat, Feed
-from infctl.tui.grid import Grid
-from infctl.tui.grid import Place as GridPlace
+from infctl.tui.ascii import AsciiFilter, ascii_of
+from infctl.tui.feed import Feed, FeedUpdate
+from infctl.tui.grid import Grid, GridState
+from infctl.tui.input_priority import wait_for_keys
 from infctl.tui.jobs import Job, Jobs
 from infctl.tui.lines import Lines
 from infctl.tui.mode import Mode
-from infctl.tui.status import banner, foot, header, is_old, tab_line
-from infctl.tui.strips import install
-from infctl.tui.terminal import Terminal
-from infctl.tui.turns import wait_for_keys
+from infctl.tui.prompt import FILTER, Prompt
+from infctl.tui.status_bar import banner, foot, header, is_old, tab_line
+from infctl.tui.strip_patch import install
+from infctl.tui.terminal import TerminalDriver
 from infctl.tui.views import BY_NAME, VIEWS, View, view_of
-from infctl.view.board.arrange import Order, Sieve, arrange
-from infctl.view.board.board import Board
-from infctl.view.board.intents import intent_lines
-from infctl.view.board.row import Row
-from infctl.view.board.summary import summary_lines
-from infctl.view.describe.lines import Line
-from infctl.view.documents import Doc
+from infctl.view.dashboard.board import Board
+from infctl.view.dashboard.intents import intent_lines
+from infctl.view.dashboard.row import Row
+from infctl.view.dashboard.sorting import RowFilter, SortOrder, arrange
+from infctl.view.dashboard.summary import summary_lines
+from infctl.view.describe.render import Line
+from infctl.view.documents.build import Doc
 from infctl.view.kinds import WORDS, Kind
 from infctl.view.printable import flat
 
-if TYPE_CHECKING:  # `_go_on` loads it
+if TYPE_CHECKING:  # imported in the background by `_load_in_background`
     from textual.notifications import SeverityLevel
 
     from infctl.tui.detail import Detail
 
 LATER = (
-    *("infctl.tui.nearby", "infctl.tui.detail", "infctl.tui.dialog", "yaml"),
+    *("infctl.tui.live_stats", "infctl.tui.detail", "infctl.tui.dialog", "yaml"),
     *("infctl.view.explain.pages", "infctl.view.explain.stream"),
 )
 AT_ONCE = 500  # rows
@@ -64,22 +63,20 @@ INTENTS = 3
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """`cluster`: flags that commands need to mean the same one. `locked`: no changes until somebody unlocks them;
-    `protected`: never from here. `once`: end after the first whole picture."""
+    """Start-up options of the dashboard."""
 
-    place: Place | None = None
-    cluster: tuple[str, ...] = ()
+    place: ClusterTarget | None = None
+    cluster: tuple[str, ...] = ()  # cluster selection flags, passed on to commands
     view: str = "overview"
-    locked: bool = False
-    protected: bool = False
+    locked: bool = False  # actions are disabled until the user unlocks them
+    protected: bool = False  # actions are always disabled
     plain: bool = False  # ASCII only
     light: bool = False
-    once: bool = False
+    once: bool = False  # exit after the first complete snapshot
 
 
 class Dashboard(App[str]):
-    """`feed` gives the pictures; `on_whole` is called after the first one with nothing missing. Returns the text of the
-    screen where it was asked for `once`."""
+    """Displays `feed` and calls `on_whole` after the first complete snapshot. With `once`, returns the screen text."""
 
     CSS_PATH = "dashboard.tcss"
     ENABLE_COMMAND_PALETTE = False
@@ -91,7 +88,7 @@ class Dashboard(App[str]):
         Binding("y", "detail('document')", show=False),
         Binding("l", "detail('log')", show=False),
         Binding("e", "events", show=False),
-        # before any widget hears of the key, so that what is typed right behind it goes into the line: `/q` is no `q`
+        # Priority bindings, so that keys typed right after them reach the prompt: `/q` must not quit.
         Binding("slash", "ask('/')", show=False, priority=True),
         Binding("colon", "ask(':')", show=False, priority=True),
         Binding("s", "sort", show=False),
@@ -107,12 +104,12 @@ class Dashboard(App[str]):
 
     def __init__(self, feed: Feed, settings: Settings, on_whole: Callable[[], None] = lambda: None) -> None:
         install()
-        super().__init__(Terminal, ansi_color=True)  # the terminal's own colours, or with NO_COLOR its own two
+        super().__init__(TerminalDriver, ansi_color=True)  # the terminal's own colours, or with NO_COLOR its own two
         self.theme = "ansi-light" if settings.light else "ansi-dark"
         self.feed, self.settings = feed, settings
-        self._plain = (Ascii(),) if settings.plain else ()
+        self._plain = (AsciiFilter(),) if settings.plain else ()
         self.board = Board()
-        self.beat: Beat | None = None
+        self.beat: FeedUpdate | None = None
         self.view: View = BY_NAME[settings.view]
         self.locked = settings.locked
         self.held = False
@@ -121,13 +118,13 @@ class Dashboard(App[str]):
         self.jobs = Jobs(self._heard)
         self.detail: Detail | None = None
         self._wide = False
-        self._places: dict[str, GridPlace] = {}
-        self._orders: dict[str, Order] = {}
+        self._places: dict[str, GridState] = {}
+        self._orders: dict[str, SortOrder] = {}
         self._sieves: dict[str, str] = {}
         self._missed: frozenset[tuple[str, ...]] = frozenset()
-        self._key_at = -math.inf  # when the last one was typed
-        self._all: tuple[str, list[Row]] | None = None  # rows of the view of this name; None: they changed
-        self._summary: tuple[object, Sequence[Line]] | None = None  # and what it was made from
+        self._key_at = -math.inf  # time of the last key press
+        self._all: tuple[str, list[Row]] | None = None  # (view name, its rows); None when out of date
+        self._summary: tuple[object, Sequence[Line]] | None = None  # (cache key, lines)
         self._shown: tuple[object, ...] = ()
         self._rows: Sequence[Row] = ()
 
@@ -139,7 +136,7 @@ class Dashboard(App[str]):
         yield Grid(id="grid")
         yield Lines(id="detail")
         yield Lines(fit=True, id="intents")
-        yield Ask()
+        yield Prompt()
         yield Lines(fit=True, id="keys")
 
     def on_mount(self) -> None:
@@ -149,39 +146,39 @@ class Dashboard(App[str]):
         self._paint()
         self._follow()
         if not self.is_headless:
-            for number in (signal.SIGTERM, signal.SIGHUP):  # the terminal is to be as it was before
+            for number in (signal.SIGTERM, signal.SIGHUP):  # exit cleanly to restore the terminal
                 asyncio.get_running_loop().add_signal_handler(number, lambda: self.exit(return_code=143))
 
-    # the picture
+    # rendering
     @work(exclusive=True, group="feed", exit_on_error=False)
     async def _follow(self) -> None:
         try:
-            async for beat in self.feed.beats():
+            async for beat in self.feed.updates():
                 await self.take(beat)
                 if self.settings.once and not beat.missing:
-                    await asyncio.sleep(0.05)  # what was shown is being painted
+                    await asyncio.sleep(0.05)  # let the screen paint
                     self.exit(self.text)
                     return
                 if not (beat.missing or self._complete):
                     self._complete = True
                     self._on_whole()
-                    self._go_on()
-        except Exception as error:  # a bug too: without a feed the screen would go on to call its picture fresh
+                    self._load_in_background()
+        except Exception as error:  # bugs too: without a feed, the screen would keep showing its data as fresh
             self.failure = error
             self.exit()
 
     @work(exclusive=True, group="rows", exit_on_error=False)
-    async def _go_on(self) -> None:
-        """What the first picture does not need: loaded before somebody asks for it, then what only others can tell."""
+    async def _load_in_background(self) -> None:
+        """Preload the modules that the first screen does not need, then poll live stats for the visible rows."""
         for name in LATER:
             await asyncio.to_thread(import_module, name)
         if self.settings.place is not None:
-            from infctl.tui.nearby import look_nearby
+            from infctl.tui.live_stats import poll_visible_rows
 
-            await look_nearby(self.board, self.settings.place, self._looked_at)
+            await poll_visible_rows(self.board, self.settings.place, self._looked_at)
 
-    async def take(self, beat: Beat) -> None:
-        """Show this one. It is taken in portions: keys are answered in between, and first."""
+    async def take(self, beat: FeedUpdate) -> None:
+        """Apply an update in steps, letting key presses go first between them."""
         if self.held:
             self._missed |= beat.changed
             self.beat = replace(beat, snapshot=self.board.snapshot)
@@ -203,7 +200,7 @@ class Dashboard(App[str]):
             self._all = None
         self._paint()
         await self._let_keys_first(began)
-        gc.collect(0)  # while it is little: what replaces old records does not count as new, and would pile up
+        gc.collect(0)  # collect while it is cheap: replaced records do not trigger the collector and would pile up
 
     async def _let_keys_first(self, began: float) -> None:
         await asyncio.sleep(wait_for_keys(time.monotonic(), self._key_at, began))
@@ -215,7 +212,7 @@ class Dashboard(App[str]):
 
     @property
     def text(self) -> str:
-        """The screen as it is, without colours and blank lines."""
+        """Return the screen as plain text."""
         shown = [w for w in self.screen.children if isinstance(w, Lines | Grid) and w.display]
         text = "\n".join(text for widget in shown if (text := widget.text.rstrip()))
         return ascii_of(text) if self.settings.plain else text
@@ -225,7 +222,7 @@ class Dashboard(App[str]):
 
     @property
     def _kind(self) -> Kind:
-        """Of what is looked at."""
+        """Return the kind of the objects on screen."""
         return self.detail.kind if self.detail else self.view.kind
 
     def _paint(self) -> None:
@@ -239,17 +236,17 @@ class Dashboard(App[str]):
             self.query_one("#summary", Lines).show(self._summarised(self.beat))
         self._paint_grid()
 
-    def _summarised(self, beat: Beat) -> Sequence[Line]:
-        """Made once for each picture: all that there is is looked at."""
+    def _summarised(self, beat: FeedUpdate) -> Sequence[Line]:
+        """Return the overview summary, cached per update because it scans the whole snapshot."""
         of = beat.now, self.size.width - 2, min(SUMMARY, max(4, self.size.height - 12))
         if self._summary is None or self._summary[0] != of:
             self._summary = of, summary_lines(self.board.snapshot, *of)
         return self._summary[1]
 
     def _paint_frame(self) -> None:
-        """Header, tabs, banner, what operators want, and the keys."""
+        """Paint the header, tabs, banner, pending intents and key hints."""
         beat, width = self.beat, self.size.width
-        sieve = "" if self.detail or self.query_one(Ask).display else self._sieves.get(self.view.name, "")
+        sieve = "" if self.detail or self.query_one(Prompt).display else self._sieves.get(self.view.name, "")
         self.screen.set_class(is_old(beat), "old")
         lines: dict[str, Sequence[Line]] = {
             "header": [header(self.feed.title, beat, width, self._mark())],
@@ -260,7 +257,7 @@ class Dashboard(App[str]):
         }
         if beat is not None:
             wanted = intent_lines(self.board.snapshot, beat.now, width - 2, INTENTS)
-            lines["intents"] = [*(((f"  {text}", "yellow"),) for text in wanted), *self._at_work(wanted)]
+            lines["intents"] = [*(((f"  {text}", "yellow"),) for text in wanted), *self._job_lines(wanted)]
         for name, found in lines.items():
             widget = self.query_one(f"#{name}", Lines)
             widget.display = bool(found)
@@ -268,48 +265,48 @@ class Dashboard(App[str]):
         self.query_one("#summary").display = self.view.name == "Overview" and self.detail is None
 
     def _mark(self) -> str:
-        words = ["held" if self.held else "", "protected" if self.settings.protected else "",
+        words = ["paused" if self.held else "", "protected" if self.settings.protected else "",
                  "locked" if self.locked and not self.settings.protected else ""]  # fmt: skip
         return ", ".join(word for word in words if word)
 
-    def _at_work(self, wanted: Sequence[str]) -> list[Line]:
-        """What commands say that were begun here, but for those of which the store tells as much."""
+    def _job_lines(self, wanted: Sequence[str]) -> list[Line]:
+        """Return the last output line of each command started here, unless an intent already shows its progress."""
         jobs = [job for job in self.jobs.running if not any(" ".join(job.words[:2]) in line for line in wanted)]
         return [
-            ((f"  {job.words[0]}: {flat(job.lines[-1]) if job.lines else 'begins'}", "cyan"),)
+            ((f"  {job.words[0]}: {flat(job.lines[-1]) if job.lines else 'starting'}", "cyan"),)
             for job in jobs[-INTENTS:]
         ]
 
     def _paint_grid(self) -> None:
-        """What was not changed and is not looked at otherwise stays as it was arranged."""
+        """Paint the table, sorting and filtering again only if the rows or the view settings changed."""
         if self.beat is None or self.detail is not None:
             return
         name = self.view.name
         columns = [column for column in self.view.columns if self._wide or not column.wide]
-        order, sieve = self._orders.get(name, Order()), self._sieves.get(name, "")
+        order, sieve = self._orders.get(name, SortOrder()), self._sieves.get(name, "")
         shown = (name, order, sieve, self._wide)
         if self._all is None or self._all[0] != name:
             self._all, self._shown = (name, self.view.rows(self.board)), ()
         if shown != self._shown:
-            self._rows = arrange(self._all[1], columns, order, Sieve.of(sieve), self.beat.now)
+            self._rows = arrange(self._all[1], columns, order, RowFilter.of(sieve), self.beat.now)
             self._shown = shown
         grid = self.query_one(Grid)
-        place = self._places.setdefault(name, GridPlace(news=self.view.kind is Kind.EVENT))
-        grid.show(place, columns, self._rows, order, self.beat.now, self._closer_look)
+        place = self._places.setdefault(name, GridState(news=self.view.kind is Kind.EVENT))
+        grid.show(place, columns, self._rows, order, self.beat.now, self._with_live_stats)
 
     def _paint_table(self) -> None:
-        """Somebody wants to see it otherwise: the cluster is what it was."""
+        """Repaint after a change of sorting, filter or columns."""
         self._paint_frame()
         self._paint_grid()
 
-    def _closer_look(self, document: Doc) -> Doc:
+    def _with_live_stats(self, document: Doc) -> Doc:
         return self.board.close.look(self.board.snapshot, document, time.monotonic())
 
     def _looked_at(self) -> tuple[Kind, Sequence[Row]]:
         still = self.held or self.detail is not None or self.beat is None
         return self.view.kind, () if still else self.query_one(Grid).on_screen
 
-    # one thing
+    # detail view
     def _paint_detail(self) -> None:
         assert self.detail is not None and self.beat is not None
         series = self.board.history.groups.get(self.detail.name)
@@ -317,7 +314,7 @@ class Dashboard(App[str]):
         self.query_one("#detail", Lines).show(lines)
 
     def open(self, kind: Kind, name: str, mode: Mode) -> None:
-        """Look at one thing."""
+        """Open the detail view of an object."""
         from infctl.tui.detail import Detail
 
         self.close_detail()
@@ -332,7 +329,7 @@ class Dashboard(App[str]):
 
     @work(exclusive=True, group="closer", exit_on_error=False)
     async def _closer(self, detail: Detail) -> None:
-        """What only its gateway or its daemon can tell, for as long as it is looked at."""
+        """Refresh the detail view with data from the gateway or daemon while it is open."""
         async for _ in detail.closer(lambda: self.board.snapshot):
             if self.detail is not detail:
                 return
@@ -370,13 +367,13 @@ class Dashboard(App[str]):
 
     @property
     def _one(self) -> tuple[Kind, str]:
-        """What is looked at closely, or is under the cursor; without a name where there is nothing."""
+        """Return the object in the detail view or under the cursor. The name is empty if there is none."""
         if self.detail is not None:
             return self.detail.kind, self.detail.name
         row = self.query_one(Grid).chosen
         return self.view.kind, row.name if row else ""
 
-    # where one is
+    # navigation
     def action_view(self, name: str) -> None:
         if self.detail is not None:
             self.close_detail()
@@ -384,8 +381,8 @@ class Dashboard(App[str]):
         self._paint()
 
     def action_leave(self) -> None:
-        """One step back: the line at the bottom, the thing looked at, the filter, the marks."""
-        ask = self.query_one(Ask)
+        """Go back one step: close the prompt, else the detail view, else clear the filter, else the marks."""
+        ask = self.query_one(Prompt)
         if ask.display:
             ask.display = False
             self._focus_view()
@@ -399,34 +396,34 @@ class Dashboard(App[str]):
             self.query_one(Grid).forget_marks()
 
     def check_action(self, action: str, parameters: tuple[object, ...]) -> bool | None:
-        """A `/` that is typed into a line, or while a dialog is open, is none of ours."""
+        """Disable `/` and `:` while an input has the focus or a dialog is open."""
         return action != "ask" or (len(self.screen_stack) == 1 and not isinstance(self.focused, Input))
 
     def action_ask(self, sign: str) -> None:
-        self.query_one(Ask).begin(sign, self._sieves.get(self.view.name, "") if sign == FILTER else "")
+        self.query_one(Prompt).begin(sign, self._sieves.get(self.view.name, "") if sign == FILTER else "")
         if sign == FILTER:
             self._make_texts()
 
     @work(exclusive=True, group="texts")
     async def _make_texts(self) -> None:
-        """What a filter looks at, before the first letter of it is typed."""
+        """Precompute the rows' search text before the user starts typing a filter."""
         rows = self._all[1] if self._all else []
         for first in range(0, len(rows), AT_ONCE):
             for row in rows[first : first + AT_ONCE]:
-                row.text  # noqa: B018 (which makes it)
+                row.text  # noqa: B018 (fills the cache)
             await asyncio.sleep(0)
 
     def _focus_view(self) -> None:
         self.query_one("#detail" if self.detail else "#grid").focus()
 
-    @on(Ask.Sieved)
-    def _sieved(self, event: Ask.Sieved) -> None:
+    @on(Prompt.FilterChanged)
+    def _sieved(self, event: Prompt.FilterChanged) -> None:
         self._sieves[self.view.name] = event.text
         self._paint_table()
 
-    @on(Ask.Sent)
-    def _sent(self, event: Ask.Sent) -> None:
-        """Go to a view, or to one thing."""
+    @on(Prompt.Entered)
+    def _sent(self, event: Prompt.Entered) -> None:
+        """Jump to a view or an object."""
         self._focus_view()
         self._paint_frame()
         word, slash, name = event.text.lower().partition("/")
@@ -438,22 +435,22 @@ class Dashboard(App[str]):
         elif slash and kind is not None and self.board.find(kind, name) is not None:
             self.open(kind, name, Mode.PAGE)
         elif slash and kind is not None:
-            self.notify(f"no {kind.value} {name}", severity="warning", markup=False)
+            self.notify(f"{kind.value}/{name} not found", severity="warning", markup=False)
         elif (view := view_of(word, kind)) is not None:
             self.action_view(view.name.lower())
         else:
-            self.notify(f"no view {event.text!r}", severity="warning", markup=False)
+            self.notify(f"unknown view {event.text!r}", severity="warning", markup=False)
 
     def action_sort(self) -> None:
-        """By the next column, then by name again."""
+        """Sort by the next column; after the last one, return to the default order."""
         titles = ["", *(c.title for c in self.view.columns if c.sorts and (self._wide or not c.wide))]
-        order = self._orders.get(self.view.name, Order())
+        order = self._orders.get(self.view.name, SortOrder())
         at = titles.index(order.column) if order.column in titles else 0
-        self._orders[self.view.name] = Order(titles[(at + 1) % len(titles)])
+        self._orders[self.view.name] = SortOrder(titles[(at + 1) % len(titles)])
         self._paint_table()
 
     def action_turn(self) -> None:
-        order = self._orders.get(self.view.name, Order())
+        order = self._orders.get(self.view.name, SortOrder())
         self._orders[self.view.name] = replace(order, down=not order.down)
         self._paint_table()
 
@@ -470,10 +467,10 @@ class Dashboard(App[str]):
 
         self.push_screen(Help(self.settings.plain))
 
-    # changes
+    # actions
     @property
     def may_act(self) -> bool:
-        """Not on a recording, not on an old picture, not where it is locked."""
+        """Return whether actions are allowed: the data is live and fresh, and neither locked nor protected."""
         changes = self.settings.place is not None and not self.settings.protected and not self.locked
         return changes and not is_old(self.beat)
 
@@ -498,7 +495,7 @@ class Dashboard(App[str]):
         if isinstance(self.focused, Input) or kind not in action.kinds:
             return
         if not self.may_act:
-            self.notify(self._why_not(), severity="warning", markup=False)
+            self.notify(self._disabled_reason(), severity="warning", markup=False)
             return
         from infctl.tui.dialog import Dialog
 
@@ -506,12 +503,12 @@ class Dashboard(App[str]):
         if targets:
             self.push_screen(Dialog(action, kind, targets, self.settings.cluster, self.jobs, self.settings.plain))
 
-    def _why_not(self) -> str:
+    def _disabled_reason(self) -> str:
         if self.settings.place is None:
-            return "this is a recording: nothing can be changed"
+            return "actions are disabled: this is a recording"
         if self.settings.protected:
-            return "this cluster is protected: changes are made with the command line"
-        return "changes are locked: ctrl+l unlocks them" if self.locked else "this picture is too old to act upon"
+            return "actions are disabled: the context is protected; use the command line"
+        return f"actions are disabled: {'ctrl+l unlocks them' if self.locked else 'the data is stale'}"
 
     def _heard(self, job: Job) -> None:
         from infctl.tui.dialog import Dialog

@@ -1,4 +1,4 @@
-"""For terminals that have only ASCII: every other sign gives way to one that is as wide, wherever it comes from."""
+"""ASCII-only rendering: replaces every other character with ASCII of the same width."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ _LIKE = dict(zip("▁▂▃▄▅▆▇█░…·–—─│╭╮╰╯°\N{N
 
 
 def ascii_of(text: str) -> str:
-    """As many cells wide as `text`; what has nothing like it is `?`."""
+    """Return `text` in ASCII with the same cell width. Characters without a substitute become `?`."""
     if text.isascii():
         return text
     return "".join(c if c.isascii() else _LIKE.get(c, "?" * cell_len(c)) for c in text)
 
 
-class Ascii(LineFilter):
-    """Goes over all that is painted."""
+class AsciiFilter(LineFilter):
+    """Converts everything that is painted to ASCII."""
 
     def apply(self, segments: list[Segment], background: Color) -> list[Segment]:
         return [Segment(ascii_of(text), style, control) for text, style, control in segments]

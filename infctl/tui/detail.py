@@ -1,4 +1,4 @@
-"""One thing, looked at closely: its page, why it is as it is, its document, or what its engine prints."""
+"""The detail view of one object: its description, explanation, YAML document or engine log."""
 
 from __future__ import annotations
 
@@ -7,53 +7,57 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable, Iterator
 from datetime import datetime
 
-from infctl.client.closer import launches_of, log_of, stream_now
-from infctl.client.connect import Place
-from infctl.client.daemon_api import ToldLaunch
-from infctl.client.logs import sentence
+from infctl.client.api.daemon import LaunchInfo
+from infctl.client.connect import ClusterTarget
+from infctl.client.query.details import launches_of, log_of, stream_now
+from infctl.client.query.logs import sentence
+from infctl.client.query.positions import update_positions
 from infctl.domain.errors import InfctlError
 from infctl.tui.mode import Mode
-from infctl.view.board.board import Board
-from infctl.view.board.history import Series
-from infctl.view.board.spark import spark
-from infctl.view.describe.kinds import DESCRIBE
-from infctl.view.describe.lines import Line, page_lines
-from infctl.view.describe.look import Look
+from infctl.view.dashboard.board import Board
+from infctl.view.dashboard.history import Series
+from infctl.view.dashboard.sparkline import spark
+from infctl.view.describe.context import PageContext
 from infctl.view.describe.page import Page
-from infctl.view.hang import hang
+from infctl.view.describe.registry import DESCRIBE, SHOW_TOKENS
+from infctl.view.describe.render import Line, page_lines
+from infctl.view.explain.wait_condition import exists
 from infctl.view.kinds import Kind
 from infctl.view.printable import flat
-from infctl.view.snapshot import Snapshot
-from infctl.view.standing import exists
-from infctl.view.stream_report import page_of
-from infctl.view.stream_told import ToldStream
+from infctl.view.state.snapshot import Snapshot
+from infctl.view.streams.gateway_models import StreamInfo
+from infctl.view.streams.report import page_of
+from infctl.view.wrap import hang
 
-KEPT = 5000  # lines of a log
+KEPT = 5000  # log lines
 ASK_AGAIN, LAUNCHES_AGAIN = 1.0, 5.0
 
 
 class Detail:
-    """`lines` is what there is to see now; `closer` keeps what only others can tell."""
+    """Renders one object with `lines`; `closer` fetches live data from its gateway or daemon."""
 
-    def __init__(self, kind: Kind, name: str, mode: Mode, place: Place | None) -> None:
+    def __init__(self, kind: Kind, name: str, mode: Mode, place: ClusterTarget | None) -> None:
         self.kind, self.name, self.mode = kind, name, mode
         self._place = place
-        self._told: ToldStream | None = None
-        self._launches: list[ToldLaunch] = []
+        self._told: StreamInfo | None = None
+        self._launches: list[LaunchInfo] = []
         self._log: deque[str] = deque(maxlen=KEPT)
         self._last: list[Line] = []
 
     def lines(self, board: Board, now: datetime, width: int, series: Series | None) -> list[Line]:
-        """What is gone stays as it was last, and that is said."""
+        """Render the object. A deleted object keeps its last rendering, with a notice."""
         if self.mode is Mode.LOG:
-            return [((flat(text), ""),) for text in self._log] or [(("waits for the first line", "dim"),)]
+            return [((flat(text), ""),) for text in self._log] or [(("waiting for output", "dim"),)]
         if not exists(board.snapshot, self.kind, self.name):
-            return [((f"{self.kind.value}/{self.name} is gone; this is how it was", "yellow"),), *self._last]
+            return [
+                ((f"{self.kind.value}/{self.name} no longer exists; showing its last known state", "yellow"),),
+                *self._last,
+            ]
         self._last = list(self._made(board, now, width, series))
         return self._last
 
     def _made(self, board: Board, now: datetime, width: int, series: Series | None) -> Iterator[Line]:
-        look = Look(board.snapshot, now)
+        look = PageContext(board.snapshot, now)
         if self.mode is Mode.DOCUMENT:
             yield from self._document(board)
             return
@@ -64,17 +68,17 @@ class Detail:
             yield from (((text, ""),) for one in self._launches for text in hang("  ", sentence(one), "    ", width))
         if self.kind is Kind.GROUP and self.mode is Mode.PAGE and series is not None:
             yield ()
-            yield (("The last two minutes", "bold"),)
+            yield (("Last two minutes", "bold"),)
             room = max(10, width - 34)
             for label, values, unit in (
-                ("First token", series.first_token, "ms"),
-                ("Between tokens", series.between, "ms"),
+                ("TTFT", series.first_token, "ms"),
+                ("ITL", series.between, "ms"),
                 ("Tokens", series.rate, "/s"),
             ):
                 newest = f"{values[-1]:.0f}{unit}" if values and (values[-1] or unit == "/s") else "-"
                 yield (f"  {label:<16}{newest:>9}  ", ""), (spark(values, room), "cyan")
 
-    def _page(self, look: Look) -> Page:
+    def _page(self, look: PageContext) -> Page:
         if self.mode is Mode.WHY:
             from infctl.view.explain import fault, pages, stream
 
@@ -99,10 +103,10 @@ class Detail:
             yield from (((flat(line), ""),) for line in text.splitlines())
 
     async def closer(self, snapshot: Callable[[], Snapshot]) -> AsyncGenerator[None, None]:
-        """Each time there is something new; ends where nobody can tell more."""
+        """Yield whenever new live data has arrived. Returns once there can be no more."""
         if self._place is None:
             if self.mode is Mode.LOG:
-                self._log.append("a recording has no logs")
+                self._log.append("logs are not available in a recording")
                 yield
             return
         if self.mode is Mode.LOG:
@@ -114,10 +118,12 @@ class Detail:
             except InfctlError as error:
                 self._log.append(f"-- {error.message}")
             yield
-        while self.kind in (Kind.STREAM, Kind.GROUP) and self.mode is Mode.PAGE:
+        while self.kind in SHOW_TOKENS and self.mode is Mode.PAGE:
             if self.kind is Kind.STREAM:
                 self._told = await stream_now(snapshot(), self._place, self.name) or self._told
             else:
+                await update_positions(snapshot(), self._place)
+            if self.kind is Kind.GROUP:
                 self._launches = await launches_of(snapshot(), self._place, self.name) or self._launches
             yield
             await asyncio.sleep(ASK_AGAIN if self.kind is Kind.STREAM else LAUNCHES_AGAIN)

@@ -1,7 +1,7 @@
-"""The question before an action: what it concerns, what follows from it, and the command that will be run.
+"""The confirmation dialog of an action: its targets, its effect and the command that will run.
 
-Kept true: Cancel has the focus; nothing is done before somebody has said yes here; the plan is asked for without
-changing anything; leaving the dialog leaves the command running.
+Invariants: Cancel has the initial focus; only dry runs happen before the user confirms; closing the dialog leaves the
+command running.
 """
 
 from __future__ import annotations
@@ -19,18 +19,18 @@ from textual.widgets import Button, Input
 from infctl.tui.actions import Action, commands, line, plans, to_type
 from infctl.tui.jobs import Job, Jobs
 from infctl.tui.lines import Lines
-from infctl.view.describe.lines import Line
-from infctl.view.hang import hang
+from infctl.view.describe.render import Line
 from infctl.view.kinds import Kind
 from infctl.view.printable import flat
+from infctl.view.wrap import hang
 
-MOST, FEW = 6, 3  # names, and lines of the command, that are shown; where the terminal is low
+MOST, FEW = 6, 3  # target and command lines shown, on normal and on short terminals
 LOW = 32
-AROUND = 6  # lines of the box that are always there: its border, what is done, a blank one and the buttons
+AROUND = 6  # fixed lines of the box: border, title, spacing and buttons
 
 
 class Dialog(ModalScreen[None]):
-    """Asks for one action on `targets`, addresses that are all of one kind."""
+    """Confirms one action on `targets`, which are addresses of one kind."""
 
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("escape", "leave", "Leave"),
@@ -59,14 +59,14 @@ class Dialog(ModalScreen[None]):
 
     def compose(self) -> ComposeResult:
         action = self._action
-        why = "this needs a reason" if action.why else "everybody will see it"
+        why = "required" if action.why else "optional"
         yes, later = action.yes or action.label.capitalize(), action.why or bool(self._to_type)
         with Vertical(id="box"):
             yield Lines(fit=True, id="what")
             yield Lines(id="said")
-            yield Input(placeholder=f"why? {why}", id="reason", compact=True)
+            yield Input(placeholder=f"reason ({why})", id="reason", compact=True)
             if self._to_type:
-                yield Input(placeholder=f"type {self._to_type} to go on", id="typed", compact=True)
+                yield Input(placeholder=f"type {self._to_type} to confirm", id="typed", compact=True)
             yield Lines(fit=True, id="command")
             with Horizontal():
                 yield Button("Cancel", id="cancel", compact=True)
@@ -75,7 +75,7 @@ class Dialog(ModalScreen[None]):
     def on_mount(self) -> None:
         head: Line = ((f"{self._action.label.capitalize()} ", "bold"), (self._what(), "bold"))
         self.query_one("#what", Lines).show([head, *((((f"  {t}", ""),)) for t in self._listed())])
-        self.call_after_refresh(self._show_command)  # once it is known how wide the box is
+        self.call_after_refresh(self._show_command)  # needs the final width of the box
         self.call_after_refresh(self._say, self._asking.all)
         self.query_one("#cancel", Button).focus()
         for plan in self._plans:
@@ -102,12 +102,12 @@ class Dialog(ModalScreen[None]):
             self._say(self._asking.all)
 
     def heard(self, job: Job) -> None:
-        """One of the commands has said something, or has ended."""
+        """Refresh the output after a command has printed a line or exited."""
         if job in self._begun:
             self._say(self._begun)
 
     def _say(self, jobs: Iterable[Job]) -> None:
-        """What follows, and what the plans say; once it is begun, what the commands say."""
+        """Show the effect and the dry-run output; after confirmation, the commands' output."""
         said = self.query_one("#said", Lines)
         width = max(20, said.size.width)
         texts = [] if self._begun else hang("", self._action.then, "", width)
@@ -116,7 +116,7 @@ class Dialog(ModalScreen[None]):
             found += [((text, ""),) for line in job.lines for text in hang("  ", flat(line), "    ", width)]
             if self._begun and job.code is not None:
                 good = job.code == 0
-                found.append(((f"  {'done' if good else f'ended with exit code {job.code}'}",
+                found.append(((f"  {'done' if good else f'failed with exit code {job.code}'}",
                                "green" if good else "red"),))  # fmt: skip
         said.show(found)
         self._fit()
@@ -126,7 +126,7 @@ class Dialog(ModalScreen[None]):
                 self.query_one("#cancel", Button).label = "Close"
 
     def _fit(self) -> None:
-        """What is said scrolls in the room that is left, so that the buttons are in sight whatever there is to say."""
+        """Size the scrolling output area so that the buttons always stay visible."""
         said, command = self.query_one("#said", Lines), self.query_one("#command", Lines)
         others = AROUND + len(self._listed()) + len(self.query(Input)) + command.virtual_size.height
         most = max(2, min(12, self.app.size.height - others))
@@ -141,8 +141,8 @@ class Dialog(ModalScreen[None]):
         words, command = self._words(), self.query_one("#command", Lines)
         texts = hang("$ ", line(words[0]), "    ", max(20, command.size.width))
         lines: list[Line] = [((text, "cyan"),) for text in texts[: self._most]]
-        lines += [(("    and so on; ctrl+y copies all of it", ""),)] if len(texts) > self._most else []
-        lines += [((f"  and {len(words) - 1} more like it", ""),)] if len(words) > 1 else []
+        lines += [(("    ... ctrl+y copies the full command", ""),)] if len(texts) > self._most else []
+        lines += [((f"  and {len(words) - 1} similar", ""),)] if len(words) > 1 else []
         command.show(lines)
         self._fit()
 
@@ -164,7 +164,7 @@ class Dialog(ModalScreen[None]):
             input.disabled = True
         self.query_one("#go", Button).display = False
         cancel = self.query_one("#cancel", Button)
-        cancel.label = "Leave it running"
+        cancel.label = "Run in background"
         cancel.focus()
 
     @on(Button.Pressed, "#cancel")

@@ -1,8 +1,7 @@
-"""Where the dashboard's picture comes from: the cluster as it is, or a recording of it.
+"""Data sources of the dashboard: the live cluster or a recording.
 
-Kept true: one snapshot feeds every view, so that nothing is fetched when a view is opened; a beat comes at most twice a
-second and at least every second and a half, and later where the last one took long; while the store is away the last
-picture stays, and its age is told.
+Invariants: one snapshot feeds every view. Updates come at most every 0.5 s and at least every 1.5 s, less often if
+processing them is slow. While etcd is unreachable, the last snapshot is repeated with its age.
 """
 
 from __future__ import annotations
@@ -16,52 +15,49 @@ from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Protocol
 
-from infctl.client.connect import Place, open_cluster
-from infctl.client.etcd_look import EtcdLook, looks
-from infctl.client.listing import EVERYTHING
-from infctl.client.live import Live, gathering
-from infctl.client.tape import Recorder, Tape, apply
+from infctl.client.connect import ClusterTarget, open_cluster
+from infctl.client.state.etcd_status import EtcdStatus, looks
+from infctl.client.state.read import EVERYTHING
+from infctl.client.state.recording import Recorder, Recording, apply
+from infctl.client.state.watch import LiveSnapshot, gathering
 from infctl.domain.errors import ConfigError
-from infctl.view.snapshot import Snapshot
+from infctl.view.state.snapshot import Snapshot
 
 Parts = tuple[str, ...]
 EVERY = 0.5
 AT_LEAST = 1.0
 FIRST = 0.2
-SHARE = 0.25  # of a core that pictures may take
-LONGEST_GAP = 10.0  # seconds: a recording of a quiet night is no quiet night to look at
+SHARE = 0.25  # fraction of a core that updates may use
+LONGEST_GAP = 10.0  # seconds; longer idle periods in a recording are shortened to this
 
 
 @dataclass(frozen=True, slots=True)
-class Beat:
-    """`age`: seconds since all of it was heard; None where something has not been read yet, which `missing` names.
-
-    `now` is the time that ages are counted to. `recorded`: it is from a recording, which may be `over`.
-    """
+class FeedUpdate:
+    """The current snapshot and the keys that changed since the previous update."""
 
     snapshot: Snapshot
     changed: frozenset[Parts]
-    now: datetime
-    age: float | None = 0.0
-    away: str = ""
-    missing: frozenset[str] = frozenset()
-    etcd: EtcdLook | None = None
+    now: datetime  # reference time for ages
+    age: float | None = 0.0  # seconds since the snapshot was confirmed current; None while loading
+    away: str = ""  # why etcd is unreachable
+    missing: frozenset[str] = frozenset()  # prefixes not loaded yet
+    etcd: EtcdStatus | None = None
     recorded: bool = False
-    over: bool = False
+    over: bool = False  # the recording has ended
 
 
 class Feed(Protocol):
-    """`title` says what is shown. `beats` raises InfctlError when there will be no more."""
+    """A source of updates. `updates` raises InfctlError when it cannot continue."""
 
     title: str
 
-    def beats(self) -> AsyncGenerator[Beat, None]: ...
+    def updates(self) -> AsyncGenerator[FeedUpdate, None]: ...
 
 
-class Cluster:
-    """The cluster at `place`, recorded into `record` if that is given. Raises ConfigError."""
+class ClusterFeed:
+    """Follows the cluster at `place`, optionally recording to `record`. Raises ConfigError."""
 
-    def __init__(self, place: Place, record: Path | None = None) -> None:
+    def __init__(self, place: ClusterTarget, record: Path | None = None) -> None:
         self.title = f"{place.cluster} ({place.origin})"
         self._place = place
         self._recorder: Recorder | None = None
@@ -71,13 +67,13 @@ class Cluster:
             except OSError as error:
                 raise ConfigError(f"{record}: {error.strerror}") from None
 
-    async def beats(self) -> AsyncGenerator[Beat, None]:
+    async def updates(self) -> AsyncGenerator[FeedUpdate, None]:
         recorder = self._recorder
         tap = recorder.tap if recorder else None
-        etcd: list[EtcdLook | None] = [None]
+        etcd: list[EtcdStatus | None] = [None]
         async with (
             open_cluster(self._place) as (store, keys),
-            looks(store, etcd),
+            looks(store, etcd) as polled,
             gathering(store, keys, EVERYTHING, tap) as live,
         ):
             try:
@@ -86,14 +82,16 @@ class Cluster:
                     away = live.away
                     with contextlib.suppress(TimeoutError):
                         async with asyncio.timeout(AT_LEAST):
-                            # gateways say how they are all the time: that alone is no reason to hurry
+                            # gateways publish their load constantly, which alone does not justify an early update
                             while live.away == away and all(parts[0] == "gateways" for parts in changed):
                                 changed |= await live.news()
+                    if not live.missing:
+                        await polled.wait()  # `--once` prints the first complete update
                     now = datetime.now().astimezone()
                     if recorder is not None:
                         recorder.mark(now, live.snapshot.revision, live.away, tuple(sorted(live.missing)))
                     began, worked = time.monotonic(), time.process_time()
-                    yield Beat(
+                    yield FeedUpdate(
                         snapshot=live.snapshot,
                         changed=changed,
                         now=now,
@@ -103,28 +101,28 @@ class Cluster:
                         etcd=etcd[0],
                     )
                     took, work = time.monotonic() - began, time.process_time() - worked
-                    # while the store is being read there are only a few pictures: each takes time from the reading
+                    # update rarely during the initial load, which each update slows down
                     await asyncio.sleep(FIRST if live.missing else max(0.0, EVERY - took, work / SHARE - took))
             finally:
                 if recorder is not None:
                     recorder.close()
 
 
-def _age(live: Live) -> float | None:
+def _age(live: LiveSnapshot) -> float | None:
     return time.monotonic() - live.heard_at if live.heard_at else None
 
 
-class Recording:
-    """What `--record` wrote, at the pace of then. Raises ConfigError."""
+class RecordingFeed:
+    """Replays a `--record` file at its original speed. Raises ConfigError."""
 
     def __init__(self, path: Path) -> None:
-        self._tape = Tape(path)
+        self._tape = Recording(path)
         self.title = f"{self._tape.head.cluster} (recording {path.name})"
 
-    async def beats(self) -> AsyncGenerator[Beat, None]:
+    async def updates(self) -> AsyncGenerator[FeedUpdate, None]:
         snapshot = Snapshot()
         shown: datetime | None = None
-        last = Beat(snapshot, frozenset(), datetime.now().astimezone())
+        last = FeedUpdate(snapshot, frozenset(), datetime.now().astimezone())
         try:
             for moment in self._tape.moments():
                 at = _time(moment.at)
@@ -134,16 +132,16 @@ class Recording:
                     await asyncio.sleep(AT_LEAST)
                     pause -= AT_LEAST
                     shown += timedelta(seconds=AT_LEAST)
-                    yield Beat(snapshot, frozenset(), shown, last.age, last.away, last.missing, recorded=True)
+                    yield FeedUpdate(snapshot, frozenset(), shown, last.age, last.away, last.missing, recorded=True)
                 await asyncio.sleep(pause)
                 changed, shown = apply(snapshot, moment), at
                 age = None if moment.missing else 0.0
-                last = Beat(snapshot, changed, at, age, moment.away, frozenset(moment.missing), recorded=True)
+                last = FeedUpdate(snapshot, changed, at, age, moment.away, frozenset(moment.missing), recorded=True)
                 yield last
         finally:
             self._tape.close()
-        while True:  # it stays as it was at the end
-            yield Beat(snapshot, frozenset(), last.now, last.age, last.away, recorded=True, over=True)
+        while True:  # keep showing the final state
+            yield FeedUpdate(snapshot, frozenset(), last.now, last.age, last.away, recorded=True, over=True)
             await asyncio.sleep(AT_LEAST)
 
 
@@ -151,4 +149,4 @@ def _time(text: str) -> datetime:
     try:
         return datetime.fromisoformat(text).astimezone()
     except ValueError:
-        raise ConfigError(f"not a recording: {text!r} is no time") from None
+        raise ConfigError(f"not a recording: {text!r} is not a timestamp") from None

@@ -1,7 +1,6 @@
-"""A table of thousands of rows: only those on the screen are made into text, once for each picture, and only lines that
-changed are painted again.
+"""A table widget for thousands of rows. It formats only visible rows and repaints only changed lines.
 
-Columns never get narrower while they are shown, so that nothing jumps; the cursor stays with its object when rows move.
+Columns never shrink while shown, so the layout is stable. The cursor follows its object when rows move.
 """
 
 from __future__ import annotations
@@ -21,35 +20,33 @@ from textual.scroll_view import ScrollView
 from textual.strip import Strip
 
 from infctl.tui.lines import cell
-from infctl.view.board.arrange import Order
-from infctl.view.board.row import Key, Row
-from infctl.view.columns import Column
-from infctl.view.documents import Doc
+from infctl.view.dashboard.row import Key, Row
+from infctl.view.dashboard.sorting import SortOrder
+from infctl.view.documents.build import Doc
+from infctl.view.documents.columns import Column
 from infctl.view.printable import flat
 from infctl.view.tones import Tone, tone_of
 
 GAP = 2
 GUTTER = 2
-MOST = 44  # characters of a column that is not the last one
+MOST = 44  # maximum width of any column but the last
 STATES = frozenset({"STATUS", "STATE"})
 _CLASS = {Tone.GOOD: "grid--good", Tone.WARN: "grid--warn", Tone.BAD: "grid--bad"}
 
 
 @dataclass(slots=True)
-class Place:
-    """What stays of a table while another one is looked at. `news`: the cursor stays on the first row, whatever comes
-    there, until somebody moves it; elsewhere it stays with its object.
-    """
+class GridState:
+    """A table's state, kept while another view is shown."""
 
     cursor: Key | None = None
     marks: set[Key] = field(default_factory=set)
     widths: dict[str, int] = field(default_factory=dict)
-    news: bool = False
-    shift: int = 0  # columns that are left out behind the first one
+    news: bool = False  # keep the cursor on the newest (first) row until the user moves it
+    shift: int = 0  # columns scrolled out after the first
 
 
 class Grid(ScrollView, can_focus=True):
-    """`show` rows in their order. Posts `Opened` for the row that is chosen."""
+    """Displays the rows passed to `show`. Posts `Opened` when the user opens one."""
 
     COMPONENT_CLASSES: ClassVar[set[str]] = {"grid--title", "grid--cursor", "grid--good", "grid--warn", "grid--bad"}
     DEFAULT_CSS = """
@@ -74,56 +71,54 @@ class Grid(ScrollView, can_focus=True):
     ]
 
     class Opened(Message):
-        """The row under the cursor is to be looked at."""
+        """The user opened the row under the cursor."""
 
     def __init__(self, *, id: str | None = None) -> None:
         super().__init__(id=id)
-        self.place = Place()
+        self.place = GridState()
         self._columns: Sequence[Column] = ()
         self._rows: Sequence[Row] = ()
-        self._order = Order()
+        self._order = SortOrder()
         self._now = datetime.now().astimezone()
         self._at = 0  # the cursor's row
         self._closer: Callable[[Doc], Doc] = lambda document: document
-        self._cells: list[list[str]] = []  # of the rows on the screen
-        self._painted: dict[int, tuple[int, object]] = {}  # by line: how wide, and what
+        self._cells: list[list[str]] = []  # of the visible rows
+        self._painted: dict[int, tuple[int, object]] = {}  # line -> (width, content)
         self._styles: dict[str, Style] = {}
 
-    # what is shown
+    # content
     def show(
         self,
-        place: Place,
+        place: GridState,
         columns: Sequence[Column],
         rows: Sequence[Row],
-        order: Order,
+        order: SortOrder,
         now: datetime,
         closer: Callable[[Doc], Doc] | None = None,
     ) -> None:
-        """`place` is that of the last time where the same table is shown again. `closer` adds to a document what is
-        known of those on the screen alone.
-        """
+        """Display `rows`, restoring the table's saved `place`. `closer` adds live data to each visible document."""
         self._closer = closer or (lambda document: document)
-        anew = place is not self.place or order != self._order or len(columns) != len(self._columns)
+        rebuild = place is not self.place or order != self._order or len(columns) != len(self._columns)
         self.place, self._columns, self._rows, self._order, self._now = place, columns, rows, order, now
         self._find_cursor()
         size = Size(self.size.width, len(rows) + 1)
         if size != self.virtual_size:
             self.virtual_size = size
-        if anew:
+        if rebuild:
             self._see_cursor()
-        if self._look() or anew:
+        if self._look() or rebuild:
             self._repaint()
         else:
             self._repaint_changed()
 
     @property
     def chosen(self) -> Row | None:
-        """The row under the cursor."""
+        """Return the row under the cursor."""
         return self._rows[self._at] if self._at < len(self._rows) else None
 
     @property
     def marked(self) -> list[Row]:
-        """Marked rows that are still there, else the one under the cursor."""
+        """Return the marked rows that still exist, or else the row under the cursor."""
         marks = self.place.marks
         if marks and (found := [row for row in self._rows if row.key in marks]):
             return found
@@ -136,7 +131,7 @@ class Grid(ScrollView, can_focus=True):
 
     @property
     def text(self) -> str:
-        """What stands on the screen."""
+        """Return the visible table as plain text."""
         return "\n".join(self.render_line(y).text.rstrip() for y in range(self.size.height))
 
     # keys
@@ -217,7 +212,7 @@ class Grid(ScrollView, can_focus=True):
                 self.refresh(Region(0, y, self.size.width, 1))
 
     def on_resize(self) -> None:
-        """It was painted in its new size already, but for rows that came into sight."""
+        """Paint the rows that the resize revealed."""
         self._see_cursor()
         if self._look():
             self._repaint()
@@ -226,7 +221,7 @@ class Grid(ScrollView, can_focus=True):
 
     def watch_scroll_y(self, old_value: float, new_value: float) -> None:
         super().watch_scroll_y(old_value, new_value)
-        if self._look():  # at the rows that came into sight
+        if self._look():
             self._repaint()
 
     def notify_style_update(self) -> None:
@@ -235,7 +230,7 @@ class Grid(ScrollView, can_focus=True):
 
     # painting
     def _look(self) -> bool:
-        """Make the text of what is on the screen; whether a column has to get wider for it."""
+        """Format the visible rows and return whether a column had to grow."""
         now, columns, widths, wider = self._now, self._columns, self.place.widths, False
         documents = [self._closer(row.document) for row in self.on_screen]
         self._cells = [[flat(column.cell(document, now)) for column in columns] for document in documents]
@@ -248,7 +243,7 @@ class Grid(ScrollView, can_focus=True):
         return wider
 
     def _content(self, y: int) -> tuple[list[str], bool, bool] | None:
-        """What line `y` of the screen is painted from: its cells, the cursor, a mark; None where there is no row."""
+        """Return (cells, has cursor, is marked) for screen line `y`, or None if it has no row."""
         at = self.scroll_offset.y + y - 1
         if not 0 < y <= len(self._cells) or at >= len(self._rows):
             return None
@@ -271,7 +266,7 @@ class Grid(ScrollView, can_focus=True):
         return self._line(cells, gutter, self._style("grid--cursor" if here else ""), width, tones)
 
     def _style(self, name: str) -> Style:
-        """Of a component, over that of the table."""
+        """Return a component's style on top of the table's."""
         if name not in self._styles:
             over = self.get_component_rich_style(name, partial=True) if name else Style.null()
             self._styles[name] = self.rich_style + over
@@ -283,7 +278,7 @@ class Grid(ScrollView, can_focus=True):
         return f"{column.title}{'v' if self._order.down else '^'}"
 
     def _line(self, cells: list[str], gutter: str, style: Style, width: int, tones: dict[int, Style]) -> Strip:
-        """`tones`: the styles of cells that have their own."""
+        """Render one line. `tones` overrides the style of individual cells."""
         segments: list[Segment] = []
         text, left = gutter, width - GUTTER
         last = len(self._columns) - 1

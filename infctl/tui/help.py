@@ -1,4 +1,4 @@
-"""All keys, over whatever was looked at."""
+"""The help overlay, which lists all key bindings."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
 from textual.screen import ModalScreen
 
-from infctl.tui.keys import help_lines
+from infctl.tui.keymap import help_lines
 from infctl.tui.lines import Lines
 
 

@@ -1,4 +1,4 @@
-"""Commands of `infctl` that the dashboard runs, and what they say. They go on when their dialog is left."""
+"""Runs `infctl` commands for the dashboard and collects their output. They outlive their dialog."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-KEPT = 200  # lines of each
-MOST = 16  # finished ones that are remembered
+KEPT = 200  # output lines per job
+MOST = 16  # jobs remembered
 GRACE = 2.0
 
 
 @dataclass(slots=True)
 class Job:
-    """`code` is None while it runs."""
+    """One command. `code` is None while it runs."""
 
     words: tuple[str, ...]
     lines: deque[str] = field(default_factory=lambda: deque(maxlen=KEPT))
@@ -27,7 +27,7 @@ class Job:
 
 
 class Jobs:
-    """`on_news` is called whenever one of them has said something or has ended."""
+    """Starts jobs and calls `on_news` whenever one prints a line or exits."""
 
     def __init__(self, on_news: Callable[[Job], None]) -> None:
         self.all: deque[Job] = deque()
@@ -49,7 +49,7 @@ class Jobs:
         return job
 
     async def close(self) -> None:
-        """Stop listening to them. What they have written into the store goes on without them."""
+        """Terminate all jobs. Intents that they already wrote to etcd are still carried out."""
         tasks = list(self._tasks)
         for process in filter(None, self._tasks.values()):
             with contextlib.suppress(ProcessLookupError):

@@ -1,4 +1,4 @@
-"""Lines of styled text that scroll: pages, summaries, logs and help. Only lines that changed are painted again."""
+"""A scrollable widget of styled lines, for pages, summaries, logs and help. Repaints only changed lines."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from textual.geometry import Region, Size
 from textual.scroll_view import ScrollView
 from textual.strip import Strip
 
-from infctl.view.describe.lines import Line
+from infctl.view.describe.render import Line
 
-# as `view` names them, and the component classes that have their colours
+# Style names used by `infctl.view`; each has a component class below.
 STYLED = ("bold", "dim", "red", "green", "yellow", "cyan")
 
 
 class Lines(ScrollView, can_focus=True):
-    """`show` what there is to be seen. `fit`: the widget is as high as its lines."""
+    """Displays the lines passed to `show`. With `fit`, its height follows their number."""
 
     COMPONENT_CLASSES: ClassVar[set[str]] = {f"lines--{name}" for name in STYLED}
     DEFAULT_CSS = """
@@ -39,7 +39,7 @@ class Lines(ScrollView, can_focus=True):
 
     @property
     def text(self) -> str:
-        """Without styles."""
+        """Return the lines as plain text."""
         return "\n".join("".join(part for part, _ in line) for line in self._lines)
 
     def show(self, lines: Sequence[Line]) -> None:
@@ -73,7 +73,7 @@ class Lines(ScrollView, can_focus=True):
 
 
 def cell(text: str, width: int, *, right: bool = False) -> str:
-    """Text in a column of `width`; what is too long ends in `…`."""
+    """Pad or truncate `text` to `width` cells."""
     if text.isascii():
         if len(text) > width:
             return f"{text[: width - 1]}…" if width else ""

@@ -1,4 +1,4 @@
-"""The ways to look closely at one thing."""
+"""The modes of the detail view."""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
-"""The terminal that keys come from. An escape key is the beginning of what an arrow key sends: it is known for itself
-only when nothing came behind it. Textual looks for that every 100 ms, which is as long as all else that a key may take.
+"""A terminal driver that recognizes the Escape key sooner.
+
+Escape also starts the arrow-key sequences, so it counts only when nothing follows. Textual checks for that every 100
+ms, which would use up the whole latency budget of a key press.
 """
 
 from __future__ import annotations
@@ -12,12 +14,12 @@ from textual import constants
 from textual._xterm_parser import XTermParser
 from textual.drivers.linux_driver import LinuxDriver
 
-REST = 0.1  # seconds until the end of the thread is noticed
+REST = 0.1  # seconds between checks for shutdown
 AT_ONCE = 4096  # bytes
 
 
-class Terminal(LinuxDriver):
-    """Looks right after the time that `ESCDELAY` gives."""
+class TerminalDriver(LinuxDriver):
+    """Checks for a lone Escape as soon as `ESCDELAY` has passed."""
 
     def run_input_thread(self) -> None:
         parser, decode = XTermParser(self._debug), getincrementaldecoder("utf-8")().decode

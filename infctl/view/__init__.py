@@ -1,0 +1,1 @@
+"""What the front ends display: documents, tables and pages built from a snapshot of the cluster."""

@@ -1,4 +1,4 @@
-"""Numbers and times for people. Pure: the present is an argument."""
+"""Human-readable times, durations and sizes. The current time is always an argument."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ _UNITS = (("B", 1), ("KiB", 2**10), ("MiB", 2**20), ("GiB", 2**30), ("TiB", 2**4
 
 
 def seconds_since(text: str, now: datetime) -> float | None:
-    """Seconds from an RFC 3339 time to `now`; None when the text is no time."""
+    """Return the seconds from an RFC 3339 time to `now`, or None if it cannot be parsed."""
     try:
         then = datetime.fromisoformat(text)
     except ValueError:
@@ -19,7 +19,7 @@ def seconds_since(text: str, now: datetime) -> float | None:
 
 
 def duration(seconds: float) -> str:
-    """At most two units: `45s`, `3m12s`, `5h03m`, `12d4h`."""
+    """Format with at most two units: `45s`, `3m12s`, `5h03m`, `12d4h`."""
     whole = int(max(0.0, seconds))
     if whole < 60:
         return f"{whole}s"
@@ -31,7 +31,7 @@ def duration(seconds: float) -> str:
 
 
 def age(text: str | None, now: datetime) -> str:
-    """The age of a time, `-` when it is not known."""
+    """Format the age of a timestamp, or `-` if it is unknown."""
     found = seconds_since(text, now) if text else None
     return "-" if found is None else duration(found)
 
@@ -45,7 +45,7 @@ def size(count: int | None) -> str:
 
 
 def short(text: str | None, most: int) -> str:
-    """Cut long text in the middle; names are never given to this."""
+    """Shorten text by eliding its middle. Not for names."""
     if not text:
         return "-"
     clean = "".join(c if c.isprintable() else " " for c in text)
@@ -56,7 +56,7 @@ def short(text: str | None, most: int) -> str:
 
 
 def clock(text: str, now: datetime) -> str:
-    """A time in the zone of `now`: the time of day, the date too where it is another day; no time stays as it is."""
+    """Format a time in the zone of `now`, with the date unless it is today. Invalid input is returned unchanged."""
     try:
         then = datetime.fromisoformat(text)
     except ValueError:
@@ -68,7 +68,7 @@ def clock(text: str, now: datetime) -> str:
 
 
 def reason_and_message(reason: str, message: str) -> str:
-    """Both in one sentence; a message that begins with the reason is enough."""
+    """Join a reason and a message, unless the message already starts with the reason."""
     if not reason or message.startswith(reason):
         return message
     return f"{reason}: {message}" if message else reason

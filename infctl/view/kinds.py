@@ -1,4 +1,4 @@
-"""The kinds of things an operator names, with every word that means them. Imports nothing: completion reads it too."""
+"""Object kinds and their aliases. Shell completion loads this module, so it must stay cheap to import."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Kind(StrEnum):
 
     @property
     def title(self) -> str:  # type: ignore[override]
-        """As documents spell it: `Node`."""
+        """The spelling used in documents, such as `Node`."""
         return self.value.capitalize()
 
 
@@ -46,7 +46,7 @@ WORDS: dict[str, Kind] = {**{k.value: k for k in Kind}, **{k.plural: k for k in 
 
 
 def nearest(word: str, known: list[str]) -> str:
-    """The known word that was probably meant, or ""."""
+    """Return the closest known word, or ""."""
     import difflib
 
     found = difflib.get_close_matches(word.lower(), known, n=1, cutoff=0.6)

@@ -1,15 +1,15 @@
-"""Text of strangers, for a screen: what a model or a log says must not drive the terminal. Imports nothing."""
+"""Escapes untrusted text, so that model output and logs cannot control the terminal. Has no imports."""
 
 from __future__ import annotations
 
 
 def printable(text: str) -> str:
-    """Control characters made visible; lines and tabs stay."""
+    """Escape control characters, except newlines and tabs."""
     if text.isprintable():
         return text
     return "".join(c if c.isprintable() or c in "\n\t" else f"\\x{ord(c):02x}" for c in text)
 
 
 def flat(text: str) -> str:
-    """The same as one line."""
+    """Like `printable`, on one line."""
     return text if text.isprintable() else printable(text).replace("\n", " ").replace("\t", " ")

@@ -1,7 +1,7 @@
-"""What must not leave the house, taken out of documents: secrets by the name of their field, flag or variable. Pure.
+"""Removes secrets from documents, based on the names of fields, flags and variables.
 
-Kept true: it is better to lose a harmless word than to show a secret; numbers and truths are shown in any case. Every
-value of an `env` goes, since nobody can tell what is in them.
+It errs on the side of hiding, but always keeps numbers and booleans. All `env` values are removed, since any of them
+could be a secret.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _FLAG = re.compile(r"(--?[\w-]+)(=(.*))?", re.DOTALL)
 
 
 def is_secret(name: str) -> bool:
-    """Whether a field, flag or variable of this name holds a secret: `HF_TOKEN`, `apiKey`, not `promptTokens`."""
+    """Return whether the name suggests a secret: `HF_TOKEN` and `apiKey` do, `promptTokens` does not."""
     words = [word.lower() for word in _WORDS.findall(name)]
     if not words or words[-1] in ("file", "path"):
         return False
@@ -27,7 +27,7 @@ def is_secret(name: str) -> bool:
 
 
 def redacted(value: Any) -> Any:
-    """The same document without its secrets."""
+    """Return a copy of the document without secrets."""
     if isinstance(value, dict):
         return {name: _field(name, inner) for name, inner in value.items()}
     if isinstance(value, list):
@@ -44,7 +44,7 @@ def _field(name: str, value: Any) -> Any:
 
 
 def _arguments(values: list[Any]) -> list[Any]:
-    """A list may be a command line: `--api-key x` and `--api-key=x`."""
+    """Redact a list that may be a command line: `--api-key x` and `--api-key=x`."""
     found: list[Any] = []
     next_is_secret = False
     for value in values:

@@ -1,6 +1,6 @@
-"""JSON schemas of the documents, made from `view.models`; the files under `view/schemas` are what this makes.
+"""Generates the JSON schemas in `view/schemas` from the document types.
 
-Objects are left open: a newer program may add fields, so what is valid today stays valid.
+Objects allow additional properties, so that later versions can add fields.
 """
 
 from __future__ import annotations
@@ -13,23 +13,24 @@ from typing import Any
 
 import msgspec
 
-from infctl.config.drill import DrillDocument
-from infctl.view import models
-from infctl.view.audit import AuditView
-from infctl.view.capacity import LossView
-from infctl.view.cluster_report import ClusterReportView
-from infctl.view.doctor import HostReportView
-from infctl.view.drill_list import DrillKindView
-from infctl.view.drill_report import DrillReportView
-from infctl.view.explain.explained import ExplanationView
+from infctl.config.documents.drill import DrillDocument
+from infctl.view.doctor.cluster_report import ClusterReportView
+from infctl.view.doctor.host_report import HostReportView
+from infctl.view.drill.listing import DrillKindView
+from infctl.view.drill.report import DrillReportView
+from infctl.view.explain.explanation import ExplanationView
+from infctl.view.gpu.xid import KernelLineView, XidView
 from infctl.view.kinds import Kind
-from infctl.view.part import View
-from infctl.view.slo import ObjectiveView
-from infctl.view.stream_outcomes import StreamOutcomeView
-from infctl.view.stream_report import StreamReportView
-from infctl.view.top_models import GatewayLoad, GpuLoad, GroupLoad, NodeLoad
-from infctl.view.watch_lines import WatchLine
-from infctl.view.xid import KernelLineView, XidView
+from infctl.view.models import resources as models
+from infctl.view.models.base import View
+from infctl.view.models.watch import WatchLine
+from infctl.view.reports.audit import AuditView
+from infctl.view.reports.capacity import LossView
+from infctl.view.reports.slo import ObjectiveView
+from infctl.view.reports.tools import ToolExecutionView
+from infctl.view.streams.outcomes import StreamOutcomeView
+from infctl.view.streams.report import StreamReportView
+from infctl.view.top.loads import GatewayLoad, GpuLoad, GroupLoad, NodeLoad
 
 FOLDER = Path(__file__).parent / "schemas"
 _REF = "#/$defs/"
@@ -37,7 +38,7 @@ _DRAFT = "https://json-schema.org/draft/2020-12/schema"
 
 
 def list_type(kind: Kind | None) -> type[msgspec.Struct]:
-    """The type of `infctl get KIND -o json`; None: of several kinds at once."""
+    """Return the type of `infctl get KIND -o json`; None means mixed kinds."""
     item: Any = models.OF_KIND[kind] if kind else reduce(or_, models.OF_KIND.values())
     return _list(f"{kind.title if kind else ''}List", item)
 
@@ -48,7 +49,7 @@ def _list(title: str, item: Any) -> type[msgspec.Struct]:
         ("metadata", models.ListMetadata),
         ("items", list[item]),
     ]
-    names = {"__doc__": "A list document; one object is a list, too."}
+    names = {"__doc__": "A list of objects. A single object is also returned as a list."}
     made: type[msgspec.Struct] = msgspec.defstruct(
         title, fields, bases=(View,), namespace=names, tag_field="kind", tag=title
     )
@@ -56,7 +57,7 @@ def _list(title: str, item: Any) -> type[msgspec.Struct]:
 
 
 def schemas() -> dict[str, dict[str, Any]]:
-    """Each schema by the name of its file."""
+    """Return all schemas by file name."""
     kinds: list[Kind | None] = [*Kind, None]
     lists = {(f"{kind.plural}.json" if kind else "list.json"): list_type(kind) for kind in kinds}
     contexts = _list("ContextList", models.ContextView)
@@ -82,12 +83,13 @@ def schemas() -> dict[str, dict[str, Any]]:
         "drill-reports.json": _list("DrillReportList", DrillReportView),
         "stream-outcomes.json": _list("StreamOutcomeList", StreamOutcomeView),
         "stream-reports.json": _list("StreamReportList", StreamReportView),
+        "tool-executions.json": _list("ToolExecutionList", ToolExecutionView),
     }
     return {name: _schema(made) for name, made in (lists | others).items()} | {"drill.json": _written(DrillDocument)}
 
 
 def _written(document: type[DrillDocument]) -> dict[str, Any]:
-    """Of what people write: its own rules are stricter than a schema can say."""
+    """Return the schema of a user-written document; its validation is stricter than a schema can express."""
     return {"$schema": _DRAFT, **document.model_json_schema()}
 
 
@@ -103,7 +105,7 @@ def _schema(made: Any) -> dict[str, Any]:
 
 
 def _renamed(value: Any, names: dict[str, str]) -> Any:
-    """The same with the names documents use instead of those of our classes."""
+    """Replace class names with the names that documents use."""
     if isinstance(value, list):
         return [_renamed(v, names) for v in value]
     if isinstance(value, dict):

@@ -1,4 +1,4 @@
-"""How good the news is that a word of state stands for: for every table, on paper or on the screen."""
+"""Maps phases and states to a severity, which front ends show as a colour."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from enum import StrEnum
 
 
 class Tone(StrEnum):
-    """How good the news is; never the only way it is told."""
+    """A severity; never the only way in which a state is conveyed."""
 
     GOOD = "good"
     PLAIN = "plain"
@@ -18,7 +18,7 @@ _GOOD = frozenset({"Ready", "READY", "COMPLETED", "DECODING", "Serving", "ok"})
 _WARN = frozenset(
     {"Cordoned", "Draining", "Drained", "Suspect", "Backoff", "MIGRATING", "CANCELLING", "CANCELLED", "Degraded"}
 )
-_BAD = frozenset({"NotReady", "NotResponding", "FAILED", "Failed", "Unfit", "lost", "held", "bad"})
+_BAD = frozenset({"NotReady", "NotResponding", "FAILED", "Failed", "Unfit", "Unpublished", "lost", "held", "bad"})
 _ALL = {
     **dict.fromkeys(_GOOD, Tone.GOOD),
     **dict.fromkeys(_WARN, Tone.WARN),
@@ -27,7 +27,7 @@ _ALL = {
 
 
 def tone_of(word: str) -> Tone:
-    """Of a phase or a state; a `?` behind it says that it is of the past, which is no good news."""
+    """Return the tone of a phase or state. A trailing `?` marks a stale value and is a warning."""
     if word.endswith("?"):
         return Tone.WARN
     return _ALL.get(word, Tone.PLAIN)

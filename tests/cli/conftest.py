@@ -1,4 +1,4 @@
-"""A real etcd with a small cluster written into it, and `infctl` run as a process of its own."""
+"""A real etcd holding a small fixed cluster, and a fixture that runs `infctl` as a subprocess."""
 
 from __future__ import annotations
 
@@ -79,8 +79,7 @@ def cluster() -> dict[str, Record]:
         K.fault("a", "a-old"): FaultNotice(fault_id="f1", group="a", launch="a-old", generation=2,
                                            reason="process-exited", at=AT, at_ms=1.0),
         K.gateway("gw"): GatewayRecord(gateway="gw", incarnation="x", url="http://127.0.0.1:8080", streams=1,
-                                       snapshot_revision=9, snapshot_age_ms=250.0, started_at=AT, updated_at=AT,
-                                       stats={"admin": "http://127.0.0.1:8081"}),
+                                       snapshot_revision=9, snapshot_age_ms=250.0, started_at=AT, updated_at=AT),
         K.stream("r2"): StreamRecord(stream="r2", owner="gw", term=1, attempt=2, state="DECODING", model="llama",
                                      contract="continuable", contract_reason="endpoint-not-deterministic", group="a",
                                      launch=LAUNCH, prompt_tokens=7, committed=127, migrations=1, replayed_tokens=134,

@@ -1,4 +1,4 @@
-"""`infctl apply`: created, unchanged, configured; all errors before the first write; unknown fields survive."""
+"""`infctl apply`: outcomes, validation before the first write, and preservation of unknown fields."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_created_unchanged_configured(infctl: Run, tmp_path: Path) -> None:
     ]
 
 
-def test_each_change_says_when_it_takes_effect(infctl: Run) -> None:
+def test_output_groups_changes_by_when_they_take_effect(infctl: Run) -> None:
     env = {"INFCTL_CLUSTER": "apply6"}
     infctl("apply", "-f", "-", stdin=f"{POOL}---\n{GROUP}", **env)
     pool = POOL.replace("model: m", "model: m2, minReady: 0, budgets: {disruptions: 2}")
@@ -70,13 +70,13 @@ def test_each_change_says_when_it_takes_effect(infctl: Run) -> None:
     assert event["status"]["message"] == "changed: node, env.A, drain.killGraceSeconds"
 
 
-def test_what_may_surprise_is_a_note_and_no_error(infctl: Run) -> None:
+def test_surprising_setting_is_a_note_not_an_error(infctl: Run) -> None:
     group = GROUP.replace("engine: sim", "python: /py, role: prefill")
     done = infctl("apply", "-f", "-", stdin=f"{POOL}---\n{group}", INFCTL_CLUSTER="apply7")
     assert done.returncode == 0
     assert done.stdout == "pool/p created\ngroup/g created\n"
     assert done.stderr == (
-        "note: <stdin>:9: spec.maxQueued: SGLang ignores the queue cap of a prefill worker (gateways alone hold it)\n"
+        "note: <stdin>:9: spec.maxQueued: SGLang ignores the queue cap of a prefill worker (only gateways enforce it)\n"
     )
 
 
@@ -111,11 +111,14 @@ def test_fields_of_a_newer_version_survive(infctl: Run, endpoint: str) -> None:
     assert (value["model"], value["from_the_future"]) == ("m2", [1])
 
 
-def test_a_value_that_nobody_can_read_is_not_overwritten(infctl: Run, endpoint: str) -> None:
-    stored(endpoint, Keys("apply5").pool_spec("p"), b"not json")
-    done = infctl("apply", "-f", "-", stdin=POOL, INFCTL_CLUSTER="apply5")
-    assert done.returncode == 1
-    assert "BadRecord" in done.stderr
-    kept = stored(endpoint, Keys("apply5").pool_spec("p"))
-    assert kept is not None
-    assert kept.value == b"not json"
+def test_an_unreadable_record_can_be_replaced_or_deleted(infctl: Run, endpoint: str) -> None:
+    keys, env = Keys("apply5"), {"INFCTL_CLUSTER": "apply5"}
+    stored(endpoint, keys.pool_spec("p"), b"not json")
+    for name in "gh":  # what 0.1.0 stored for `deadlineSeconds: .inf`
+        stored(endpoint, keys.group_spec(name), b'{"drain": {"deadline": null}}')
+    assert "infctl delete group/h removes it" in infctl("get", "groups", **env).stderr
+    done = infctl("apply", "-f", "-", stdin=f"{POOL}---\n{GROUP}", **env)
+    assert "group/g configured (replaces an unreadable record: " in done.stdout
+    assert infctl("delete", "group/h", "--confirm", "h", **env).returncode == 0
+    listed = infctl("get", "pools,groups", "-o", "name", **env)
+    assert (listed.stdout, listed.stderr) == ("pool/p\ngroup/g\n", "")

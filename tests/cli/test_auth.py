@@ -1,4 +1,4 @@
-"""`infctl auth key new`: stdout is the key and nothing else, and what it printed opens a gateway."""
+"""`infctl auth key new`: stdout holds only the key, and a gateway accepts it."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from infctl.config.api_keys import load_keys
-from infctl_daemon.gateway.keyring import Keyring
+from infctl.config.security.api_keys import load_keys
+from infctl_daemon.gateway.auth.api_keys import ApiKeyStore
 from infctl_daemon.runtime import log
 
 
@@ -20,7 +20,7 @@ def test_a_key_is_printed_alone_and_its_entry_is_in_the_file(tmp_path: Path) -> 
     file = tmp_path / "keys.yaml"
     done = new("amy", "--operator", "--keys-file", str(file))
     assert (done.returncode, done.stderr) == (0, "")
-    known = Keyring(file, log.get("test")).of(done.stdout.strip())
+    known = ApiKeyStore(file, log.get("test")).of(done.stdout.strip())
     assert known is not None and (known.name, known.operator) == ("amy", True)
 
     by_hand = new("bob")

@@ -1,4 +1,4 @@
-"""`infctl auth init` on an etcd that asks who somebody is: what each role may, and above all what it may not."""
+"""`infctl auth init` on an etcd with authentication: what each role can and cannot do."""
 
 from __future__ import annotations
 
@@ -13,10 +13,18 @@ import pytest
 
 from infctl.adapters.etcd import EtcdStore
 from infctl.domain.errors import StoreDenied
+from infctl.domain.ids import stream_id
+from infctl.domain.tools.execution import Claim, State
+from infctl.domain.tools.key import ToolKey
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from infctl.store.records import GroupSpec, NodeStatus, PoolSpec
 from infctl.store.roles import Role
+from infctl.store.stamp import now_ms
+from infctl.store.tool_records import ToolData
+from infctl_daemon.gateway.journal.space import SpaceGuard
+from infctl_daemon.gateway.tools.ledger import ToolLedger
+from infctl_daemon.gateway.tools.space import LedgerSpace, ToolSettings
 from tests.support.certs import HAVE_OPENSSL, Authority, answering, etcdctl, tls_etcd
 from tests.support.etcd import BINARIES
 
@@ -36,7 +44,7 @@ async def allowed(store: EtcdStore, *, read: str = "", write: str = "") -> bool:
     return True
 
 
-async def test_each_role_may_do_its_work_and_no_more(tmp_path: Path) -> None:
+async def test_each_role_has_exactly_its_permissions(tmp_path: Path) -> None:
     authority = Authority(tmp_path / "tls")
     for name in ("server", "root", *Role):
         authority.issue(name)
@@ -70,6 +78,19 @@ async def test_each_role_may_do_its_work_and_no_more(tmp_path: Path) -> None:
         await asyncio.to_thread(etcdctl, endpoint, authority.files("root"), *extra.split())
         assert await infctl("root", "auth", "init") == (0, "role infctl-default-viewer changed\n", "")
 
+        gateway = EtcdStore([endpoint], tls=authority.files("gateway"))
+        guard = SpaceGuard(gateway, K, 2 << 30, "auto")
+        await guard.check()
+        assert guard.compacts, "nobody else's keys were there"
+        gateway._status_denied = True  # as on releases that reserve the call for root
+        status, own = await gateway.status(), await root.status()
+        assert (status.version, status.cluster_id) == (own.version, own.cluster_id) and status.db_size_in_use
+        await root.put("/another-program", b"")
+        await infctl("root", "auth", "init")
+        await (guard := SpaceGuard(gateway, K, 2 << 30, "auto")).check()
+        assert not guard.compacts
+        await gateway.close()
+
         assert (await infctl("viewer", "get", "groups", "-o", "name"))[:2] == (0, "group/a\n")
         looked = json.loads((await infctl("viewer", "doctor", "-o", "json"))[1])["checks"]
         assert {"alarms", "versions", "orphans"} <= {check["check"] for check in looked}
@@ -95,5 +116,15 @@ async def test_each_role_may_do_its_work_and_no_more(tmp_path: Path) -> None:
         assert [role for role, may in specs.items() if may] == [Role.ADMIN, Role.DAEMON]
         assert not await allowed(stores[Role.GATEWAY], write=K.endpoint("a"))
         assert not await allowed(stores[Role.ADMIN], write="/infctl/v1/other/policy")
+
+        gateway, key = stores[Role.GATEWAY], ToolKey(stream_id(int(now_ms()), os.urandom(11)), 0)
+        ledger = ToolLedger(gateway, K, LedgerSpace(gateway, K, ToolSettings(), guard))
+        await ledger.claim(key, "amy", Claim("c", "pay", "digest"), "private", 3600)
+        await ledger.renew(key, "amy", "c")
+        await ledger.record(key, "amy", "c", State.UNKNOWN, ToolData())
+        code, out, _ = await infctl("viewer", "tools", "show", str(key))
+        assert code == 0 and "unknown" in out and "private" not in out
+        for role, code in (("viewer", 77), ("operator", 0)):
+            assert (await infctl(role, "tools", "resolve", str(key), "--failed", "--yes"))[0] == code
         for store in (root, *stores.values()):
             await store.close()

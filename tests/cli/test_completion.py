@@ -1,4 +1,4 @@
-"""Completion: what TAB offers, in real shells too; silent and quick when the store is away or talks nonsense."""
+"""Shell completion: candidates, real shells, and an etcd that is down or returns garbage."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def offered(*words: str, bash: bool = False) -> list[str]:
         ([], list(TREE["commands"])),
     ],
 )
-def test_what_is_offered(words: list[str], found: list[str]) -> None:
+def test_candidates(words: list[str], found: list[str]) -> None:
     assert offered(*words) == found
 
 
@@ -130,9 +130,7 @@ def test_names_come_from_the_store(infctl: Run, tmp_path: Path) -> None:
     assert ask(infctl, "get", "groups", "", INFCTL_CLUSTER="empty", **cache) == []
 
 
-def test_what_was_known_helps_while_the_store_is_away_for_some_minutes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_cached_names_are_used_while_etcd_is_down(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     asked: list[str] = []
 
@@ -162,7 +160,7 @@ def test_what_was_known_helps_while_the_store_is_away_for_some_minutes(
     assert names.known_names("group", "h:1,h:2") == []
 
 
-def test_nothing_is_said_when_nothing_can_be_known(infctl: Run, tmp_path: Path) -> None:
+def test_failures_produce_no_output(infctl: Run, tmp_path: Path) -> None:
     assert ask(infctl, "get", "groups", "", INFCTL_ENDPOINTS="") == []
     assert ask(infctl, "get", "groups", "", INFCTL_ENDPOINTS="not an endpoint") == []
     assert ask(infctl, "get", "groups", "", INFCTL_ENDPOINTS="https://127.0.0.1:1") == []
@@ -203,7 +201,7 @@ OK = b"HTTP/1.0 200 OK\r\n\r\n"
 
 
 @pytest.mark.parametrize("pause", [0.0, 0.02])
-def test_a_store_that_does_not_answer_costs_a_quarter_of_a_second(server: socket.socket, pause: float) -> None:
+def test_slow_etcd_times_out(server: socket.socket, pause: float) -> None:
     """Neither one that accepts and is silent, nor one that dribbles; the bound leaves room for a busy machine."""
     endpoint = serve(server, OK + b" " * 10000, pause) if pause else f"127.0.0.1:{server.getsockname()[1]}"
     began = time.monotonic()
@@ -213,7 +211,7 @@ def test_a_store_that_does_not_answer_costs_a_quarter_of_a_second(server: socket
 
 
 @pytest.mark.parametrize("answer", [b"", b"garbage", OK, OK + b"[1]", b"HTTP/1.0 503 no\r\n\r\n{}", OK + b'{"kvs": 3}'])
-def test_an_answer_that_is_none_is_refused(server: socket.socket, answer: bytes) -> None:
+def test_invalid_response_is_rejected(server: socket.socket, answer: bytes) -> None:
     endpoint = serve(server, answer)
     with pytest.raises((ValueError, TypeError, AttributeError)):
         names.read_names(endpoint, "/infctl/v1/default/groups/", time.monotonic() + 30)
@@ -255,7 +253,7 @@ def test_a_tab_press_loads_little() -> None:
 
 
 @pytest.mark.parametrize("shell", SCRIPTS)
-def test_the_scripts_that_are_shipped_are_those_that_are_printed(infctl: Run, shell: str) -> None:
+def test_shipped_scripts_are_current(infctl: Run, shell: str) -> None:
     done = infctl("completion", shell)
     assert (done.returncode, done.stderr) == (0, "")
     path = ROOT / "completions" / FILES[shell]

@@ -1,4 +1,4 @@
-"""`infctl config`: it shows and chooses contexts, says when something else counts, and never asks a cluster."""
+"""`infctl config`: listing and switching contexts, and overrides from the environment."""
 
 from __future__ import annotations
 
@@ -57,14 +57,14 @@ def test_contexts_are_listed(config: Run) -> None:
     assert yaml.safe_load(config("get-contexts", "-o", "yaml").stdout) == document
 
 
-def test_a_context_is_chosen(config: Run, tmp_path: Path) -> None:
+def test_use_context(config: Run, tmp_path: Path) -> None:
     assert config("current-context").stdout == "dev\n"
     done = config("use-context", "big")
     assert (done.returncode, done.stderr) == (0, "")
-    assert done.stdout == "context big is now the current one (cluster east at h1:2379,h2:2379)\n"
+    assert done.stdout == "context big is now current (cluster east at h1:2379,h2:2379)\n"
     assert config("current-context").stdout == "big\n"
     assert (tmp_path / "c" / "infctl" / "config.toml").read_text() == FILE.replace('"dev"', '"big"', 1)
-    assert "was the current one already" in config("use-context", "big").stdout
+    assert "is already current" in config("use-context", "big").stdout
 
 
 def test_an_unknown_context_names_the_known_ones(config: Run) -> None:
@@ -74,13 +74,13 @@ def test_an_unknown_context_names_the_known_ones(config: Run) -> None:
     assert config("current-context", INFCTL_CONTEXT="bog").returncode == 2
 
 
-def test_what_wins_over_the_file_is_said(config: Run) -> None:
+def test_environment_overrides_are_reported(config: Run) -> None:
     assert config("current-context", INFCTL_CONTEXT="big").stdout == "big\n"
-    assert config("use-context", "dev", INFCTL_CONTEXT="big").stderr == "note: INFCTL_CONTEXT=big wins over the file\n"
-    assert config("get-contexts", INFCTL_ENDPOINTS="e:1").stderr == "note: INFCTL_ENDPOINTS=e:1 wins over the file\n"
-    assert config("view").stdout.endswith("\n\n# commands speak to cluster default at 127.0.0.1:1 (context dev)\n")
+    assert config("use-context", "dev", INFCTL_CONTEXT="big").stderr == "note: INFCTL_CONTEXT=big overrides the file\n"
+    assert config("get-contexts", INFCTL_ENDPOINTS="e:1").stderr == "note: INFCTL_ENDPOINTS=e:1 overrides the file\n"
+    assert config("view").stdout.endswith("\n\n# commands use cluster default at 127.0.0.1:1 (context dev)\n")
     told = config("view", INFCTL_ENDPOINTS="e:1", INFCTL_CLUSTER="west").stdout
-    assert told.endswith("# commands speak to cluster west at e:1 (INFCTL_ENDPOINTS)\n")
+    assert told.endswith("# commands use cluster west at e:1 (INFCTL_ENDPOINTS)\n")
     assert json.loads(config("view", "-o", "json").stdout)["effective"] == {
         "endpoints": ["127.0.0.1:1"],
         "cluster": "default",
@@ -100,13 +100,13 @@ def test_no_file_at_all(config: Run, tmp_path: Path) -> None:
     elsewhere = str(tmp_path / "nowhere")
     done = config("get-contexts", XDG_CONFIG_HOME=elsewhere)
     assert (done.returncode, done.stdout) == (0, "")
-    assert done.stderr == f"no contexts in {elsewhere}/infctl/config.toml; infctl dev up makes one\n"
+    assert done.stderr == f"no contexts in {elsewhere}/infctl/config.toml; infctl dev up creates one\n"
     assert config("current-context", XDG_CONFIG_HOME=elsewhere).returncode == 5
-    assert "commands speak to no cluster" in config("view", XDG_CONFIG_HOME=elsewhere).stdout
+    assert "no cluster selected" in config("view", XDG_CONFIG_HOME=elsewhere).stdout
     assert json.loads(config("view", "-o", "json", XDG_CONFIG_HOME=elsewhere).stdout)["effective"] is None
 
 
-def test_a_broken_file_is_said_with_its_place(config: Run, tmp_path: Path) -> None:
+def test_invalid_file_reports_the_key(config: Run, tmp_path: Path) -> None:
     (tmp_path / "c" / "infctl" / "config.toml").write_text('current = "x"\n[contexts.a]\nendpoint = []\n')
     done = config("use-context", "a")
     assert (done.returncode, done.stdout) == (2, "")

@@ -1,4 +1,4 @@
-"""Ctrl-C stops watching what was asked for, and says so, whatever the command is called."""
+"""Ctrl-C stops watching an operation without undoing it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.cli.test_watch import line
 from tests.support.etcd import store_on
 
 
-async def test_a_bump_holds_when_nobody_watches_it(endpoint: str) -> None:
+async def test_bump_stays_in_effect_after_ctrl_c(endpoint: str) -> None:
     keys = Keys("bumped")
     async with store_on(endpoint) as store:
         for key in (K.group_spec("a"), K.group_status("a"), K.group_generation("a"), K.node_lease("n1")):
@@ -28,6 +28,6 @@ async def test_a_bump_holds_when_nobody_watches_it(endpoint: str) -> None:
                     pass
                 process.send_signal(signal.SIGINT)
                 _, err = await process.communicate()
-        assert process.returncode == 130 and b"detached; the bump holds" in err
+        assert process.returncode == 130 and b"detached; the bump stays in effect" in err
         kv = await store.get(keys.group_generation("a"))
         assert kv is not None and decode(Generation, kv.value).generation == 4

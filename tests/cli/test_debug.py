@@ -1,4 +1,4 @@
-"""`infctl debug bundle`: everything that helps, and nothing that clients said or that opens a door."""
+"""`infctl debug bundle` contains diagnostics but no prompts, responses or secrets."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.etcd import store_on
 K = Keys("bundled")
 
 
-def test_a_bundle_has_no_prompt_no_answer_and_no_secret(infctl: Run, endpoint: str, tmp_path: Path) -> None:
+def test_bundle_has_no_prompts_responses_or_secrets(infctl: Run, endpoint: str, tmp_path: Path) -> None:
     spec = GroupSpec(name="a", pool="p", node="n", model_path="/m", max_running=1, max_queued=1,
                      env={"WORD": "hush-1"}, engine_args=["--admin-api-key", "hush-2"])  # fmt: skip
 
@@ -41,9 +41,9 @@ def test_a_bundle_has_no_prompt_no_answer_and_no_secret(infctl: Run, endpoint: s
     assert group["metadata"]["name"] == "a"
 
 
-def test_without_etcd_it_says_what_is_missing(infctl: Run, tmp_path: Path) -> None:
+def test_bundle_without_etcd_lists_missing_data(infctl: Run, tmp_path: Path) -> None:
     file = tmp_path / "out.tar.gz"
     done = infctl("debug", "bundle", "-f", str(file), "--endpoints", "127.0.0.1:1")
     assert done.returncode == 0
-    assert "warning: not in it: everything that is in etcd" in done.stderr
+    assert "warning: missing from the bundle: all etcd data" in done.stderr
     assert infctl("debug", "bundle", "-f", str(tmp_path / "no" / "x")).returncode == 1

@@ -1,4 +1,4 @@
-"""`infctl delete`: by name only, never what serves unless forced, never a pool that has groups."""
+"""`infctl delete` requires the name and refuses serving groups and non-empty pools."""
 
 from __future__ import annotations
 
@@ -35,10 +35,10 @@ def test_a_group_and_then_its_pool_are_deleted(infctl: Run, endpoint: str) -> No
 
     asyncio.run(prepare())
     for words, code, said in (
-        (("pool/p", "--confirm", "p"), 6, "pool/p has group/a"),
-        (("group/a", "--confirm", "a"), 6, "reason: StillServes\n  hint: infctl drain group/a first"),
-        (("group/a", "--force"), 2, "give --confirm group/a"),
-        (("group/a", "--force", "--confirm", "b"), 2, "names something else"),
+        (("pool/p", "--confirm", "p"), 6, "pool/p still has group/a"),
+        (("group/a", "--confirm", "a"), 6, "reason: StillServes\n  hint: run infctl drain group/a first"),
+        (("group/a", "--force"), 2, "pass --confirm group/a"),
+        (("group/a", "--force", "--confirm", "b"), 2, "does not match"),
         (("group/b", "--confirm", "b"), 5, "group/b not found"),
         (("node/n", "--confirm", "n"), 2, "is not an address"),
     ):

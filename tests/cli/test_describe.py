@@ -1,4 +1,4 @@
-"""`infctl describe`: pages are what they were at a fixed moment (golden files), in a pipe, at 80 and at 120 columns."""
+"""`infctl describe`: golden pages at a fixed time, in a pipe and at 80 and 120 columns."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ import pytest
 
 from infctl.adapters.memory_store import MemoryStore
 from infctl.cli.output.page import print_page
-from infctl.client.describe import describe
+from infctl.client.connect import ClusterTarget
+from infctl.client.query.describe import describe
 from infctl.store.codec import encode
 from infctl.view.kinds import Kind
 from tests.cli.conftest import K, cluster
@@ -21,6 +22,7 @@ from tests.support.command import Run
 GOLDEN = Path(__file__).parent / "golden" / "describe"
 # one minute and a bit after everything in the golden cluster, seen from two hours east
 NOW = datetime(2026, 1, 2, 5, 5, 30, tzinfo=timezone(timedelta(hours=2), "EET"))
+PLACE = ClusterTarget(endpoints=(), cluster="golden", origin="a test")
 
 
 @pytest.fixture
@@ -32,7 +34,7 @@ async def store() -> MemoryStore:
 
 
 async def text_of(store: MemoryStore, kind: Kind, names: list[str], now: datetime = NOW) -> str:
-    found = await describe(store, K, {kind: names}, now)
+    found = await describe(store, K, PLACE, {kind: names}, now)
     out = std_io.StringIO()
     with contextlib.redirect_stdout(out):
         for page in found.pages:
@@ -54,15 +56,15 @@ async def test_pages(store: MemoryStore, kind: Kind, width: int, monkeypatch: py
     assert not width or max(map(len, text.splitlines())) <= width
 
 
-async def test_times_are_local_and_say_their_zone(store: MemoryStore) -> None:
+async def test_times_are_local_and_show_their_zone(store: MemoryStore) -> None:
     text = await text_of(store, Kind.GROUP, ["a"])
     assert "Events, oldest first (EET)\n  05:04:05.678  1m24s ago  launch.failed" in text
     utc = await text_of(store, Kind.GROUP, ["a"], datetime(2026, 1, 3, 3, 5, 30, tzinfo=UTC))
     assert "(UTC)\n  2026-01-02 03:04:05  1d0h ago  launch.failed" in utc
 
 
-async def test_what_is_not_there_names_its_neighbour(store: MemoryStore) -> None:
-    found = await describe(store, K, {Kind.GROUP: ["a", "nwe"], Kind.NODE: ["n2", "x"]}, NOW)
+async def test_missing_name_suggests_a_similar_one(store: MemoryStore) -> None:
+    found = await describe(store, K, PLACE, {Kind.GROUP: ["a", "nwe"], Kind.NODE: ["n2", "x"]}, NOW)
     assert [page.address for page in found.pages] == ["group/a", "node/n2"]
     assert found.missing is not None
     assert found.missing.message == "group/nwe not found\nnode/x not found"
@@ -72,13 +74,13 @@ async def test_what_is_not_there_names_its_neighbour(store: MemoryStore) -> None
 @pytest.mark.parametrize(
     ("words", "heads"),
     [
-        (["group/a"], ["group/a  Ready: takes requests"]),
-        (["group", "a"], ["group/a  Ready: takes requests"]),
-        (["groups"], ["group/a  Ready: takes requests", "group/new  Unknown: no daemon has said anything of it"]),
+        (["group/a"], ["group/a  Ready: accepting requests"]),
+        (["group", "a"], ["group/a  Ready: accepting requests"]),
+        (["groups"], ["group/a  Ready: accepting requests", "group/new  Unknown: no daemon has reported its status"]),
         (["node/n2", "pool/p"], ["node/n2  NotResponding", "pool/p  Degraded: 1 of 2 groups ready, 2 needed"]),
-        (["ep", "a"], ["endpoint/a  Ready: takes new requests"]),
-        (["stream/r2"], ["stream/r2  DECODING: tokens are coming"]),
-        (["gw/gw"], ["gateway/gw  Silent: has not written for "]),
+        (["ep", "a"], ["endpoint/a  Ready: accepting new requests"]),
+        (["stream/r2"], ["stream/r2  DECODING: generating tokens"]),
+        (["gw/gw"], ["gateway/gw  Silent: no report for "]),
         (["event/e1"], ["event/e1  launch.failed: rank 1: signal 9"]),
     ],
 )
@@ -92,7 +94,7 @@ def test_the_command(infctl: Run, words: list[str], heads: list[str]) -> None:
     assert done.stdout.count("\nEvents") == done.stdout.count("\nNext\n") == len(heads)
 
 
-def test_a_fault_of_the_command_line_is_2_and_of_the_name_5(infctl: Run) -> None:
+def test_usage_error_exits_2_and_missing_name_5(infctl: Run) -> None:
     assert infctl("describe").returncode == 2
     assert infctl("describe", "grop/a").returncode == 2
     done = infctl("describe", "group/b")
@@ -104,7 +106,7 @@ def test_a_fault_of_the_command_line_is_2_and_of_the_name_5(infctl: Run) -> None
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "no streams in cluster empty (INFCTL_ENDPOINTS)\n")
 
 
-def test_what_others_wrote_cannot_drive_the_terminal(infctl: Run, endpoint: str) -> None:
+def test_control_characters_in_records_are_escaped(infctl: Run, endpoint: str) -> None:
     import asyncio
 
     from infctl.adapters.etcd import EtcdStore

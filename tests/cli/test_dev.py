@@ -1,4 +1,4 @@
-"""`infctl dev`: up, again up, a daemon killed, down; it stops what it started, whatever became of it meanwhile."""
+"""`infctl dev up` and `down`: idempotent, and stopping only their own processes, even after a daemon crash."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def pids(dev: Run) -> dict[str, int]:
     return found
 
 
-def test_a_cluster_that_stays(dev: Run, tmp_path: Path) -> None:
+def test_up_is_idempotent_and_down_cleans_up(dev: Run, tmp_path: Path) -> None:
     assert dev("dev", "status").returncode == 1
     up = dev("dev", "up")
     assert up.returncode == 0, up.stderr
@@ -88,7 +88,7 @@ def test_a_cluster_that_stays(dev: Run, tmp_path: Path) -> None:
     assert dev("get", "groups").returncode == 2  # the context is gone
 
 
-def test_a_pid_of_somebody_else_is_left_alone(dev: Run, tmp_path: Path) -> None:
+def test_down_ignores_a_reused_pid(dev: Run, tmp_path: Path) -> None:
     bystander = subprocess.Popen(["sleep", "60"])
     try:
         folder = tmp_path / "s" / "infctl" / "dev"

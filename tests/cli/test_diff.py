@@ -1,4 +1,4 @@
-"""`infctl diff`: what `apply` would change, as golden files; nothing is written, and the exit code tells."""
+"""`infctl diff`: golden output and exit codes. It writes nothing."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_a_change_is_shown_in_canonical_form_and_nothing_is_written(infctl: Run,
     assert revision(endpoint) == before
 
 
-def test_programs_get_each_field_and_when_it_takes_effect(infctl: Run) -> None:
+def test_json_lists_each_field_and_when_it_takes_effect(infctl: Run) -> None:
     env = start(infctl, "diff2")
     done = infctl("diff", "-f", "-", "-o", "json", stdin=BOTH, **env)
     assert (done.returncode, done.stderr) == (1, "")
@@ -110,7 +110,7 @@ def test_after_applying_there_is_no_difference(infctl: Run, endpoint: str) -> No
     assert (found["from_the_future"], found["restart"]["patience"], found["restart"]["attempts"]) == (1, 2, 9)
 
 
-def test_colour_is_for_terminals_that_want_it(infctl: Run) -> None:
+def test_colour_only_when_enabled(infctl: Run) -> None:
     env = start(infctl, "diff6")
     coloured = infctl("diff", "-f", "-", stdin=NEW_POOL, FORCE_COLOR="1", **env).stdout
     assert "\x1b[31m-  minReady: 1\x1b[0m" in coloured

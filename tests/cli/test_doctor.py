@@ -1,4 +1,4 @@
-"""`infctl doctor` against a real etcd, and against none."""
+"""`infctl doctor` with a real etcd and with an unreachable one."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.cli.test_schemas import shipped
 from tests.support.command import Run
 
 
-def test_a_look_at_a_cluster_names_what_is_wrong_and_what_to_do(infctl: Run) -> None:
+def test_doctor_reports_problems_and_fixes(infctl: Run) -> None:
     done = infctl("doctor", "-o", "json")
     report = json.loads(done.stdout)
     shipped("cluster-report.json").validate(report)
@@ -23,7 +23,7 @@ def test_a_look_at_a_cluster_names_what_is_wrong_and_what_to_do(infctl: Run) -> 
     assert table.stdout.splitlines()[-1].startswith("cluster golden: ")
 
 
-def test_an_etcd_that_is_away_is_exit_code_three(infctl: Run) -> None:
+def test_unreachable_etcd_exits_3(infctl: Run) -> None:
     done = infctl("doctor", "--endpoints", "127.0.0.1:1")
     assert done.returncode == 3
-    assert "127.0.0.1:1 does not answer" in done.stdout
+    assert "127.0.0.1:1 is not responding" in done.stdout

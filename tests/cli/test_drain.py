@@ -1,4 +1,4 @@
-"""Drain, restart and cordon at the command line: what is refused before anything is written, and what is said."""
+"""`drain`, `restart` and `cordon`: validation before any write, and the printed plan."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ import json
 
 import pytest
 
+from infctl.cli.multi_target import run_each
+from infctl.domain.errors import InfctlError, PartialFailure
 from infctl.store.codec import decode, encode
 from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.keys import Keys
@@ -20,9 +22,10 @@ WHERE = {"INFCTL_CLUSTER": "golden"}
 @pytest.mark.parametrize(
     ("words", "code", "said"),
     [
-        (("drain", "group/a"), 2, "give --yes"),
-        (("restart", "group/a"), 2, "give --yes"),
+        (("drain", "group/a"), 2, "pass --yes"),
+        (("restart", "group/a"), 2, "pass --yes"),
         (("drain", "group/nobody", "--yes"), 5, "group/nobody not found"),
+        (("restart", "group/a", "group/nobody", "--yes"), 5, "group/nobody not found"),
         (("drain", "node/nobody", "--yes"), 5, "node/nobody not found"),
         (("undrain", "group/nobody"), 5, "group/nobody not found"),
         (("cordon", "node/nobody"), 5, "node/nobody not found"),
@@ -34,31 +37,29 @@ WHERE = {"INFCTL_CLUSTER": "golden"}
         (("drain", "group/a", "--yes", "--deadline", "0s"), 2, "90s, 15m or 2h"),
     ],
 )
-def test_what_is_wrong_is_refused_before_anything_is_written(
-    infctl: Run, words: tuple[str, ...], code: int, said: str
-) -> None:
+def test_invalid_requests_are_rejected(infctl: Run, words: tuple[str, ...], code: int, said: str) -> None:
     done = infctl(*words, **WHERE)
     assert (done.returncode, done.stdout) == (code, "")
     assert said in done.stderr
 
 
-def test_the_plan_says_what_waits_and_when_what_happens(infctl: Run) -> None:
+def test_plan_shows_deadlines_and_blocking_rules(infctl: Run) -> None:
     done = infctl("drain", "group/a", **WHERE)
     first, times, group, *_ = done.stderr.splitlines()
     assert first == "drain group/a: 1 group, no streams in flight"
-    assert "SIGTERM" in times and "SIGKILL" in times and "15m00s, all told" in times
+    assert "SIGTERM" in times and "SIGKILL" in times and "15m00s in total" in times
     assert group == "  group/a: ready, no streams; waits for MinReady: pool/p needs 2 ready, 0 would be left"
 
 
 def test_a_node_with_a_lost_gpu_stays_cordoned_after_a_check(infctl: Run) -> None:
     for node, said in (("n1", "n1 stays cordoned: gpu/gpu-8a3f9d11-0000-0000-0000-000000000002 is lost (xid-79)"),
-                       ("n2", "n2 stays cordoned: its daemon is not heard")):  # fmt: skip
+                       ("n2", "n2 stays cordoned: its daemon is not responding")):  # fmt: skip
         done = infctl("uncordon", f"node/{node}", "--after-check", **WHERE)
         assert (done.returncode, done.stdout) == (6, "")
         assert said in done.stderr
 
 
-def test_a_cordon_holds_without_a_daemon_and_leaves_its_intent_and_its_event(infctl: Run, endpoint: str) -> None:
+def test_cordon_works_without_a_daemon_and_is_audited(infctl: Run, endpoint: str) -> None:
     keys, where = Keys("cordon1"), {"INFCTL_CLUSTER": "cordon1"}
     status = NodeStatus(node="n1", cpus=1)
 
@@ -81,3 +82,24 @@ def test_a_cordon_holds_without_a_daemon_and_leaves_its_intent_and_its_event(inf
     assert infctl("uncordon", "node/n1", **where).stdout == "node/n1 uncordoned\n"
     assert infctl("uncordon", "node/n1", **where).stdout == "node/n1 was not cordoned\n"
     assert asyncio.run(intents()) == [("cordon", "cordoned", True), ("uncordon", "uncordoned", True)]
+
+
+async def test_an_unreadable_node_spec_is_replaced(infctl: Run, endpoint: str) -> None:
+    keys = Keys("cordon2")
+    async with store_on(endpoint) as store:
+        await store.put(keys.node_status("n1"), encode(NodeStatus(node="n1")))
+        await store.put(keys.node_spec("n1"), b"not json")
+    assert infctl("uncordon", "node/n1", INFCTL_CLUSTER="cordon2").stdout == "node/n1 uncordoned\n"
+
+
+async def test_a_failed_restart_leaves_the_remaining_groups_alone() -> None:
+    tried = []
+
+    async def restart(target: str) -> None:
+        tried.append(target)
+        if target == "group/b":
+            raise InfctlError("group/b: the restart failed")
+
+    with pytest.raises(PartialFailure, match="group/c: not attempted"):
+        await run_each(["group/a", "group/b", "group/c"], restart, stop_on=InfctlError)
+    assert tried == ["group/a", "group/b"]

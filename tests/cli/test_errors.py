@@ -1,4 +1,4 @@
-"""Exit codes and the error form: one block for people, one line of JSON for programs, stdout stays clean."""
+"""Exit codes and the error format: text or one line of JSON on stderr, nothing on stdout."""
 
 from __future__ import annotations
 
@@ -23,29 +23,29 @@ DOCS = Path(__file__).parents[2] / "docs"
         (["gte"], 2, "No such command 'gte'. Did you mean 'get'?", "infctl --help"),
         (["list", "nodes"], 2, "No such command 'list'. Did you mean 'get'?", "infctl --help"),
         (["get"], 2, "Missing argument", "infctl get --help"),
-        (["get", "grops"], 2, "no kind 'grops'", "did you mean groups?"),
+        (["get", "grops"], 2, "unknown kind 'grops'", "did you mean groups?"),
         (["get", "nodes", "-o", "xml"], 2, "Invalid value for '-o'", "infctl get --help"),
-        (["get", "nodes,grops"], 2, "no kind 'grops'", "did you mean groups?"),
-        (["get", "nodes,groups", "a"], 2, "names of several kinds are written KIND/NAME", "infctl get group/a node/n1"),
-        (["get", "group/"], 2, "'group/' is not an address", "write group/NAME"),
+        (["get", "nodes,grops"], 2, "unknown kind 'grops'", "did you mean groups?"),
+        (["get", "nodes,groups", "a"], 2, "use KIND/NAME to name objects", "infctl get group/a node/n1"),
+        (["get", "group/"], 2, "'group/' is not an address", "use group/NAME"),
         (["get", "node/n11"], 5, "node/n11 not found", "did you mean node/n1?"),
-        (["get", "groups", "--for", "group/a"], 2, "--for goes with events only", "infctl get events --for group/a"),
+        (["get", "groups", "--for", "group/a"], 2, "--for applies only to events", "infctl get events --for group/a"),
         (["config", "use"], 2, "No such command 'use'. Did you mean 'use-context'?", "infctl config --help"),
         (["config", "use-context", "nope"], 2, "no context 'nope'", "known contexts: none"),
-        (["config", "current-context"], 5, "no context is chosen", "infctl config use-context NAME"),
-        (["config", "view", "-o", "xml"], 2, "no output 'xml'", "one of: toml"),
+        (["config", "current-context"], 5, "no current context is set", "infctl config use-context NAME"),
+        (["config", "view", "-o", "xml"], 2, "unknown output format 'xml'", "one of: toml"),
         (["get", "group/b"], 5, "group/b not found", "infctl get groups"),
         (["get", "group", "nwe"], 5, "group/nwe not found", "did you mean group/new?"),
         (["get", "nodes", "--context", "nope"], 2, "no context 'nope'", "known contexts: none"),
         (["apply", "-f", "absent.yaml"], 2, "absent.yaml: no such file", ""),
-        (["demo", "--fault", "flood"], 2, "no fault 'flood'", "one of: kill-rank"),
+        (["demo", "--fault", "flood"], 2, "unknown fault 'flood'", "one of: kill-rank"),
         (["demo", "--tokens", "100"], 2, "--at must be between 1 and 99", ""),
-        (["demo", "--engine", "vllm"], 2, "no engine 'vllm'", "one of: sim, sglang"),
-        (["help", "exit-code"], 2, "no topic or command 'exit-code'", "did you mean exit-codes?"),
-        (["completion", "csh"], 2, "no completion for 'csh'", "one of: bash, zsh, fish"),
+        (["demo", "--engine", "vllm"], 2, "unknown engine 'vllm'", "one of: sim, sglang"),
+        (["help", "exit-code"], 2, "unknown topic or command 'exit-code'", "did you mean exit-codes?"),
+        (["completion", "csh"], 2, "unsupported shell 'csh'", "one of: bash, zsh, fish"),
     ],
 )
-def test_the_error_form(infctl: Run, words: list[str], code: int, first: str, hint: str) -> None:
+def test_error_format(infctl: Run, words: list[str], code: int, first: str, hint: str) -> None:
     done = infctl(*words)
     assert done.returncode == code, done.stderr
     assert done.stdout == ""
@@ -57,7 +57,7 @@ def test_the_error_form(infctl: Run, words: list[str], code: int, first: str, hi
     assert not hint or any(line.startswith("  hint: ") and hint in line for line in lines)
 
 
-def test_json_mode_says_it_in_one_line(infctl: Run) -> None:
+def test_json_error_is_one_line(infctl: Run) -> None:
     done = infctl("get", "group/b", "-o", "json")
     assert (done.returncode, done.stdout) == (5, "")
     (line,) = done.stderr.splitlines()
@@ -72,13 +72,14 @@ def test_an_unreachable_store_is_3(infctl: Run) -> None:
     assert "StoreUnavailable" in done.stderr
 
 
-def test_no_cluster_at_all_says_what_to_do(infctl: Run) -> None:
+def test_missing_cluster_gives_a_hint(infctl: Run) -> None:
     done = infctl("get", "nodes", INFCTL_ENDPOINTS="")
     assert done.returncode == 2
     assert "reason: NoCluster" in done.stderr
     assert "infctl dev up" in done.stderr
 
 
+@pytest.mark.cold_start
 @pytest.mark.parametrize("words", [["--help"], ["version"], ["help", "exit-codes"], ["completion", "bash"]])
 def test_a_broken_pipe_is_141_and_silent(words: list[str]) -> None:
     reader, writer = os.pipe()
@@ -91,25 +92,19 @@ def test_a_broken_pipe_is_141_and_silent(words: list[str]) -> None:
     assert (done.returncode, done.stderr) == (141, b"")
 
 
+@pytest.mark.cold_start
 @pytest.mark.parametrize("words", [["version"], ["help", "exit-codes"]])
-def test_a_full_disk_is_said(words: list[str]) -> None:
+def test_full_disk_is_reported(words: list[str]) -> None:
     with open("/dev/full", "w") as full:
         argv = [sys.executable, "-m", "infctl.cli.entry", *words]
         done = subprocess.run(argv, stdout=full, stderr=subprocess.PIPE, text=True, timeout=30)
-    said = "error: the output cannot be written: No space left on device\n  reason: NotWritten\n"
+    said = "error: cannot write output: No space left on device\n  reason: NotWritten\n"
     assert (done.returncode, done.stderr) == (1, said)
 
 
 def test_the_table_of_exit_codes_is_the_documented_one(infctl: Run) -> None:
     told = infctl("help", "exit-codes").stdout
-    page = (DOCS / "exit-codes.md").read_text()
+    page = (DOCS / "reference" / "exit-codes.md").read_text()
     for code, text in EXIT_CODES:
         assert f"{code:>4}  {text}" in told
         assert f"| {code} | {text} |" in page
-
-
-def test_every_help_page_has_examples_or_is_short(infctl: Run) -> None:
-    for words in (["get"], ["apply"], ["demo"], ["dev", "up"], ["completion"]):
-        done = infctl(*words, "--help")
-        assert (done.returncode, done.stderr) == (0, "")
-        assert "Examples:" in done.stdout

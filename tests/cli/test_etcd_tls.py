@@ -1,4 +1,4 @@
-"""The command line against an etcd that asks for certificates: it works, and every wrong file is named."""
+"""The CLI against an etcd that requires client certificates, including errors for bad TLS files."""
 
 from __future__ import annotations
 
@@ -83,9 +83,7 @@ def given(folder: Path, ca: str, cert: str, key: str) -> dict[str, str]:
     return {name: str(folder / word) for name, word in words.items() if word}
 
 
-def test_certificates_of_the_environment_go_with_endpoints_of_a_flag(
-    infctl: Infctl, etcd: str, ours: Authority
-) -> None:
+def test_tls_variables_apply_to_the_endpoints_flag(infctl: Infctl, etcd: str, ours: Authority) -> None:
     files = given(ours.folder, "ca.pem", "client.pem", "client.key")
     done = infctl("get", "pools", "-o", "name", "--endpoints", etcd, **files)
     assert (done.returncode, done.stdout, done.stderr) == (0, "pool/p\n", "")
@@ -93,7 +91,7 @@ def test_certificates_of_the_environment_go_with_endpoints_of_a_flag(
     assert (again.returncode, again.stdout) == (0, "pool/p\n")
 
 
-def test_a_context_has_its_own_relative_to_its_file(infctl: Infctl, etcd: str, ours: Authority, tmp_path: Path) -> None:
+def test_context_tls_paths_are_relative_to_its_file(infctl: Infctl, etcd: str, ours: Authority, tmp_path: Path) -> None:
     folder = tmp_path / "c" / "infctl"
     folder.mkdir(parents=True)
     for name in ("ca.pem", "client.pem", "client.key"):
@@ -120,9 +118,7 @@ def test_a_tab_press_gets_names_over_tls(infctl: Infctl, etcd: str, ours: Author
     assert done.stdout == "['p'] ['p']\n", done.stderr
 
 
-def test_the_doctor_sees_certificates_that_end_soon_ours_and_the_servers(
-    infctl: Infctl, etcd: str, ours: Authority
-) -> None:
+def test_doctor_reports_expiring_client_and_server_certificates(infctl: Infctl, etcd: str, ours: Authority) -> None:
     """Those of these tests live for two days."""
     done = infctl(
         "doctor", "--endpoints", etcd, "-o", "json", **given(ours.folder, "ca.pem", "client.pem", "client.key")
@@ -136,13 +132,13 @@ def test_the_doctor_sees_certificates_that_end_soon_ours_and_the_servers(
 @pytest.mark.parametrize(
     ("ca", "cert", "key", "reason", "message", "hint"),
     [
-        ("ca.pem", "old.pem", "old.key", "StoreCertificateExpired", "old.pem expired at 2020-01-02", "in date"),
-        ("foreign/ca.pem", "client.pem", "client.key", "StoreUnknownCa", "signed by a CA that we do not trust", "CA"),
-        ("ca.pem", "foreign/client.pem", "foreign/client.key", "StoreClientCertificateRefused", "refuses", "CA"),
-        ("ca.pem", "", "", "StoreClientCertificateRefused", "we have no client certificate", "--trusted-ca-file"),
+        ("ca.pem", "old.pem", "old.key", "StoreCertificateExpired", "old.pem expired at 2020-01-02", "be valid"),
+        ("foreign/ca.pem", "client.pem", "client.key", "StoreUnknownCa", "signed by an untrusted CA", "CA"),
+        ("ca.pem", "foreign/client.pem", "foreign/client.key", "StoreClientCertificateRefused", "rejects", "CA"),
+        ("ca.pem", "", "", "StoreClientCertificateRefused", "no client certificate is configured", "--trusted-ca-file"),
     ],
 )
-def test_what_etcd_refuses_is_named_as_such(
+def test_tls_failures_have_specific_reasons(
     infctl: Infctl, etcd: str, ours: Authority, ca: str, cert: str, key: str, reason: str, message: str, hint: str
 ) -> None:
     done = infctl("get", "pools", "--endpoints", etcd, **given(ours.folder, ca, cert, key))
@@ -155,15 +151,15 @@ def test_what_etcd_refuses_is_named_as_such(
     ("ca", "cert", "key", "message"),
     [
         ("nowhere.pem", "client.pem", "client.key", "nowhere.pem: No such file or directory"),
-        ("text.pem", "client.pem", "client.key", "text.pem holds no PEM certificates"),
+        ("text.pem", "client.pem", "client.key", "text.pem contains no PEM certificates"),
         ("ca.pem", "client.pem", "", "a certificate needs its key: key is missing"),
         ("ca.pem", "", "client.key", "a key needs its certificate: cert is missing"),
         ("ca.pem", "client.pem", "other.key", "client.pem cannot be used with"),
-        ("ca.pem", "client.pem", "locked.key", "without a password (it has a password)"),
+        ("ca.pem", "client.pem", "locked.key", "no password (it has a password)"),
         ("ca.pem", "text.pem", "client.key", "text.pem cannot be used with"),
     ],
 )
-def test_files_that_cannot_work_are_a_matter_of_configuration(
+def test_invalid_tls_files_are_configuration_errors(
     infctl: Infctl, etcd: str, ours: Authority, ca: str, cert: str, key: str, message: str
 ) -> None:
     done = infctl("get", "pools", "--endpoints", etcd, **given(ours.folder, ca, cert, key))

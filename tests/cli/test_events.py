@@ -1,4 +1,4 @@
-"""`infctl events`: what happened, to whom, by which fault; and who did what, with what became of it."""
+"""`infctl events`: filters and the audit log."""
 
 from __future__ import annotations
 
@@ -46,13 +46,13 @@ def deeds(endpoint: str) -> str:
     return K.cluster
 
 
-def test_who_did_what_is_told_once_with_its_outcome(infctl: Run, deeds: str) -> None:
+def test_audit_log_lists_each_action_once_with_its_outcome(infctl: Run, deeds: str) -> None:
     done = infctl("events", "--audit", "--no-headers", INFCTL_CLUSTER=deeds)
     rows = [re.split(r" {2,}", line)[1:] for line in done.stdout.splitlines()]
     assert (done.returncode, done.stderr) == (0, "")
     assert rows == [
         ["amy@ops", "drain", "node/n1", "done", "fan: 2 moved"],
-        ["amy@ops", "drain", "group/a", "under way", "fan: 2 moved"],
+        ["amy@ops", "drain", "group/a", "in progress", "fan: 2 moved"],
         ["amy@ops", "cordon", "node/n2", "done", "fan: 2 moved"],
         ["bob@ops", "spec.created", "group/b", "done", "m"],
     ]

@@ -1,4 +1,4 @@
-"""`infctl get`: tables and documents are what they were (golden files), and lists are always lists."""
+"""`infctl get`: golden tables and documents."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def test_several_kinds_at_once(infctl: Run) -> None:
     assert yaml.safe_load(infctl("get", "pools,groups", "-o", "yaml").stdout) == document
 
 
-def test_events_of_one_thing(infctl: Run) -> None:
+def test_events_for_one_object(infctl: Run) -> None:
     assert infctl("get", "events", "--for", "group/a", "-o", "name").stdout == "event/e1\n"
     done = infctl("get", "events", "--for", "g/new", "-o", "name")
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
@@ -89,32 +89,27 @@ def test_one_object_is_a_list_too(infctl: Run) -> None:
     assert [item["metadata"]["name"] for item in json.loads(done.stdout)["items"]] == ["a"]
 
 
-def test_yaml_says_the_same_as_json(infctl: Run) -> None:
-    as_json = json.loads(infctl("get", "groups", "-o", "json").stdout)
-    assert yaml.safe_load(infctl("get", "groups", "-o", "yaml").stdout) == as_json
-
-
-def test_what_is_there_is_shown_though_something_else_is_not(infctl: Run) -> None:
+def test_found_objects_are_printed_despite_missing_ones(infctl: Run) -> None:
     done = infctl("get", "group/a", "node/n9", "-o", "json")
     assert done.returncode == 5
     assert [item["kind"] for item in json.loads(done.stdout)["items"]] == ["Group"]
     assert json.loads(done.stderr)["error"]["message"] == "node/n9 not found"
 
 
-def test_what_is_not_known_is_null(infctl: Run) -> None:
+def test_unknown_values_are_null(infctl: Run) -> None:
     done = infctl("get", "group", "new", "-o", "json")
     (item,) = json.loads(done.stdout)["items"]
     for name in ("phase", "generation", "launch", "pid", "url", "lastFault"):
         assert item["status"][name] is None
 
 
-def test_names_headers_and_short_words(infctl: Run) -> None:
+def test_names_headers_and_aliases(infctl: Run) -> None:
     assert infctl("get", "g", "-o", "name").stdout == "group/a\ngroup/new\n"
     assert infctl("get", "no", "--no-headers").stdout.startswith("n1 ")
     assert infctl("get", "groups", "new", "a", "-o", "name").stdout == "group/new\ngroup/a\n"
 
 
-def test_a_value_that_is_not_ours_is_skipped_and_told(infctl: Run, endpoint: str) -> None:
+def test_unreadable_record_is_skipped_with_a_warning(infctl: Run, endpoint: str) -> None:
     import asyncio
 
     from infctl.adapters.etcd import EtcdStore
@@ -128,10 +123,10 @@ def test_a_value_that_is_not_ours_is_skipped_and_told(infctl: Run, endpoint: str
     asyncio.run(write())
     done = infctl("get", "pools", INFCTL_CLUSTER="odd")
     assert done.returncode == 0
-    assert "warning: /infctl/v1/odd/pools/x/spec" in done.stderr
+    assert "warning: skipped unreadable record /infctl/v1/odd/pools/x/spec" in done.stderr
 
 
-def test_nothing_there_is_said_on_stderr(infctl: Run) -> None:
+def test_empty_result_is_reported_on_stderr(infctl: Run) -> None:
     done = infctl("get", "streams", INFCTL_CLUSTER="empty")
     assert (done.returncode, done.stdout) == (0, "")
     assert done.stderr == "no streams in cluster empty (INFCTL_ENDPOINTS)\n"

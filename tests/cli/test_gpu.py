@@ -1,4 +1,4 @@
-"""`infctl gpu` against a real etcd: which GPU a word means, the page with and without a daemon, timeline and clear."""
+"""`infctl gpu` against a real etcd: GPU lookup, `show` with and without a daemon, `events` and `clear`."""
 
 from __future__ import annotations
 
@@ -11,16 +11,15 @@ import pytest
 from aiohttp import web
 
 from infctl.adapters.etcd import EtcdStore
-from infctl.cli.commands.gpu import command
 from infctl.domain.errors import NotFound, UsageError
 from infctl.store.codec import Record, decode, encode
 from infctl.store.gpu_records import GpuRecord
 from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.keys import Keys
 from infctl.store.records import EventRecord, NodeLease, NodeStatus
-from infctl.view.gpu_live import clock_words
-from infctl.view.gpus import find_gpu
-from infctl.view.snapshot import Snapshot
+from infctl.view.gpu.sample import clock_words
+from infctl.view.state.gpus import find_gpu
+from infctl.view.state.snapshot import Snapshot
 from tests.cli.conftest import AT, UUIDS, gpus
 from tests.support.command import Run
 
@@ -85,7 +84,7 @@ def test_the_timeline_goes_from_the_gpu_to_the_streams(infctl: Run, endpoint: st
     assert [item["metadata"]["name"] for item in document["items"]] == ["e2", "e3", "e4", "e5"]
     done = infctl("gpu", "events", "n1/1", "--fault", "n1-f99", **env)
     assert (done.returncode, done.stdout) == (0, "")
-    assert "no events of gpu/" in done.stderr
+    assert "no events for gpu/" in done.stderr
 
 
 def snapshot() -> Snapshot:
@@ -118,33 +117,35 @@ def snapshot() -> Snapshot:
         ("n2-pci-00000000-18-00", ("n2", 0)),
     ],
 )
-def test_what_a_word_means(word: str, at: tuple[str, int]) -> None:
+def test_gpu_lookup(word: str, at: tuple[str, int]) -> None:
     found = find_gpu(snapshot(), word)
     assert (found.node, found.record.index) == at
 
 
 @pytest.mark.parametrize("word", ["gpu-8a3f", "18:00", "gpu"])
-def test_a_word_that_means_several_names_them(word: str) -> None:
-    with pytest.raises(UsageError, match=r"may mean [23] GPUs") as caught:
+def test_ambiguous_gpu_lists_the_matches(word: str) -> None:
+    with pytest.raises(UsageError, match=r"matches [23] GPUs") as caught:
         find_gpu(snapshot(), word)
     assert "(n1/0)" in caught.value.message
 
 
 @pytest.mark.parametrize("word", ["", "gpu-", "gpu/", "n1/9", "n9/0", "n1/", "99:99", "x" * 300, "n1/00000000000000"])
-def test_a_word_that_means_none_is_not_found(word: str) -> None:
+def test_unknown_gpu_is_not_found(word: str) -> None:
     with pytest.raises(NotFound, match="no GPU"):
         find_gpu(snapshot(), word)
 
 
-def test_a_node_that_is_not_heard_vouches_for_nothing(infctl: Run, endpoint: str) -> None:
+def test_gpus_of_an_unresponsive_node_are_unknown(infctl: Run, endpoint: str) -> None:
     env = {"INFCTL_CLUSTER": written(endpoint, "gpu2").cluster}
     items = json.loads(infctl("get", "gpus", "-o", "json", **env).stdout)["items"]
     assert [(i["status"]["state"], i["status"]["reason"]) for i in items] == [("unknown", "LeaseGone")] * 2
     assert len(items[1]["status"]["findings"]) == 2
     done = infctl("gpu", "show", "n1/1", **env)
     assert done.returncode == 0
-    assert done.stdout.startswith(f"gpu/{NAMES[1]}  unknown: the daemon of node/n1 is not heard; it was lost when")
-    assert done.stderr == "note: no sample: the daemon of node/n1 is not heard\n"
+    assert done.stdout.startswith(
+        f"gpu/{NAMES[1]}  unknown: the daemon on node/n1 is not responding; last reported state: lost"
+    )
+    assert done.stderr == "note: no sample: the daemon on node/n1 is not responding\n"
 
 
 def test_ls_is_get_gpus(infctl: Run) -> None:
@@ -221,15 +222,15 @@ async def test_show_has_the_sample_of_the_daemon(infctl: Run, endpoint: str) -> 
         "Memory 3.0GiB of 141GiB",
         "Temperature 61 °C",
         "Power 312 W of 700 W",
-        "Clocks held by hardware slowdown, 0x4000",
-        "Driver says gpu-reset",
+        "Throttled by hardware slowdown, 0x4000",
+        "Driver action gpu-reset",
         "ECC 0 corrected, 2 uncorrected since the driver was loaded",
         "Remapped rows 9 for uncorrected errors, FAILED",
         "NVLink 17 of 18 links up",
         "PCIe x8 of x16",
-        "Not answered fabric_state (UNKNOWN)",
+        "Failed queries fabric_state (UNKNOWN)",
         "71 1.0GiB group/a, rank 1, launch a-abcdefgh",
-        "5 - not ours",
+        "5 - not managed by infctl",
     ):
         assert line in lines
     assert not any(line.startswith(("MIG", "Fabric")) for line in lines)
@@ -238,17 +239,15 @@ async def test_show_has_the_sample_of_the_daemon(infctl: Run, endpoint: str) -> 
 @pytest.mark.parametrize(
     ("body", "status", "note"),
     [
-        ([1], 200, "answers something else"),
-        ({"gpus": [{"index": "x"}]}, 200, "answers something else"),
+        ([1], 200, "invalid response"),
+        ({"gpus": [{"index": "x"}]}, 200, "invalid response"),
         ({"gpus": []}, 200, "has no sample of gpu/"),
         ({"error": {"message": "no route"}}, 404, "no route"),
-        ({"error": {"message": "no"}}, 401, "refuses us: no"),
+        ({"error": {"message": "no"}}, 401, "denied access: no"),
     ],
     ids=["no-object", "other-types", "no-gpu", "old-daemon", "no-token"],
 )
-async def test_a_daemon_that_does_not_tell_is_a_note(
-    infctl: Run, endpoint: str, body: Any, status: int, note: str
-) -> None:
+async def test_daemon_error_is_only_a_note(infctl: Run, endpoint: str, body: Any, status: int, note: str) -> None:
     code, out, err = await shown(endpoint, infctl, "gpu4", body, status)
     assert code == 0
     assert out.startswith(f"gpu/{NAMES[1]}  lost")
@@ -256,7 +255,7 @@ async def test_a_daemon_that_does_not_tell_is_a_note(
     assert note in err
 
 
-def test_clear_writes_what_is_wanted_and_says_what_became_of_it(infctl: Run, endpoint: str) -> None:
+def test_clear_writes_an_intent_and_prints_its_outcome(infctl: Run, endpoint: str) -> None:
     lease = NodeLease(node="n1", boot_id="b", incarnation="i", address="127.0.0.1:1")
     keys = written(endpoint, "gpu5", node_lease=lease)
     seen: list[Intent] = []
@@ -283,7 +282,7 @@ def test_clear_writes_what_is_wanted_and_says_what_became_of_it(infctl: Run, end
     assert (intent.reason, bool(intent.actor), intent.not_after_ms > 0) == ("card reseated", True, True)
 
 
-def test_clear_refuses_what_cannot_be_meant(infctl: Run, endpoint: str) -> None:
+def test_clear_rejects_invalid_requests(infctl: Run, endpoint: str) -> None:
     env = {"INFCTL_CLUSTER": written(endpoint, "gpu6").cluster}
     done = infctl("gpu", "clear", "n1/1", "--finding", "n1-f1", "-m", "x", **env)
     assert (done.returncode, done.stdout) == (5, "")
@@ -294,12 +293,11 @@ def test_clear_refuses_what_cannot_be_meant(infctl: Run, endpoint: str) -> None:
     assert infctl("gpu", "clear", "n1/1", "-m", " ", **env).returncode == 2
     assert infctl("gpu", "clear", "gpu-8a3f", "-m", "x", **env).returncode == 2
     done = infctl("gpu", "clear", "n1/1", "-m", "x", "--no-wait", **env)
-    assert done.stdout.startswith(f"gpu/{NAMES[1]} to be cleared (intent ")
-    assert "the daemon of node/n1 is not heard" in done.stderr
+    assert done.stdout.startswith(f"gpu/{NAMES[1]} clear requested (intent ")
+    assert "the daemon on node/n1 is not responding" in done.stderr
 
 
-def test_bits_that_nobody_knows_stay_numbers() -> None:
+def test_unknown_throttle_bits_are_shown_in_hex() -> None:
     assert clock_words(0) == "nothing"
     assert clock_words(0x1 | 0x80) == "idle, power brake"
     assert clock_words(0x10000) == "0x10000"
-    assert command().name == "gpu"

@@ -1,4 +1,4 @@
-"""Help: what is shipped ready-made is what the command tree says, and asking for it loads nothing that takes long."""
+"""The pre-rendered help matches the command tree, and printing it imports nothing slow."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from typer._click import Context
 
 from infctl.cli import complete, pages
 from infctl.cli.app import build
-from infctl.cli.tree import Tree
-from infctl.cli.vocabulary import text_of, vocabulary
+from infctl.cli.completion_data import text_of, vocabulary
+from infctl.cli.tree import LazyGroup
 from tests.support.command import Run
 
 FOLDER = Path(pages.__file__).parent / "help"
@@ -26,7 +26,7 @@ def commands(tree: Any, above: Context | None = None) -> Iterator[tuple[list[str
     context = Context(tree, parent=above, info_name=tree.name, terminal_width=pages.WIDTH, **tree.context_settings)
     words = context.command_path.split()[1:]
     yield words, tree, context
-    if isinstance(tree, Tree):
+    if isinstance(tree, LazyGroup):
         for word in tree.list_commands(context):
             yield from commands(tree.get_command(context, word), context)
 
@@ -36,7 +36,7 @@ def every() -> list[tuple[list[str], Any, Context]]:
 
 
 @pytest.mark.parametrize(("words", "command", "context"), every(), ids=lambda x: ".".join(x) if type(x) is list else "")
-def test_each_page_is_what_the_tree_says(words: list[str], command: Any, context: Context) -> None:
+def test_each_help_page_is_current(words: list[str], command: Any, context: Context) -> None:
     """After a change of a command or an option, INFCTL_UPDATE_GOLDEN=1 writes its page anew."""
     text = command.get_help(context) + "\n"
     path = Path(pages.file_of(words))
@@ -47,12 +47,12 @@ def test_each_page_is_what_the_tree_says(words: list[str], command: Any, context
     assert max(map(len, text.splitlines())) <= 100
 
 
-def test_there_is_no_page_of_a_command_that_is_gone() -> None:
+def test_no_page_of_a_removed_command() -> None:
     have = {p.name for p in FOLDER.iterdir()} - {Path(complete.WORDS).name}
     assert have == {Path(pages.file_of(words)).name for words, _, _ in every()}
 
 
-def test_the_words_of_completion_are_those_of_the_tree() -> None:
+def test_completion_words_are_current() -> None:
     """INFCTL_UPDATE_GOLDEN=1 writes them anew."""
     text = text_of(vocabulary(build()))
     if os.environ.get("INFCTL_UPDATE_GOLDEN"):
@@ -61,7 +61,7 @@ def test_the_words_of_completion_are_those_of_the_tree() -> None:
 
 
 def test_the_manual_holds_every_page() -> None:
-    path = Path(__file__).parents[2] / "docs" / "cli.md"
+    path = Path(__file__).parents[2] / "docs" / "reference" / "cli.md"
     head, mark, _ = path.read_text().partition("INFCTL_UPDATE_GOLDEN=1. -->\n")
     sections = [
         f"\n## `{' '.join(['infctl', *words])}`\n\n```\n{Path(pages.file_of(words)).read_text()}```\n"
@@ -85,8 +85,8 @@ def test_the_man_page_holds_every_command(infctl: Run) -> None:
     assert heads == {" ".join(["infctl", *words]) for words, _, _ in every() if words}
 
 
-def test_groups_show_their_page_without_a_word(infctl: Run) -> None:
-    assert {" ".join(words) for words, command, _ in every() if isinstance(command, Tree)} == set(pages.GROUPS)
+def test_groups_print_their_page_without_arguments(infctl: Run) -> None:
+    assert {" ".join(words) for words, command, _ in every() if isinstance(command, LazyGroup)} == set(pages.GROUPS)
     for group in pages.GROUPS:
         bare, asked = infctl(*group.split()), infctl(*group.split(), "--help")
         assert (bare.returncode, bare.stderr) == (0, "")
@@ -98,7 +98,7 @@ def test_only_help_is_answered_with_a_page() -> None:
         assert pages.page(argv) is None
 
 
-def test_the_tree_answers_where_a_page_does_not_fit(infctl: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_narrow_terminal_falls_back_to_the_command_tree(infctl: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("infctl.cli.io.width", lambda default=0: 60)
     assert pages.page(["--help"]) is None
     done = infctl("get", "-o", "json", "--help")

@@ -1,4 +1,4 @@
-"""`infctl incident` against the real read API of daemons: what there is, where it is missing, and the bundle itself."""
+"""`infctl incident` against the node daemon's real read-only API."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 from infctl.adapters.etcd import EtcdStore
-from infctl.domain.gpu import FaultClass
-from infctl.domain.gpu_finding import Finding, Source
+from infctl.domain.gpu.findings.model import Finding, Source
+from infctl.domain.gpu.types import FaultClass
 from infctl.store.codec import encode
 from infctl.store.gpu_records import GpuRecord
 from infctl.store.keys import Keys
@@ -100,7 +100,7 @@ async def test_incidents_are_listed_newest_first(incident: Command) -> None:
     assert document["items"][1]["status"]["firstAt"] == "2001-09-09T01:46:40.000Z"
 
 
-async def test_show_says_what_it_is_about(incident: Command) -> None:
+async def test_show_prints_the_summary(incident: Command) -> None:
     code, out, err = await incident("show", "n1-f7")
     assert (code, err) == (0, "")
     text = out.decode()
@@ -114,7 +114,7 @@ async def test_show_says_what_it_is_about(incident: Command) -> None:
 
 
 @pytest.mark.parametrize("id_", ["n1-f7", "n1:f8"])
-async def test_the_bundle_comes_as_it_lies_there(incident: Command, id_: str) -> None:
+async def test_export_is_byte_identical(incident: Command, id_: str) -> None:
     there = (incident.folder / "incidents" / f"{id_}.tar.gz").read_bytes()
     code, out, err = await incident("export", id_)
     assert (code, err) == (0, "")
@@ -131,7 +131,7 @@ async def test_the_bundle_comes_as_it_lies_there(incident: Command, id_: str) ->
     assert gzip.decompress(out)
 
 
-async def test_what_cannot_be_written_leaves_nothing_behind(incident: Command) -> None:
+async def test_failed_export_leaves_no_file(incident: Command) -> None:
     code, _, err = await incident("export", "n1-f7", "-f", "no/such/x.tar.gz")
     assert code == 1
     assert "no/such/x.tar.gz: No such file" in err
@@ -140,19 +140,19 @@ async def test_what_cannot_be_written_leaves_nothing_behind(incident: Command) -
     assert sorted(incident.folder.iterdir()) == before
 
 
-async def test_a_daemon_that_is_away_is_named_and_the_others_are_shown(incident: Command, endpoint: str) -> None:
+async def test_unreachable_daemon_is_a_partial_failure(incident: Command, endpoint: str) -> None:
     await leased(endpoint, incident.env["INFCTL_CLUSTER"], n2="127.0.0.1:1", n3="")
     code, out, err = await incident("ls", "--no-headers")
     assert code == 7
     assert [line.split()[0] for line in out.decode().splitlines()] == ["n1:f8", "n1-f7"]
     assert "node/n2" in err
-    assert "node/n3 has no read API" in err
+    assert "node/n3 is not serving its read API" in err
     assert (await incident("ls", "--node", "n1"))[0] == 0
     assert (await incident("export", "n1-f7", "-f", "x"))[0] == 0
     assert (await incident("ls", "--node", "n9"))[0] == 5
 
 
-async def test_a_faults_file_has_the_bundle_of_the_gpu_behind_it(incident: Command, endpoint: str) -> None:
+async def test_fault_bundle_includes_the_gpu_incident(incident: Command, endpoint: str) -> None:
     store, keys = EtcdStore([endpoint]), Keys(incident.env["INFCTL_CLUSTER"])
     try:
         notice = FaultNotice(
@@ -165,14 +165,14 @@ async def test_a_faults_file_has_the_bundle_of_the_gpu_behind_it(incident: Comma
         await store.close()
     code, out, err = await incident("export", "fault/f1")
     assert (code, out.decode().split()[0]) == (0, "fault-f1.tar.gz")
-    assert "not in it: the output of a-abcdefgh" in err
+    assert "missing from the bundle: log of a-abcdefgh" in err
     with tarfile.open(incident.folder / "fault-f1.tar.gz") as tar:
         inner = tar.extractfile("fault-f1/incident-n1-f7.tar.gz")
         assert inner is not None
         assert inner.read() == (incident.folder / "incidents" / "n1-f7.tar.gz").read_bytes()
 
 
-async def test_an_id_that_two_nodes_have_wants_a_node(incident: Command, endpoint: str, tmp_path: Path) -> None:
+async def test_ambiguous_id_requires_a_node(incident: Command, endpoint: str, tmp_path: Path) -> None:
     (tmp_path / "b").mkdir()
     async with serving(tmp_path / "b") as other:
         other.facts.node = "n2"
@@ -187,10 +187,10 @@ async def test_an_id_that_two_nodes_have_wants_a_node(incident: Command, endpoin
         assert (code, out.decode().splitlines()[0]) == (0, "incident/n1-f7  driver-silent")
 
 
-async def test_the_routes_want_the_token_and_lead_nowhere_else(daemon: Daemon) -> None:
+async def test_routes_require_the_token_and_reject_other_paths(daemon: Daemon) -> None:
     for path in ("", "/n1-f7", "/n1-f7/bundle"):
         assert (await ask(f"{daemon.url}/v1/incidents{path}"))[0] == 401
-        assert (await ask(f"{daemon.url}/v1/incidents{path}", TOKEN))[0] == 200 if path != "/n1-f7/bundle" else True
+    assert (await ask(f"{daemon.url}/v1/incidents", TOKEN))[0] == 200
     told: dict[str, Any] = (await ask(f"{daemon.url}/v1/incidents/n1-f7", TOKEN))[1]
     assert (told["id"], told["node"], told["finding"]["class"]) == ("n1-f7", "n1", "reboot")
     for odd in ("x", "..%2f..%2ftoken", "%2e%2e", "a%00b", "..%2ftoken%00", "n1-f7%0a"):

@@ -1,4 +1,4 @@
-"""`infctl logs` against the real API of a daemon and a real etcd: golden files of what is said, and where."""
+"""`infctl logs` against the node daemon's real API and a real etcd: golden stdout and stderr."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from infctl.ports.store import Delete
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from infctl.store.records import Generation, GroupSpec, LaunchRecord, NodeLease
-from infctl_daemon.proc.ended import Ended, write
+from infctl_daemon.proc.exit_records import ExitRecord, write
 from tests.support.net import free_ports
 from tests.support.readapi import KEY, LAUNCH, OLD, Daemon, serving
 
@@ -31,9 +31,9 @@ OLDER = "a-cdefgh23"
 async def daemon(tmp_path: Path) -> AsyncIterator[Daemon]:
     """One launch that runs, one that a rank's death ended, one that could not be started."""
     async with serving(tmp_path) as made:
-        write(tmp_path, Ended(group="a", launch=OLDER, generation=2, reason="spawn-failed", ended_at=AT,
+        write(tmp_path, ExitRecord(group="a", launch=OLDER, generation=2, reason="spawn-failed", ended_at=AT,
                             message="model path /m does not exist"))  # fmt: skip
-        write(tmp_path, Ended(group="a", launch=OLD, generation=3, reason="process-exited",
+        write(tmp_path, ExitRecord(group="a", launch=OLD, generation=3, reason="process-exited",
                             process="sim::scheduler_TP1",
                             message="sim::scheduler_TP1 (pid 4321) ended: signal 9", signal=9,
                             ended_at="2026-01-02T04:04:05.678Z"))  # fmt: skip
@@ -106,7 +106,7 @@ async def logs(endpoint: str, tmp_path: Path) -> AsyncIterator[Logs]:
         ("unknown-group", ["group/b"]),
     ],
 )
-async def test_what_is_said(logs: Logs, daemon: Daemon, name: str, words: list[str]) -> None:
+async def test_output(logs: Logs, daemon: Daemon, name: str, words: list[str]) -> None:
     await logs.written(daemon.url)
     await logs.golden(name, *words)
 
@@ -115,20 +115,18 @@ async def test_what_is_said(logs: Logs, daemon: Daemon, name: str, words: list[s
     ("words", "said"),
     [
         (["a"], "hint: infctl logs group/a"),
-        (["node/n1"], "node/n1 has no engine output"),
-        (["group/a", "--previous", "--launch", OLD], "--previous and --launch name two launches"),
-        (["group/a", "--host", "N 1"], "host 'N 1' is not a legal name"),
+        (["node/n1"], "node/n1 has no engine log"),
+        (["group/a", "--previous", "--launch", OLD], "--previous cannot be combined with --launch"),
+        (["group/a", "--host", "N 1"], "host 'N 1' is not a valid name"),
         (["group/a", "-n", "10001"], "10001 is not in the range 0<=x<=10000"),
     ],
 )
-def test_what_names_no_launch_is_a_fault_of_the_command_line(
-    words: list[str], said: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_invalid_arguments_are_usage_errors(words: list[str], said: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["logs", *words]) == 2
     assert said in capsys.readouterr().err
 
 
-async def test_where_the_daemon_cannot_be_asked_it_is_said_where_the_output_lies(logs: Logs, daemon: Daemon) -> None:
+async def test_unreachable_daemon_error_gives_the_log_location(logs: Logs, daemon: Daemon) -> None:
     await logs.written(None)
     await logs.golden("node-away", "group/a")
     await logs.written("")
@@ -138,7 +136,7 @@ async def test_where_the_daemon_cannot_be_asked_it_is_said_where_the_output_lies
     await logs.golden("unreachable", "group/a", hide=str(port))
 
 
-async def test_the_daemon_of_another_node_at_that_address_is_not_believed(logs: Logs, daemon: Daemon) -> None:
+async def test_daemon_of_another_node_is_rejected(logs: Logs, daemon: Daemon) -> None:
     daemon.facts.node = "n2"
     await logs.written(daemon.url)
     await logs.golden("other-node", "group/a", hide=str(daemon.port))
@@ -168,10 +166,10 @@ async def test_a_token_comes_from_the_environment_or_the_context(logs: Logs, tmp
         assert code == 2 and "can be read by others" in err
         wrong.chmod(0o600)
         code, _, err = await logs("group/a", INFCTL_READ_TOKEN_FILE=str(wrong))
-        assert code == 77 and "the token is another one" in err
+        assert code == 77 and "invalid token" in err
 
 
-async def test_following_ends_with_the_launch_and_says_how(logs: Logs, daemon: Daemon) -> None:
+async def test_follow_ends_with_the_launch_and_prints_its_exit(logs: Logs, daemon: Daemon) -> None:
     await logs.written(daemon.url)
     process = await logs.start("group/a", "-f", "-n", "1")
     assert process.stdout is not None
@@ -180,7 +178,7 @@ async def test_following_ends_with_the_launch_and_says_how(logs: Logs, daemon: D
         out.write("last words\n")
     write(
         daemon.folder,
-        Ended(group="a", launch=LAUNCH, generation=4, reason="process-exited", process="main", exit_code=1,
+        ExitRecord(group="a", launch=LAUNCH, generation=4, reason="process-exited", process="main", exit_code=1,
               ended_at="2026-01-02T05:04:05.678Z"),
     )  # fmt: skip
     daemon.loop.end()

@@ -1,4 +1,4 @@
-"""A context with a user and a password, for etcds that know nobody by a certificate."""
+"""A context that authenticates to etcd with a user name and password."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.etcd import BINARIES, ETCDCTL
 
 
 @pytest.mark.skipif(ETCDCTL is None, reason="no etcdctl on this machine")
-async def test_a_password_opens_and_a_forgotten_token_is_replaced(tmp_path: Path) -> None:
+async def test_password_login_renews_an_invalid_token(tmp_path: Path) -> None:
     folder = tmp_path / "config" / "infctl"
     folder.mkdir(parents=True)
     password = folder / "secret"

@@ -1,4 +1,4 @@
-"""`infctl policy`: the document that is in force, and a change of it that is shown, agreed to, and lost to nobody."""
+"""`infctl policy`: showing, editing and confirming changes, and concurrent edits."""
 
 from __future__ import annotations
 
@@ -51,10 +51,10 @@ def edit(endpoint: str, tmp_path: Path) -> Edit:
     return start
 
 
-def test_what_is_shown_can_be_applied_again(infctl: Run, endpoint: str) -> None:
+def test_get_output_can_be_applied(infctl: Run, endpoint: str) -> None:
     where = {"INFCTL_CLUSTER": "policy1"}
     fresh = infctl("policy", "get", **where)
-    assert (fresh.returncode, fresh.stderr) == (0, "nobody has set a policy: these are the defaults\n")
+    assert (fresh.returncode, fresh.stderr) == (0, "no policy is set; showing the defaults\n")
     put(endpoint, "policy1", Policy(xids=[RULE], gpu_reset=GpuResetPolicy(enabled=True)))
     shown = infctl("policy", "get", **where)
     assert (shown.returncode, shown.stderr) == (0, "")
@@ -63,11 +63,11 @@ def test_what_is_shown_can_be_applied_again(infctl: Run, endpoint: str) -> None:
     assert infctl("policy", "edit", **where).returncode == 2  # no terminal
 
 
-def test_a_change_is_shown_agreed_to_and_recorded(infctl: Run, edit: Edit, tmp_path: Path) -> None:
+def test_edit_shows_a_diff_prompts_and_is_audited(infctl: Run, edit: Edit, tmp_path: Path) -> None:
     where = {"INFCTL_CLUSTER": "policy2"}
     # an interrupt in the editor, as C-g of emacs is one, ends nothing
     with edit("policy2", "kill -INT $PPID; sed -i 's/enabled: false/enabled: true/' \"$1\"") as terminal:
-        terminal.answer("Write it?", "y")
+        terminal.answer("Save these changes?", "y")
         code, out = terminal.end()
     assert code == 0, terminal.seen
     assert "+    enabled: true" in out
@@ -81,26 +81,24 @@ def test_a_change_is_shown_agreed_to_and_recorded(infctl: Run, edit: Edit, tmp_p
         assert terminal.end() == (0, "policy/default unchanged\n")
 
 
-def test_what_is_wrong_or_too_late_is_refused_and_kept(edit: Edit, endpoint: str, tmp_path: Path) -> None:
+def test_invalid_or_conflicting_edit_is_rejected_and_saved(edit: Edit, endpoint: str, tmp_path: Path) -> None:
     with edit("policy3", "sed -i 's/perDay: 1/perDay: 99/' \"$1\"") as terminal:
         assert terminal.end() == (2, "")
     assert "spec.gpuReset.perDay" in terminal.seen
-    assert "your text is kept in" in terminal.seen
+    assert "your edits are saved in" in terminal.seen
     (kept,) = (tmp_path / "texts").iterdir()
     assert "perDay: 99" in kept.read_text()
 
     with edit("policy3", "sed -i 's/enabled: false/enabled: true/' \"$1\"") as terminal:
-        terminal.wait_for("Write it?")
+        terminal.wait_for("Save these changes?")
         put(endpoint, "policy3", Policy(xids=[RULE]))
-        terminal.answer("Write it?", "y")
+        terminal.answer("Save these changes?", "y")
         assert terminal.end()[0] == 6
-    assert "somebody else changed the policy meanwhile" in terminal.seen
+    assert "reason: LostRace" in terminal.seen
     assert len(list((tmp_path / "texts").iterdir())) == 2
 
 
-def test_it_is_written_where_it_was_read_whatever_context_is_current_by_then(
-    infctl: Run, edit: Edit, endpoint: str, tmp_path: Path
-) -> None:
+def test_edit_writes_to_the_context_it_read_from(infctl: Run, edit: Edit, endpoint: str, tmp_path: Path) -> None:
     contexts = tmp_path / "infctl" / "config.toml"
     contexts.parent.mkdir()
     places = "".join(
@@ -109,8 +107,8 @@ def test_it_is_written_where_it_was_read_whatever_context_is_current_by_then(
     contexts.write_text(f'current = "here"\n{places}')
     script = f"sed -i 's/enabled: false/enabled: true/' \"$1\"; sed -i 's/current = .*/current = \"there\"/' {contexts}"
     with edit("", script) as terminal:
-        terminal.answer("Write it?", "y")
+        terminal.answer("Save these changes?", "y")
         assert terminal.end()[0] == 0, terminal.seen
     assert 'current = "there"' in contexts.read_text()
     assert infctl("policy", "get", INFCTL_CLUSTER="here").stderr == ""
-    assert "nobody has set a policy" in infctl("policy", "get", INFCTL_CLUSTER="there").stderr
+    assert "no policy is set" in infctl("policy", "get", INFCTL_CLUSTER="there").stderr

@@ -1,4 +1,4 @@
-"""The schemas that are shipped: what the program's types say, and true of every document it prints."""
+"""The shipped JSON schemas match the program's types and validate its output."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ def shipped(name: str) -> Any:
 
 
 @pytest.mark.parametrize("name", sorted(MADE))
-def test_each_file_is_what_the_program_says(name: str) -> None:
+def test_each_schema_is_current(name: str) -> None:
     """INFCTL_UPDATE_GOLDEN=1 writes it anew after a field was added."""
     if os.environ.get("INFCTL_UPDATE_GOLDEN"):
         (FOLDER / name).write_text(text_of(MADE[name]))
     assert text_of(MADE[name]) == (FOLDER / name).read_text()
 
 
-def test_there_is_no_file_too_many() -> None:
+def test_no_extra_schema_files() -> None:
     assert {p.name for p in FOLDER.iterdir()} == set(MADE)
 
 
@@ -40,7 +40,7 @@ def test_every_golden_document_is_valid(path: Path) -> None:
     shipped(path.name).validate(json.loads(path.read_text()))
 
 
-def test_what_is_printed_now_is_valid(infctl: Run) -> None:
+def test_live_output_is_valid(infctl: Run) -> None:
     for words, name in (
         (["get", "nodes,gpus,pools,groups,endpoints,streams,gateways,events"], "list.json"),
         (["get", "group/a"], "groups.json"),
@@ -88,7 +88,7 @@ def test_a_newer_program_may_add_fields() -> None:
 
 
 @pytest.mark.parametrize("name", sorted(MADE))
-def test_names_are_camel_case_and_durations_say_their_unit(name: str) -> None:
+def test_keys_are_camel_case_and_durations_have_units(name: str) -> None:
     for title, part in MADE[name]["$defs"].items():
         for key in part["properties"]:
             assert key[0].islower() and "_" not in key, f"{title}.{key}"

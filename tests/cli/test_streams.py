@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
@@ -13,11 +14,12 @@ import pytest
 import pytest_asyncio
 
 from infctl.cli.io import printable
-from infctl.client.stream_intents import cancel_stream, migrate_stream
 from infctl.view.schema import FOLDER
-from tests.support.calm import calm
 from tests.support.cluster import BIN, Cluster, running
-from tests.support.witness import Seen, body, until, watch
+from tests.support.lenient_timers import lenient_timers
+from tests.support.stream_client import Seen, body, until, watch
+from tests.support.stream_intents import cancel_stream, migrate_stream
+from tests.support.stream_records import recorded
 
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 
@@ -29,7 +31,7 @@ LONG = 6000
 async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
     """`gw1` asks operators for no token, `gw2` (at `cluster.url`) does."""
     folder = tmp_path_factory.mktemp("cluster")
-    async with running(folder, tp=1, sim=SIM, **(timers := calm(folder))) as made:
+    async with running(folder, tp=1, sim=SIM, **(timers := lenient_timers(folder))) as made:
         for name, text in (
             ("token", "0123456789abcdef\n"),
             ("viewer", "fedcba9876543210\n"),
@@ -77,9 +79,7 @@ async def start(cluster: Cluster) -> AsyncIterator[Start]:
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def test_a_stream_is_shown_as_its_gateway_knows_it_and_read_only_with_a_token(
-    cluster: Cluster, start: Start
-) -> None:
+async def test_show_reports_gateway_state_and_tokens_need_the_admin_token(cluster: Cluster, start: Start) -> None:
     seen, open_one = await start(), await start(group="b", url=cluster.open_url)  # type: ignore[attr-defined]
     code, out, _ = await infctl(cluster, "streams", "show", f"stream/{seen.stream}", "-o", "json")
     assert code == 0
@@ -112,7 +112,7 @@ async def test_a_stream_is_shown_as_its_gateway_knows_it_and_read_only_with_a_to
     assert code == 5 and "not found" in err
 
 
-async def test_a_stream_is_followed_through_a_move_to_its_end(cluster: Cluster, start: Start) -> None:
+async def test_tail_follows_a_stream_across_a_migration(cluster: Cluster, start: Start) -> None:
     seen = await start()
     tail = asyncio.create_task(infctl(cluster, "streams", "tail", seen.stream))
     text = asyncio.create_task(infctl(cluster, "streams", "tail", seen.stream, "--tokens"))
@@ -155,19 +155,22 @@ async def following(cluster: Cluster, count: int) -> bool:
     return cluster.log("gw2").count("stream.followed") >= count
 
 
-async def test_a_saved_stream_goes_on_in_the_same_way_elsewhere(cluster: Cluster, start: Start, tmp_path: Path) -> None:
+async def test_export_and_replay_match_on_another_group(cluster: Cluster, start: Start, tmp_path: Path) -> None:
     # one that has ended is kept for its client
     seen, file = await start(60, at=60, resume="on"), tmp_path / "saved.json"
     await until(lambda: seen.done, 30, "its end")
     code, out, err = await infctl(cluster, "streams", "export", seen.stream, "-f", str(file))
     assert (code, err, file.stat().st_mode & 0o777) == (0, "", 0o600)
     code, out, err = await infctl(cluster, "streams", "replay", str(file), "--on", "group/b")
-    assert (code, err) == (0, "") and out == "the same 30 tokens follow token 30 on group/b\n"
+    assert (code, err) == (0, "") and out == "all 30 tokens after token 30 match on group/b\n"
     document = json.loads(file.read_text())
+    document["spec"]["limits"]["extras"] = ["regex"]  # its state cannot be restored, so it is replayed from the start
     document["status"]["tokenIds"][-1] ^= 1
     file.write_text(json.dumps(document))
-    code, out, err = await infctl(cluster, "streams", "replay", str(file), "--on", "group/b", "--at", "0")
-    assert (code, out) == (1, "") and "at token 59, where id" in err
+    code, out, err = await infctl(cluster, "streams", "replay", str(file), "--on", "group/b")
+    assert (code, out) == (1, "") and "at token 59, expected id" in err
+    code, _, err = await infctl(cluster, "streams", "replay", str(file), "--on", "group/b", "--at", "5")
+    assert code == 2 and "grammar" in err
     document["spec"]["revision"] = "another"
     file.write_text(json.dumps(document))
     assert (await infctl(cluster, "streams", "replay", str(file), "--on", "group/b"))[0] == 6
@@ -185,12 +188,14 @@ async def on_engine(cluster: Cluster, group: str) -> int:
     return sum(one["num_running_reqs"] + one["num_waiting_reqs"] for one in loads)
 
 
-async def test_streams_are_moved_and_ended_with_one_outcome_each(cluster: Cluster, start: Start) -> None:
-    first, second, bound = await start(), await start(), await start(repetition_penalty=1.1)
+async def test_migrate_and_cancel_report_one_outcome_per_stream(cluster: Cluster, start: Start) -> None:
+    first, second, bound = await start(), await start(), await start(watermark={"enabled": True})
+    for seen in (first, second, bound):
+        await recorded(cluster, seen, "a")
     mine = [f"stream/{seen.stream}" for seen in (first, second, bound)]
     code, out, err = await infctl(cluster, "migrate", *mine, "--dry-run")
     assert code == 0 and [line.split()[1] for line in out.splitlines()] == ["would", "would", "refused:"], out
-    assert "3 streams: 2 can go" in err and "group/b: room for" in err
+    assert "3 streams: 2 can move" in err and "group/b: capacity for" in err
     code, out, err = await infctl(cluster, "migrate", *mine, "--yes", "--max-concurrent", "1")
     assert code == 7 and "3 streams: 2 migrated, 1 refused" in err
     assert out.count("migrated: to group/b at token") == 2 and f"{mine[2]} refused: not-recoverable" in out
@@ -218,3 +223,15 @@ async def test_streams_are_moved_and_ended_with_one_outcome_each(cluster: Cluste
     assert (await infctl(cluster, "cancel", "stream/r" + "a" * 26, "--yes"))[0] == 5
     assert (await infctl(cluster, "cancel", "--yes"))[0] == 2, "never all of them by mistake"
     assert bound.error is None
+
+
+async def test_every_listing_shows_the_live_position(cluster: Cluster, start: Start) -> None:
+    seen = await start(at=30)
+    await recorded(cluster, seen, "a")
+    for words in (("streams", "ls"), ("get", "streams")):
+        received = len(seen.ids)
+        _, out, err = await infctl(cluster, *words, "-o", "json")
+        (item,) = [item for item in json.loads(out)["items"] if item["metadata"]["name"] == seen.stream]
+        assert item["status"]["committedTokens"] >= received, err
+    _, out, _ = await infctl(cluster, "describe", f"stream/{seen.stream}")
+    assert int(re.findall(r"(\d+) sent", out)[0]) >= received

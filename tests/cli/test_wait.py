@@ -1,4 +1,4 @@
-"""`infctl wait`: the exit code says what became of it, and a change in the store ends it without being asked for."""
+"""`infctl wait`: exit codes, and returning as soon as etcd changes."""
 
 from __future__ import annotations
 
@@ -18,27 +18,26 @@ from tests.support.etcd import store_on
     ("words", "code", "out", "said"),
     [
         (("group/a",), 0, "group/a Ready\n", ""),
+        (("group/a", "node/n1", "--for", "ready"), 0, "group/a Ready\nnode/n1 Ready\n", ""),
+        (("groups", "a", "new", "--for", "ready", "--timeout", "1s"), 4, "", "new is not Ready after 1s: NotTakenUp"),
         (("group/a", "--for=condition=Live"), 0, "group/a Live\n", ""),
         (("node/nobody", "--for=deleted"), 0, "node/nobody deleted\n", ""),
-        (("group/new", "--timeout", "1s"), 4, "", "group/new is not Ready after 1s: NotTakenUp"),
         (("group/a", "--for=condition=Ready=False", "--timeout", "1s"), 4, "", "it is Ready"),
-        (("group/a", "--generation", "9", "--timeout", "1s"), 4, "", "it is of generation 3"),
+        (("group/a", "--generation", "9", "--timeout", "1s"), 4, "", "it is at generation 3"),
         (("group/nobody",), 5, "", "group/nobody not found"),
         (("group/a", "--for=condition=Redy"), 2, "", "did you mean condition=Ready?"),
         (("pool/p", "--for=drained"), 2, "", "condition=Ready[=False], deleted"),
-        (("groups",), 2, "", "write group/NAME"),
+        (("groups",), 2, "", "use group/NAME"),
         (("group/a", "--timeout", "soon"), 2, "", "--timeout"),
     ],
 )
-def test_the_exit_code_says_what_became_of_it(
-    infctl: Run, words: tuple[str, ...], code: int, out: str, said: str
-) -> None:
+def test_exit_codes(infctl: Run, words: tuple[str, ...], code: int, out: str, said: str) -> None:
     done = infctl("wait", *words)
     assert (done.returncode, done.stdout) == (code, out)
     assert said in done.stderr
 
 
-async def test_it_is_over_as_soon_as_the_store_says_so(endpoint: str) -> None:
+async def test_wait_returns_when_etcd_changes(endpoint: str) -> None:
     keys = Keys("waited")
     async with store_on(endpoint) as store:
         for key in (K.group_spec("a"), K.group_status("a"), K.node_lease("n1"), K.pool_spec("p")):

@@ -1,4 +1,4 @@
-"""`-w`: what is there, then each change once, for people and for programs, until the reader has had enough."""
+"""`--watch`: the initial objects, then each change once, as a table and as JSON lines."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from infctl.store.records import GroupStatus, StreamRecord
 from infctl.store.stamp import now_text
 from infctl.view.schema import FOLDER
 from tests.cli.conftest import K, cluster
-from tests.support.command import HEARS_INTERRUPTS, Run
+from tests.support.command import DEFAULT_SIGINT, Run
 from tests.support.etcd import store_on
 
 LINE = jsonschema.Draft202012Validator(json.loads((FOLDER / "watch-line.json").read_text()))
@@ -35,7 +35,7 @@ async def infctl(endpoint: str, cluster_name: str, *words: str) -> AsyncIterator
     env = {k: v for k, v in os.environ.items() if not k.startswith("INFCTL_")}
     env |= {"INFCTL_ENDPOINTS": endpoint, "INFCTL_CLUSTER": cluster_name, "TZ": "UTC"}
     process = await asyncio.create_subprocess_exec(
-        *(*HEARS_INTERRUPTS, sys.executable, "-m", "infctl.cli.entry", *words),
+        *(*DEFAULT_SIGINT, sys.executable, "-m", "infctl.cli.entry", *words),
         stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE, env=env,
     )  # fmt: skip
     try:
@@ -70,7 +70,7 @@ async def test_groups_as_lines_of_json_and_as_a_table(endpoint: str) -> None:
             told: list[Any] = [json.loads(await line(programs)) for _ in range(2)]
             assert [one["type"] for one in told] == ["ADDED", "BOOKMARK"]
             head, row = (await line(people)).split(), (await line(people)).split()
-            assert (head[:4], row[1:3]) == (["SEEN", "CHANGE", "NAME", "STATUS"], ["a", "Ready"])
+            assert (head[:4], row[1:3]) == (["TIME", "CHANGE", "NAME", "STATUS"], ["a", "Ready"])
 
             # nothing that a table shows is new in the first one
             for changed in ({"updated_at": "2026-02-02T00:00:00.000Z"}, {"phase": "ending"}):
@@ -83,7 +83,7 @@ async def test_groups_as_lines_of_json_and_as_a_table(endpoint: str) -> None:
             await store.txn([], [Delete(keys.group_spec("a")), Delete(keys.group_status("a"))])
             told.append(json.loads(await line(programs)))
             assert [one["type"] for one in told[2:]] == ["MODIFIED", "MODIFIED", "DELETED"]
-            assert (await line(people)).split()[1:3] == ["gone", "a"]
+            assert (await line(people)).split()[1:3] == ["deleted", "a"]
             for one in told:
                 LINE.validate(one)
 
@@ -94,28 +94,28 @@ async def test_groups_as_lines_of_json_and_as_a_table(endpoint: str) -> None:
             assert await programs.wait() == 143
 
 
-async def test_a_stream_that_only_gets_older_comes_into_sight(endpoint: str) -> None:
+async def test_stream_appears_once_it_is_old_enough(endpoint: str) -> None:
     keys, stream = Keys("ageing"), cluster()[K.stream("r2")]
     assert isinstance(stream, StreamRecord)
     async with (
         store_on(endpoint) as store,
-        infctl(endpoint, "ageing", "streams", "ls", "--older", "3s", "-w", "-o", "json") as watched,
+        infctl(endpoint, "ageing", "streams", "ls", "--older", "1s", "-w", "-o", "json") as watched,
     ):
         assert json.loads(await line(watched))["type"] == "BOOKMARK"
         began = time.monotonic()  # not before the command runs: its start may take as long as the stream is young
         young = msgspec.structs.replace(stream, started_at=now_text())
         await store.put(keys.stream("r2"), encode(young))
         assert json.loads(await line(watched))["type"] == "ADDED"
-        assert time.monotonic() - began > 2.9
+        assert time.monotonic() - began > 0.9
 
 
-def test_what_cannot_be_watched_is_told_before_anything_is_shown(infctl: Run) -> None:
+def test_invalid_watches_fail_before_any_output(infctl: Run) -> None:
     for words, code, said in (
-        (("get", "groups,nodes", "-w"), 2, "-o json takes several"),
-        (("get", "groups", "-w", "-o", "yaml"), 2, "a line of JSON for each change"),
+        (("get", "groups,nodes", "-w"), 2, "use -o json to watch several"),
+        (("get", "groups", "-w", "-o", "yaml"), 2, "one line of JSON per change"),
         (("get", "group/nobody", "-w"), 5, "group/nobody not found"),
-        (("streams", "ls", "-w", "--sort-by", "tokens"), 2, "--sort-by does not go with -w"),
-        (("events", "--audit", "-w"), 2, "--audit does not go with -w"),
+        (("streams", "ls", "-w", "--sort-by", "tokens"), 2, "--sort-by cannot be combined with -w"),
+        (("events", "--audit", "-w"), 2, "--audit cannot be combined with -w"),
     ):
         done = infctl(*words)
         assert (done.returncode, done.stdout) == (code, ""), words

@@ -1,4 +1,4 @@
-"""`infctl xid`: without a cluster, on logs of any kind, and on one that still grows."""
+"""`infctl xid` without a cluster, on any log format and on a growing log."""
 
 from __future__ import annotations
 
@@ -50,11 +50,11 @@ def test_a_number_is_explained(xid: Alone) -> None:
 
 
 @pytest.mark.parametrize("words", [["12028", "--sxid"], ["sxid-12028"], ["SXid 12028"]])
-def test_numbers_of_switches_have_names_of_their_own(xid: Alone, words: list[str]) -> None:
+def test_sxid_spellings(xid: Alone, words: list[str]) -> None:
     assert xid("explain", *words).stdout.startswith("SXid 12028: egress")
 
 
-def test_documents_are_as_the_schema_says(xid: Alone) -> None:
+def test_documents_match_the_schema(xid: Alone) -> None:
     for number in ("79", "149", "99999", "sxid-12020"):
         done = xid("explain", number, "-o", "json")
         assert (done.returncode, done.stderr) == (0, "")
@@ -63,7 +63,7 @@ def test_documents_are_as_the_schema_says(xid: Alone) -> None:
     assert "class: reboot\n" in xid("explain", "79", "-o", "yaml").stdout
 
 
-def test_a_number_that_nobody_knows_is_said_to_be_unknown(xid: Alone) -> None:
+def test_unknown_xid_has_class_unknown(xid: Alone) -> None:
     done = xid("explain", "4711", "-o", "json")
     document = json.loads(done.stdout)
     assert (done.returncode, document["class"], document["origin"]) == (0, "unknown", "unknown")
@@ -71,12 +71,12 @@ def test_a_number_that_nobody_knows_is_said_to_be_unknown(xid: Alone) -> None:
 
 @pytest.mark.parametrize("words", [["explain", "foo"], ["explain", "9" * 50], ["explain", "79", "-o", "x"],
                                    ["parse", "-o", "yaml"], ["explain"]])  # fmt: skip
-def test_what_makes_no_sense_is_a_usage_error(xid: Alone, words: list[str]) -> None:
+def test_invalid_arguments_are_usage_errors(xid: Alone, words: list[str]) -> None:
     done = xid(*words)
     assert (done.returncode, done.stdout) == (2, "")
 
 
-def test_a_log_gives_one_document_for_each_line_that_counts(xid: Alone) -> None:
+def test_parse_prints_one_document_per_gpu_line(xid: Alone) -> None:
     known = [(text, parts) for text, parts in samples() if parts["kind"] not in (None, "lost_part1")]
     log = "\n".join(f"[1.0] usb 1-1: new device\n{text}" for text, _ in known)
     done = xid("parse", "-o", "json", stdin=log)
@@ -99,10 +99,10 @@ def test_equal_lines_are_one_row_with_a_count(xid: Alone, tmp_path: Path) -> Non
     assert head.split()[:6] == ["FIRST", "GPU", "XID", "CLASS", "COUNT", "PID"]
     assert derived.split()[:6] == ["0.5", "00000000:3b:00", "45", "info", "500", "100,101,102,+2"]
     assert gone.split()[:6] == ["600.5", "00000000:3b:00", "79", "reboot", "1", "-"]
-    assert (empty, totals[:39]) == ("", "501 lines on 1 GPU; the worst asks for ")
+    assert (empty, totals.partition(":")[0]) == ("", "501 lines on 1 GPU; the most severe class is reboot")
 
 
-def test_a_torn_record_is_one_line(xid: Alone) -> None:
+def test_multi_line_record_is_one_document(xid: Alone) -> None:
     log = (
         "[1.0] NVRM: The NVIDIA GPU 0000:b3:00.0\n       NVRM: (PCI ID: 10de:26b5) installed in this system has\n"
         "       NVRM: fallen off the bus and is not responding to commands.\n"
@@ -112,27 +112,33 @@ def test_a_torn_record_is_one_line(xid: Alone) -> None:
 
 
 @pytest.mark.parametrize(
-    "log", ["", "[1.0] usb 1-1: new device\n", b"\x00\xff\xfe" * 100_000], ids=["empty", "boring", "junk"]
+    ("log", "code", "words"),
+    [
+        ("[1.0] usb 1-1: new device\n", 0, "no GPU errors found in the log\n"),
+        ("\n-- No entries --\n", 0, "nothing was checked"),
+        (b"\x00\xff\xfe" * 100_000, 2, "cannot check the input"),
+    ],
+    ids=["boring", "empty", "junk"],
 )
-def test_a_log_without_such_lines_says_so(xid: Alone, log: str | bytes) -> None:
+def test_only_a_readable_log_gets_the_all_clear(xid: Alone, log: str | bytes, code: int, words: str) -> None:
     done = xid("parse", stdin=log)
-    assert (done.returncode, done.stdout, done.stderr) == (0, "", "no line of the log concerns a GPU\n")
+    assert (done.returncode, done.stdout) == (code, "") and words in done.stderr
 
 
-def test_what_a_process_calls_itself_does_not_drive_the_terminal(xid: Alone) -> None:
-    log = f"{HEAD}43, pid=1, name=\x1b[31mred, Ch \x1b]0;x\x07\n".encode() + b"\xff" * 9000 + b"\n"
+def test_control_characters_in_process_names_are_escaped(xid: Alone) -> None:
+    log = f"{HEAD}43, pid=1, name=\x1bcred, Ch \x1b]0;x\x07\n".encode() + b"\xff" * 9000 + b"\n"
     done = xid("parse", "-o", "json", stdin=log)
     assert "\x1b" not in done.stdout
-    assert json.loads(done.stdout)["process"] == "\x1b[31mred"
+    assert json.loads(done.stdout)["process"] == "\x1bcred"
     assert "\x1b" not in xid("parse", stdin=log).stdout
 
 
-def test_a_file_that_is_not_there_is_told(xid: Alone, tmp_path: Path) -> None:
+def test_unreadable_file_is_reported(xid: Alone, tmp_path: Path) -> None:
     assert xid("parse", str(tmp_path / "no")).returncode == 5
     assert xid("parse", str(tmp_path)).returncode == 2
 
 
-def test_a_log_that_still_grows_is_told_line_by_line(env: dict[str, str]) -> None:
+def test_growing_log_is_parsed_line_by_line(env: dict[str, str]) -> None:
     with subprocess.Popen(
         [*ARGV, "parse", "-o", "json"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=env
     ) as process:

@@ -1,20 +1,36 @@
-"""The engines under test: one of each kind for the whole run, started again after a case that ended it."""
+"""Fixtures that run each conformance test on the simulator and on SGLang.
+
+Engines are shared by the whole run and restarted only after a test has terminated them. Most tests use one rank,
+because two ranks that synchronise on two CPU cores decode many times more slowly.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import signal
+import ssl
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
 from infctl_daemon.engine.sim.model import write_model
-from tests.conformance.engines import CONTEXT, SGLANG_MODEL, SGLANG_PYTHON, Engine, start
+from tests.conformance.engines import CONTEXT, Engine, start
 from tests.conformance.sims import Sim, Start, launch, wait_ready
+from tests.support.real_engine import SGLANG_MODEL, need_sglang
 
-_START_LIMIT = 420  # the first case of the real engine waits for it: a minute and more on two cores
+_cached_context = functools.cache(ssl.create_default_context)
+_START_LIMIT = 420  # includes the start of the real engine
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _cached_ca_bundle() -> Iterator[None]:
+    """Keep httpx from parsing the CA bundle for every new client, which costs more than most tests do."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ssl, "create_default_context", _cached_context)
+        yield
 
 
 @pytest.fixture(
@@ -25,59 +41,52 @@ _START_LIMIT = 420  # the first case of the real engine waits for it: a minute a
     ],
 )
 def kind(request: pytest.FixtureRequest) -> str:
-    if request.param == "sglang" and not (SGLANG_PYTHON.exists() and (SGLANG_MODEL / "config.json").exists()):
-        pytest.skip("the real engine is not installed: .ci/sglang_env.sh builds it")
+    if request.param == "sglang":
+        need_sglang()
     return str(request.param)
 
 
 @pytest.fixture(scope="session")
-def launcher(kind: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[bool], Engine]]:
-    """Gives the running engine of a diagnostics setting, starting one when there is none."""
+def launcher(kind: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[..., Engine]]:
+    """Provide a function that returns the running engine with so many ranks, starting it if necessary."""
     folder = tmp_path_factory.mktemp(kind)
     model = SGLANG_MODEL
     if kind == "sim":
         model = folder / "model"
         write_model(model, context=CONTEXT)
-    current: list[tuple[bool, Engine]] = []
+    running: dict[int, Engine] = {}
 
-    def give(diagnostics: bool) -> Engine:
-        if current and (current[0][0] != diagnostics or not current[0][1].alive):
-            current.pop()[1].end()
-        if not current:
-            current.append((diagnostics, start(kind, model, Path(folder), diagnostics=diagnostics)))
-        return current[0][1]
+    def get(ranks: int) -> Engine:
+        if ranks in running and not running[ranks].alive:
+            running.pop(ranks).end()
+        if ranks not in running:
+            running[ranks] = start(kind, model, folder, ranks=ranks, diagnostics=ranks == 1)
+        return running[ranks]
 
-    yield give
-    if current:
-        current[0][1].end()
-
-
-@pytest.fixture
-def engine(launcher: Callable[[bool], Engine]) -> Iterator[Engine]:
-    """A ready engine with the crash diagnostics off. Whatever a case froze is thawed after it."""
-    running = launcher(False)
-    yield running
-    _thaw(running)
+    yield get
+    for engine in running.values():
+        engine.end()
 
 
 @pytest.fixture
-def diagnosing(launcher: Callable[[bool], Engine]) -> Iterator[Engine]:
-    """A ready engine with SGLang's default environment: it freezes before it ends."""
-    running = launcher(True)
+def engine(launcher: Callable[..., Engine]) -> Engine:
+    """Provide an engine with one rank and SGLang's default crash diagnostics."""
+    return launcher(ranks=1)
+
+
+@pytest.fixture
+def two_ranks(launcher: Callable[..., Engine]) -> Iterator[Engine]:
+    """Provide an engine with two ranks and, as under the daemon, no crash diagnostics. Thaw it after the test."""
+    running = launcher(ranks=2)
     yield running
-    _thaw(running)
-
-
-def _thaw(running: Engine) -> None:
-    for pid in list(running.frozen):
+    while running.frozen:
         with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGCONT)
-    running.frozen.clear()
+            os.kill(running.frozen.pop(), signal.SIGCONT)
 
 
 @pytest.fixture(scope="session")
 def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The simulated model, shared by all cases of simulated engines only."""
+    """Provide the model of the simulator-only tests."""
     out = tmp_path_factory.mktemp("model")
     write_model(out)
     return out
@@ -85,7 +94,7 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def start_sim(model: Path, tmp_path: Path) -> Iterator[Start]:
-    """Starts simulated engines with flags of one's own; all are ended afterwards."""
+    """Provide a function that starts simulators with custom flags. Kill them after the test."""
     running: list[Sim] = []
 
     def go(*flags: str, ready: bool = True) -> Sim:

@@ -1,7 +1,6 @@
-"""Starts and ends the two engines that the conformance cases run on: the simulated one and SGLang itself.
+"""Starts and stops the two engines that the conformance tests run on: the simulator and SGLang on CPUs.
 
-What stays true: each engine leads a session of its own and only pids that we started are signalled; every wait has a
-deadline. The command of the real engine is the one that serves TP=2 on a plain CPU machine.
+Each engine runs in its own session, and only processes started here are signalled.
 """
 
 from __future__ import annotations
@@ -20,8 +19,9 @@ from pathlib import Path
 import httpx
 
 from infctl.adapters.free_port import free_port
-from infctl.client.local.plan import sglang_python
+from infctl_daemon.engine.plugin import provide
 from infctl_daemon.proc import kill, procfs
+from tests.support.real_engine import SGLANG_PYTHON, fast_start
 
 API_KEY = "key-of-the-pool"
 ADMIN_KEY = "key-of-the-daemon"
@@ -30,16 +30,14 @@ NAME = "tiny"
 CONTEXT = 4096
 MAX_RUNNING = 4
 MAX_QUEUED = 6
+HEALTH_TIMEOUT = 5  # seconds until /health fails; the default is 20
 START_SECONDS = {"sim": 45.0, "sglang": 360.0}
 
-_CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "infctl"
-SGLANG_PYTHON = sglang_python()
-SGLANG_MODEL = _CACHE / "models" / "tiny-llama"
 
 DIAGNOSTICS = ("SGLANG_PYSPY_DUMP_BEFORE_CRASH", "SGLANG_CUDA_COREDUMP_BEFORE_CRASH")
 
 _COMMON = [
-    "--host", "127.0.0.1", "--random-seed", "1", "--tp", "2", "--weight-version", REVISION,
+    "--host", "127.0.0.1", "--random-seed", "1", "--weight-version", REVISION,
     "--served-model-name", NAME, "--api-key", API_KEY, "--admin-api-key", ADMIN_KEY,
     "--max-running-requests", str(MAX_RUNNING), "--max-queued-requests", str(MAX_QUEUED),
     "--watchdog-timeout", "60", "--load-snapshot-publish-interval", "1", "--sleep-on-idle",
@@ -47,7 +45,7 @@ _COMMON = [
 _SGLANG = [
     "--device", "cpu", "--attention-backend", "torch_native", "--sampling-backend", "pytorch",
     "--dtype", "float32",  # in bfloat16 a continuation may differ from the uninterrupted run by rounding
-    "--mem-fraction-static", "0.1", "--max-total-tokens", "20000", "--dist-timeout", "60",
+    "--mem-fraction-static", "0.1", "--max-total-tokens", "20000", "--dist-timeout", "60", "--enable-cache-report",
 ]  # fmt: skip
 
 
@@ -59,24 +57,17 @@ def command(kind: str, model: Path, port: int, more: Sequence[str] = ()) -> list
     return [str(SGLANG_PYTHON), "-m", "sglang.launch_server", *tail, *_SGLANG]
 
 
-def other_architectures() -> str:
-    """List SGLang's model modules except Llama's. An engine starts sooner when it does not import them."""
-    modules = SGLANG_PYTHON.parents[1].glob("lib/python*/site-packages/sglang/srt/models/*.py")
-    return ",".join(module.stem for module in modules if module.stem != "llama")
-
-
-def environment(*, diagnostics: bool) -> dict[str, str]:
-    """What the real engine needs on a CPU machine; harmless for the other."""
-    env = {
-        **os.environ,
-        "SGLANG_USE_CPU_ENGINE": "1",
-        "SGLANG_NCCL_SO_PATH": "/nonexistent",
-        "SGLANG_CPU_OMP_THREADS_BIND": "0|1",
-        "HF_HUB_OFFLINE": "1",
-        "TORCHDYNAMO_DISABLE": "1",  # these cases are about answers; tests/faults meets the first-use compiles
-        "SGLANG_DISABLED_MODEL_ARCHS": other_architectures(),
-        "TOKENIZERS_PARALLELISM": "false",
-    }
+def environment(kind: str, *, diagnostics: bool) -> dict[str, str]:
+    """Return an engine's environment. With `diagnostics`, SGLang's crash dumps keep their default, which is on."""
+    env = {**os.environ, "SGLANG_HEALTH_CHECK_TIMEOUT": str(HEALTH_TIMEOUT)}
+    if kind == "sglang":
+        env |= fast_start() | {
+            "SGLANG_USE_CPU_ENGINE": "1",
+            "SGLANG_NCCL_SO_PATH": "/nonexistent",
+            "SGLANG_CPU_OMP_THREADS_BIND": "0|1",
+            "HF_HUB_OFFLINE": "1",
+            "TOKENIZERS_PARALLELISM": "false",
+        }
     for name in DIAGNOSTICS:
         env.pop(name, None)
         if not diagnostics:
@@ -168,16 +159,17 @@ def children(pid: int) -> dict[str, int]:
             continue
         if int(parent) != pid:
             continue
-        rank = re.match(r"(?:sim|sglang)::scheduler_TP(\d+)", title)
+        rank = re.match(r"(?:sim|sglang)::scheduler(?:_TP(\d+))?", title)
         if rank:
-            found[rank[1]] = int(entry.name)
+            found[rank[1] or "0"] = int(entry.name)
         elif re.match(r"(?:sim|sglang)::detokenizer", title):
             found["detokenizer"] = int(entry.name)
     return found
 
 
-def launch(kind: str, model: Path, folder: Path, *more: str, diagnostics: bool = False) -> Engine:
-    """An engine that loads."""
+def launch(kind: str, model: Path, folder: Path, *more: str, diagnostics: bool = False, plugin: bool = False) -> Engine:
+    """Start an engine without waiting for it."""
+    env = environment(kind, diagnostics=diagnostics)
     port = free_port()
     log = folder / f"{kind}-{port}.log"
     with log.open("wb") as out:
@@ -186,7 +178,7 @@ def launch(kind: str, model: Path, folder: Path, *more: str, diagnostics: bool =
             stdin=subprocess.DEVNULL,
             stdout=out,
             stderr=subprocess.STDOUT,
-            env=environment(diagnostics=diagnostics),
+            env=provide(folder / "plugin", env) if plugin else env,
             start_new_session=True,
         )
     return Engine(kind, process, port, log, {"main": process.pid})
@@ -209,8 +201,8 @@ def wait_up(engine: Engine, path: str, names: set[str]) -> None:
     raise AssertionError(f"{engine.kind} did not start:\n" + engine.log.read_text(errors="replace")[-3000:])
 
 
-def start(kind: str, model: Path, folder: Path, *, diagnostics: bool = False) -> Engine:
-    """A ready engine."""
-    engine = launch(kind, model, folder, diagnostics=diagnostics)
-    wait_up(engine, "/ready", {"main", "0", "1", "detokenizer"})
+def start(kind: str, model: Path, folder: Path, *, ranks: int = 1, diagnostics: bool = False) -> Engine:
+    """Start an engine and wait until it is ready."""
+    engine = launch(kind, model, folder, "--tp", str(ranks), diagnostics=diagnostics)
+    wait_up(engine, "/ready", {"main", "detokenizer", *map(str, range(ranks))})
     return engine

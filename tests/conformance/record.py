@@ -17,7 +17,8 @@ from typing import Any
 
 import httpx
 
-from tests.conformance.engines import ADMIN_KEY, API_KEY, SGLANG_MODEL, Engine, start
+from tests.conformance.engines import ADMIN_KEY, API_KEY, Engine, start
+from tests.support.real_engine import SGLANG_MODEL
 
 FOLDER = Path(__file__).parent / "recorded"
 _GREEDY = {"temperature": 0, "ignore_eos": True}

@@ -1,4 +1,4 @@
-"""Simulated engines with flags of one's own, for cases that only they can show."""
+"""Starts simulated engines with custom flags, for behaviour that only the simulator can show."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def launch(model: Path, folder: Path, *flags: str) -> Sim:
             stdin=subprocess.DEVNULL,
             stdout=out,
             stderr=out,
-            env=environment(diagnostics=False),
+            env=environment("sim", diagnostics=False),
             start_new_session=True,
         )
     sim = Sim("sim", process, port, log, {"main": process.pid})

@@ -1,4 +1,4 @@
-"""Calls to an engine, and its answers taken apart: raw frames as they came, with the time of each."""
+"""Helpers that call an engine and keep each raw frame of the response with its arrival time."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import Any
 import httpx
 
 from tests.conformance.engines import Engine
-from tests.support.witness import PATIENCE
+from tests.support.stream_client import PATIENCE
 
 _numbers = itertools.count(1)
 

@@ -1,7 +1,6 @@
 """Aborts, live request ids and the queue."""
 
 import asyncio
-import contextlib
 import time
 
 import httpx
@@ -40,6 +39,7 @@ async def test_abort_of_a_running_request_ends_its_stream_at_once(engine: Engine
 
 
 async def test_abort_of_a_whole_answer_gives_what_there_is(engine: Engine):
+    await quiet(engine)  # the load may still show the previous test's request
     rid = fresh_rid("abw")
     task = asyncio.create_task(call(engine, body(rid, max_new=1500, stream=False)))
 
@@ -105,22 +105,23 @@ async def test_abort_all(engine: Engine):
 
 
 async def test_client_that_leaves_is_aborted(engine: Engine):
+    """Count tokens, not seconds: a request that is not aborted grows until it holds all the tokens it asked for."""
+    tokens, held = 3000, []
+
+    async def running() -> bool:
+        load = await loads(engine)
+        held.append(load["num_used_tokens"])
+        return load["num_running_reqs"] > 0
+
+    async def stopped() -> bool:
+        return not await running()
+
     await quiet(engine)
-    came: list[float] = []
-
-    class Enough(Exception):
-        pass
-
-    async def leave(count: int) -> None:
-        came.append(time.monotonic())
-        if count == 30:
-            raise Enough
-
-    with contextlib.suppress(Enough):
-        await stream(engine, body(max_new=1500), on_frame=leave)
-    await quiet(engine)
-    rest = (came[-1] - came[0]) / (len(came) - 1) * (1500 - 30)
-    assert time.monotonic() - came[-1] < rest / 2, "it went on to the end, for nobody"
+    client = asyncio.create_task(stream(engine, body(max_new=tokens)))
+    await until(running, 10, "the request runs")
+    client.cancel()
+    await until(stopped, 60, "the request has stopped")
+    assert 0 < max(held) < tokens / 2, "the engine kept generating after the client had left"
 
 
 async def test_live_rid_is_refused(engine: Engine):

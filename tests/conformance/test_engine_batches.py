@@ -1,4 +1,4 @@
-"""Several prompts in one call, several answers to one prompt."""
+"""Batches of prompts, and several choices for one prompt."""
 
 from typing import Any
 

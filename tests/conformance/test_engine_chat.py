@@ -1,4 +1,4 @@
-"""Messages to ids by /tokenize: what a gateway gets that lets the engine render its chat template."""
+"""Chat template rendering by /tokenize, which a gateway relies on."""
 
 from typing import Any
 

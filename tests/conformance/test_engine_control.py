@@ -1,4 +1,4 @@
-"""Pause and continue, and the name of the weights: what running streams, new calls and probes see of them."""
+"""Pausing, continuing and changing the weight version, as running streams, new requests and probes see them."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -38,7 +38,7 @@ def at(n: int, act: Callable[[], Awaitable[None]]) -> Callable[[int], Awaitable[
 async def test_a_pause_holds_streams_open_and_silent(engine: Engine, mode: str):
     """Nothing ends and nothing comes; the load time stands still as if the engine were frozen; only /ready tells."""
     await quiet(engine)
-    tokens = {"sim": 400, "sglang": 40}[engine.kind]  # still under way when the pause comes, at each one's pace
+    tokens = 300  # the stream must still be running when the pause arrives
     plain = await stream(engine, body(max_new=tokens))
     task: list[asyncio.Task[None]] = []
     frames: list[int] = []
@@ -149,7 +149,7 @@ async def relabel(engine: Engine, version: str, **more: Any) -> None:
 
 
 async def test_weight_version_may_change_within_a_stream_and_its_spans_tell(engine: Engine):
-    tokens = 30 if engine.kind == "sglang" else 300  # time for the new label to arrive on a busy machine
+    tokens = 300  # time for the new label to arrive on a busy machine
     plain = await stream(engine, body(max_new=tokens))
     try:
         got = await stream(

@@ -1,4 +1,4 @@
-"""Shape of what an engine says on /generate: bytes, key order, and what grows from frame to frame."""
+"""The wire format of /generate: framing, key order and cumulative fields."""
 
 import json
 

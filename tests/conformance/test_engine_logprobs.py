@@ -1,4 +1,4 @@
-"""Log probabilities: their shapes, their place in a frame, what is refused, and what a replay gives."""
+"""Log probabilities: their format, their validation, and their values after a replay."""
 
 import asyncio
 from itertools import pairwise

@@ -1,6 +1,6 @@
-"""One group on two nodes: two process trees that meet at a port, one rank each. Rank 0 speaks TLS.
+"""One group on two nodes with one rank each. Rank 0 serves TLS.
 
-The cases run in this order on one pair, so that the real engine starts it once; the last one ends it.
+The tests share one pair of engines and run in order. The last one kills the pair.
 """
 
 import asyncio
@@ -19,10 +19,11 @@ from infctl.adapters.free_port import free_port
 from infctl_daemon.engine.sim.model import write_model
 from infctl_daemon.engine.tls import EngineTls
 from infctl_daemon.runtime import log
-from tests.conformance.engines import CONTEXT, SGLANG_MODEL, Engine, launch, wait_up
+from tests.conformance.engines import CONTEXT, Engine, launch, wait_up
 from tests.conformance.streams import body, call, quiet, standing, stream, until
-from tests.conformance.test_engine_wounds import answers, ended, refuses
+from tests.conformance.test_process_faults import answers, ended, refuses
 from tests.support.certs import HAVE_OPENSSL, Authority, shown_at
+from tests.support.real_engine import SGLANG_MODEL
 
 Pair = tuple[Engine, Engine]
 
@@ -51,7 +52,7 @@ def pair(
     if kind == "sim":
         model = folder / "model"
         write_model(model, context=CONTEXT)
-    flags = ["--nnodes", "2", "--dist-init-addr", f"127.0.0.1:{free_port()}", "--node-rank"]
+    flags = ["--tp", "2", "--nnodes", "2", "--dist-init-addr", f"127.0.0.1:{free_port()}", "--node-rank"]
     one = launch(kind, model, Path(folder), *flags, "1")
     engine_tls.give()
     zero = launch(kind, model, Path(folder), *flags, "0", *engine_tls.flags)
@@ -101,9 +102,9 @@ async def test_a_renewed_certificate_is_shown_without_a_restart_and_nobody_is_he
             await client.get(f"http://127.0.0.1:{zero.port}/ready")
 
 
-async def test_two_nodes_say_what_one_says_token_for_token(pair: Pair, engine: Engine):
+async def test_two_nodes_say_what_one_says_token_for_token(pair: Pair, two_ranks: Engine):
     apart = await call(pair[0], body(max_new=24, stream=False))
-    alone = await call(engine, body(max_new=24, stream=False))
+    alone = await call(two_ranks, body(max_new=24, stream=False))
     assert apart.json()["output_ids"] == alone.json()["output_ids"]
     assert apart.json()["text"] == alone.json()["text"]
     assert (await stream(pair[0], body(max_new=24))).ids == alone.json()["output_ids"]

@@ -1,4 +1,4 @@
-"""What the engine's own parsers make of a text: a gateway asks them where it cannot read the format itself."""
+"""The engine's tool call and reasoning parsers, which a gateway uses for formats it cannot parse itself."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Penalties and biases: they see output tokens only, so moving tokens into the prompt changes what follows."""
+"""Penalties and logit biases. Penalties count output tokens only, so a replay as prompt changes the output."""
 
 from typing import Any
 

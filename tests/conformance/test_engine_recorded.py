@@ -1,4 +1,4 @@
-"""Each engine's answers have the shape of those recorded from SGLang 1.0.1: keys, their order, kinds of values."""
+"""Both engines' responses have the keys, key order and value types recorded from SGLang 1.0.1."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""What a gateway relies on when it moves a stream: prompt + k ids is continued exactly."""
+"""The basis of stream migration: a prompt plus the first k output tokens continues exactly."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""The gateway turns text into ids and ids into text itself: both must be what the engine would have made."""
+"""The gateway's tokenizer and detokenizer agree with the engine's."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from tokenizers import Tokenizer
 
-from infctl_daemon.gateway.detok import Detokenizer
+from infctl_daemon.gateway.tokenizer.detokenizer import Detokenizer
 from tests.conformance.engines import Engine
 from tests.conformance.streams import PROMPT, body, stream
 

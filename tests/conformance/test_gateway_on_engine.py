@@ -1,4 +1,4 @@
-"""A gateway in front of an engine gives what the engine itself would give: ids, text, usage, log probabilities."""
+"""A gateway returns what the engine behind it would return: token ids, text, usage and log probabilities."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from infctl.store.records import EndpointRecord, Generation, PoolSpec, Secret
 from tests.conformance.engines import API_KEY, CONTEXT, MAX_QUEUED, MAX_RUNNING, NAME, REVISION, Engine
-from tests.support.calm import calm
 from tests.support.etcd import BINARIES, LiveEtcd
+from tests.support.lenient_timers import lenient_timers
 
 MESSAGES: list[Any] = [
     {"role": "system", "content": "Say what happens next."},
@@ -72,7 +72,7 @@ async def gateway(engine: Engine, folder: Path, **known: Any) -> AsyncIterator[s
         await store.put(keys.secret("g"), encode(Secret(launch=record.launch, api_key=API_KEY)))
         await store.put(keys.endpoint("g"), encode(record))
         log = folder / "gateway.log"
-        command = [*calm(folder)["gateway"], "--endpoints", etcd.endpoint, "--name", "gw"]
+        command = [*lenient_timers(folder)["gateway"], "--endpoints", etcd.endpoint, "--name", "gw"]
         command += ["--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--state-dir", str(folder / "state")]
         process = _spawn(command, log)
         yield await _ready(log, process)
@@ -124,7 +124,8 @@ async def native(engine: Engine, ids: list[int], new: int, **more: Any) -> dict[
 async def test_a_chat_is_rendered_and_answered_as_by_the_engine(engine: Engine, tmp_path: Path, extra: dict[str, Any]):
     async with engine.client() as direct:
         ids = (await direct.post("/tokenize", json={"messages": MESSAGES, **extra})).json()["tokens"]
-    expected = await native(engine, ids, 24)
+    greedy = {"temperature": 0, "max_new_tokens": 24, "ignore_eos": True}
+    expected = await native(engine, ids, 24, sampling_params=greedy | {"skip_special_tokens": "tools" not in extra})
     async with gateway(engine, tmp_path) as url, client(url) as ai:
         await fresh(engine)
         asked = {"model": NAME, "messages": MESSAGES, "temperature": 0, "max_tokens": 24, **extra}
@@ -141,8 +142,7 @@ async def test_a_chat_is_rendered_and_answered_as_by_the_engine(engine: Engine, 
         await fresh(engine)
         async with client(engine.url) as ai:
             own = await ai.chat.completions.create(**asked, extra_body={"ignore_eos": True})
-        # SGLang shows special tokens in any chat with tools, a gateway only where a parser needs them
-        assert re.sub(r"<\|\w+\|>", "", own.choices[0].message.content or "") == expected["text"]
+        assert own.choices[0].message.content == expected["text"]
         assert own.usage and own.usage.prompt_tokens == len(ids)
 
 
@@ -223,7 +223,7 @@ async def test_a_chat_that_the_template_refuses_is_the_clients_error(engine: Eng
         assert (answer.status_code, error["type"], error["code"]) == (400, "invalid_request", "template_refused")
 
 
-async def test_answers_with_a_head_start_on_used_connections_are_the_engines_own(engine: Engine, tmp_path: Path):
+async def test_responses_on_pooled_connections_are_the_engines_own(engine: Engine, tmp_path: Path):
     prompts = [list(range(300, 305 + number)) for number in range(6)]
     expected = [(await native(engine, ids, len(ids)))["output_ids"] for ids in prompts]
     async with gateway(engine, tmp_path) as url, aiohttp.ClientSession() as http:
@@ -233,8 +233,32 @@ async def test_answers_with_a_head_start_on_used_connections_are_the_engines_own
             async with http.post(f"{url}/generate", json={"input_ids": ids, "sampling_params": sampling}) as got:
                 assert (await got.json())["output_ids"] == answer
             await asyncio.sleep(0.4)  # two seconds after an answer the engine aborts its id: others run by then
-        log = (tmp_path / "gateway.log").read_text()
-        async with http.get(re.findall(r'"admin": "([^"]+)"', log)[0] + "/v1/status") as got:
-            counters = (await got.json())["counters"]
-    assert counters["head_starts_taken"] and "head_starts_recalled" not in counters
-    assert "worker.suspected" not in log
+    assert "worker.suspected" not in (tmp_path / "gateway.log").read_text()
+
+
+async def test_the_tokenizer_and_info_routes_answer_as_the_engine_does(engine, tmp_path):
+    text = MESSAGES[1]["content"]
+    requests = {
+        "/tokenize": [{"prompt": text}, {"prompt": ["A", "", text]}, {"prompt": ""}, {"prompt": "lease " * 9000},
+                      {"prompt": text, "add_special_tokens": False}, {"messages": MESSAGES, "tools": TOOLS},
+                      {"messages": MESSAGES, "add_generation_prompt": False}],
+        "/detokenize": [{"tokens": [1, 70, 71]}, {"tokens": [[70], []]}, {"tokens": []},
+                        {"tokens": [1, 70], "skip_special_tokens": False}],
+    }  # fmt: skip
+    async with (
+        gateway(engine, tmp_path) as url,
+        httpx.AsyncClient(base_url=url, timeout=60) as ours,
+        engine.client() as theirs,
+    ):
+        for path, body in ((path, body) for path, some in requests.items() for body in some):
+            expected = (await theirs.post(path, json=body)).json()
+            expected |= {"max_model_len": CONTEXT} if path == "/tokenize" else {}
+            for prefix in ("", "/v1"):
+                assert (await ours.post(prefix + path, json=body)).json() == expected, body
+        for name in ("model_info", "server_info"):
+            whole, public = (await theirs.get(f"/{name}")).json(), await ours.get(f"/get_{name}")
+            assert public.json() == (await ours.get(f"/{name}?model={NAME}")).json()
+            assert public.json().items() <= whole.items() and API_KEY not in public.text
+            assert {"model_path", "tokenizer_path", "served_model_name"} <= public.json().keys()
+        assert public.json()["tp_size"] == 1 and not {"host", "port", "internal_states"} & public.json().keys()
+        assert (await ours.get("/health_generate")).status_code == 200

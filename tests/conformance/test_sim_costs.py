@@ -1,6 +1,5 @@
-"""The simulated engine's memory and its price list: what a full memory does to streams, what a step costs."""
+"""The simulator's KV memory limit and its timing model."""
 
-import asyncio
 import json
 import time
 from pathlib import Path
@@ -9,22 +8,17 @@ import httpx
 from tokenizers import Tokenizer
 
 from infctl_daemon.engine.sim.model import write_model
-from tests.conformance.sims import BODY, GREEDY, Sim, Start
+from tests.conformance.sims import BODY, GREEDY, Start
 
 
-async def test_memory_that_is_full_retracts_and_nothing_is_lost(start_sim: Start):
+def test_memory_that_is_full_retracts_and_nothing_is_lost(start_sim: Start):
     """Three streams of 60 tokens do not fit into 150: some wait again, their clients see a pause and every token."""
     sim = start_sim("--max-total-tokens", "150")
     free = start_sim()
-
-    async def one(engine: Sim, first: int) -> dict[str, object]:
-        body = {"input_ids": [first, 301, 302], "sampling_params": {**GREEDY, "max_new_tokens": 60}}
-        async with httpx.AsyncClient(timeout=30) as client:
-            return dict((await client.post(engine.url + "/generate", json=body)).json())
-
-    got = await asyncio.gather(*(one(sim, 300 + i) for i in range(3)))
-    assert [g["output_ids"] for g in got] == [(await one(free, 300 + i))["output_ids"] for i in range(3)]
-    assert sum(g["meta_info"]["num_retractions"] for g in got) > 0  # type: ignore[index]
+    body = {"input_ids": [[300 + i, 301, 302] for i in range(3)], "sampling_params": GREEDY}  # they start together
+    got, expected = (httpx.post(one.url + "/generate", json=body, timeout=30).json() for one in (sim, free))
+    assert [g["output_ids"] for g in got] == [e["output_ids"] for e in expected]
+    assert sum(g["meta_info"]["num_retractions"] for g in got) > 0
 
 
 def test_prompt_longer_than_the_memory_is_refused(start_sim: Start):

@@ -1,4 +1,4 @@
-"""The simulated engine's own side: faults on demand, and its flags."""
+"""The simulator's fault injection and its command-line flags."""
 
 import asyncio
 import contextlib
@@ -16,6 +16,7 @@ from infctl_daemon.engine.sim import argv
 from infctl_daemon.engine.sim.faults import parse
 from infctl_daemon.proc import procfs
 from tests.conformance.sims import BODY, GREEDY, Sim, Start, launch, wait_gone, wait_ready
+from tests.support.stream_client import until
 
 
 @pytest.fixture(scope="module")
@@ -62,9 +63,11 @@ async def test_rank_dies_when_a_stream_has_so_many_tokens(start_sim: Start):
 
 
 async def test_freeze_and_thaw(start_sim: Start):
-    sim = start_sim("--tp", "2", "--sim-fault", "freeze:rank=1,tokens=10")
+    sim = start_sim("--tp", "2", "--sim-fault", "hold:at=10", "--sim-fault", "freeze:rank=1,tokens=10")
     task = asyncio.create_task(watch(sim, n=40))
-    await asyncio.sleep(1.5)
+    await until(lambda: procfs.stat(sim.pids["1"]).state == "T", 20, "the rank is frozen")
+    sim.fault(kind="hold", at=0)
+    await asyncio.sleep(0.5)  # longer than the remaining tokens would take
     assert not task.done()
     sim.fault(kind="thaw", rank=1)
     assert await task == (40, True)
@@ -211,7 +214,7 @@ def test_port_is_closed_while_loading(start_sim: Start):
 async def test_watchdog_ends_an_engine_that_makes_no_progress(start_sim: Start):
     sim = start_sim("--tp", "2", "--watchdog-timeout", "1.5", "--sim-fault", "freeze:rank=1,tokens=5")
     began = time.monotonic()
-    _got, ended_well = await watch(sim, n=100)
+    _got, ended_well = await watch(sim, n=2000)
     assert not ended_well
     assert 1.0 < time.monotonic() - began < 35
     assert wait_gone(sim) == -signal.SIGKILL

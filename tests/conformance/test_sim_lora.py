@@ -1,5 +1,6 @@
-"""Adapters of the simulated engine. What they answer is what SGLang 0.5.23 answered; it has no adapters on a plain CPU
-(it asks for pinned memory), so the suite shows only the refusals of an engine without them on both.
+"""LoRA adapters of the simulator. The expected responses were observed on SGLang 0.5.23.
+
+SGLang cannot load adapters on a CPU, so these tests run on the simulator only.
 """
 
 import asyncio
@@ -13,36 +14,8 @@ import httpx
 import pytest
 
 from infctl_daemon.engine.sim.model import write_model
-from tests.conformance.engines import Engine
 from tests.conformance.sims import Sim, launch, wait_ready
-from tests.conformance.streams import body, call, loads, stream, until
-
-OFF = (
-    "LoRA adapter 'one' was requested, but LoRA is not enabled. Please launch the server with --enable-lora flag and "
-    "preload adapters using --lora-paths or /load_lora_adapter endpoint."
-)
-
-
-async def test_adapter_of_an_engine_without_adapters_is_refused(engine: Engine):
-    answer = await call(engine, {**body(stream=False), "lora_path": "one"})
-    assert (answer.status_code, answer.json()) == (400, {"error": {"message": OFF}})
-    got = await stream(engine, {**body(), "lora_path": "one"})
-    assert got.status == 200
-    assert got.frames[0]["error"]["message"] == OFF
-    plain = await call(engine, {**body(stream=False), "lora_path": ""})
-    assert plain.status_code == 200
-
-
-async def test_adapters_cannot_be_loaded_into_an_engine_without_them(engine: Engine):
-    said = "LoRA is not enabled. Please set `--enable-lora` to enable LoRA."
-    expected = {"rid": None, "http_worker_ipc": None, "success": False, "error_message": said, "loaded_adapters": None}
-    async with engine.admin() as client:
-        load = await client.post("/load_lora_adapter", json={"lora_name": "one", "lora_path": "/x"})
-        unload = await client.post("/unload_lora_adapter", json={"lora_name": "one"})
-    assert (load.status_code, load.json()) == (400, expected)
-    assert (unload.status_code, unload.json()) == (400, expected)
-    async with engine.client() as client:
-        assert (await client.post("/load_lora_adapter", json={})).status_code == 401
+from tests.conformance.streams import loads, until
 
 
 class Fleet:

@@ -1,4 +1,4 @@
-"""Simulated engines over several nodes: how they meet, and how each end of one reaches the other."""
+"""Simulated multi-node engines: the rendezvous, and how one node's exit affects the others."""
 
 import asyncio
 import contextlib

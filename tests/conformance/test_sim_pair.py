@@ -1,4 +1,4 @@
-"""A pair of simulated engines: the tokens are those of one engine, and each half fails as SGLang's does (0.5.23)."""
+"""A simulated prefill/decode pair generates the same tokens as one engine and fails as SGLang 0.5.23 does."""
 
 from __future__ import annotations
 

@@ -42,6 +42,11 @@ async def test_a_long_prefill_advances_by_chunks_while_running_streams_wait(star
     seen = []
     while not long.done():
         seen.append(await loads(sim))
+
+    async def published() -> bool:  # the load follows a step's output
+        return (await loads(sim))["num_waiting_uncached_tokens"] == 0
+
+    await until(published, 10, "the load shows the last chunk")
     after = await loads(sim)
     running.cancel()
     during = [load for load in seen if 0 < load["num_waiting_uncached_tokens"] < len(LONG)]

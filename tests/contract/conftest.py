@@ -1,4 +1,4 @@
-"""One backend for each store that keeps the contract: in memory, and every etcd program found here."""
+"""Fixtures that run a contract test on the in-memory store and on every etcd version installed."""
 
 from __future__ import annotations
 

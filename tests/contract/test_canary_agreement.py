@@ -1,4 +1,4 @@
-"""The pool's known answer on a real etcd: two groups confirm it, two outvote one, and each turn is told once."""
+"""A pool's canary output in a real etcd: two groups confirm it, two outvote one, and each change is one event."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from infctl.store.codec import decode
 from infctl.store.keys import Keys
 from infctl.store.records import KnownAnswer, PoolSpec
 from infctl_daemon.engine import identity
-from infctl_daemon.engine.canary import Canary, Wrong
-from infctl_daemon.engine.identity import Identity
-from infctl_daemon.engine.probe import Answer, Engine
+from infctl_daemon.engine.canary import Canary, WrongAnswer
+from infctl_daemon.engine.client import EngineClient, GenerateResult
+from infctl_daemon.engine.identity import ModelIdentity
 from tests.support.etcd import BINARIES, LiveEtcd, live_etcd, store_on
 from tests.support.noded import model
 
@@ -28,21 +28,21 @@ KEYS = Keys("default")
 RIGHT, WRONG, ODD = ((n,) * 8 for n in (1, 2, 3))
 
 
-class Says(Engine):
+class Says(EngineClient):
     """An engine that answers what it is told to."""
 
     def __init__(self, ids: tuple[int, ...]) -> None:
         self.ids = ids
 
-    async def generate(self, input_ids: list[int], tokens: int, rid: str, timeout: float) -> Answer:
-        return Answer(self.ids, "", "")
+    async def generate(self, input_ids: list[int], tokens: int, rid: str, timeout: float) -> GenerateResult:
+        return GenerateResult(self.ids, "", "")
 
 
 @dataclass
 class World:
     etcd: LiveEtcd
     store: EtcdStore
-    model: Identity
+    model: ModelIdentity
     pool: PoolSpec = field(default_factory=lambda: PoolSpec(name="p", model="tiny"))
     told: list[tuple[str, str]] = field(default_factory=list)
 
@@ -53,10 +53,10 @@ class World:
             self.told.append((kind, message))
 
         one = msgspec.structs.replace(self.pool)
-        found = Identity(**{**{n: getattr(self.model, n) for n in Identity.__slots__}, **identity_})
+        found = ModelIdentity(**{**{n: getattr(self.model, n) for n in ModelIdentity.__slots__}, **identity_})
         return Canary(Says(ids), found, one, f"node-of-{group}", group=group, say=say)
 
-    async def check(self, group: str, ids: tuple[int, ...], **identity_: Any) -> Wrong | None:
+    async def check(self, group: str, ids: tuple[int, ...], **identity_: Any) -> WrongAnswer | None:
         return await self.canary(group, ids, **identity_).check(self.store, KEYS, 5.0)
 
     async def known(self) -> KnownAnswer:
@@ -243,5 +243,5 @@ async def test_a_store_that_does_not_answer_neither_passes_nor_fails_anyone(worl
 async def test_a_short_answer_is_wrong_and_recorded_by_nobody(world: World) -> None:
     wrong = await world.check("a", RIGHT[:3])
     assert wrong is not None
-    assert wrong.why == "answered 3 tokens, 8 were asked for"
+    assert wrong.why == "generated 3 tokens instead of 8"
     assert await world.store.get(KEYS.pool_answer("p")) is None

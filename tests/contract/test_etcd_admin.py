@@ -1,4 +1,4 @@
-"""The full database: what still works, and the three steps out of it. On every etcd found."""
+"""What still works when etcd's database is full, and how it is repaired, on every etcd version."""
 
 from __future__ import annotations
 

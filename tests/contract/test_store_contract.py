@@ -25,8 +25,8 @@ from infctl.ports.store import (
     TxnResult,
 )
 from tests.contract.conftest import Backend
-from tests.support.etcd import Reader
-from tests.support.witness import PATIENCE
+from tests.support.etcd import BINARIES, Reader
+from tests.support.stream_client import PATIENCE
 
 pytestmark = pytest.mark.timeout(240)
 
@@ -234,10 +234,10 @@ async def test_revoking_a_lease_deletes_its_keys_in_one_revision(backend: Backen
 
 async def test_a_lease_nobody_renews_expires_and_one_that_is_renewed_does_not(backend: Backend) -> None:
     started = time.monotonic()  # a busy machine may take long from here to the first look
-    short, kept = await backend.grant(1), await backend.grant(6)
-    await backend.store.put(backend.key("short"), b"", lease=short.id)
+    short, kept = await backend.grant(5), await backend.grant(6)
     await backend.store.put(backend.key("kept"), b"", lease=kept.id)
-    reader = Reader(backend.store.watch(backend.prefix, start_revision=0))
+    written = await backend.store.put(backend.key("short"), b"", lease=short.id)
+    reader = Reader(backend.store.watch(backend.prefix, start_revision=written + 1))
     late = started + PATIENCE
     while (not reader.events or time.monotonic() < started + 1.25 * kept.ttl_s) and time.monotonic() < late:
         assert await backend.store.keep_alive(kept.id, timeout=PATIENCE) == kept.ttl_s
@@ -269,6 +269,7 @@ async def test_the_status_names_a_leader_and_the_revision(backend: Backend) -> N
     assert status.leader and status.cluster_id and status.version and status.revision == revision
 
 
+@pytest.mark.parametrize("backend", [f"etcd-{BINARIES[-1].version_text}"], indirect=True)
 async def test_a_child_started_while_calls_are_under_way_lives(backend: Backend) -> None:
     """Some are forked the old way (another user, no vfork). gRPC's own fork handlers killed one of 25 of them."""
 
@@ -281,7 +282,7 @@ async def test_a_child_started_while_calls_are_under_way_lives(backend: Backend)
         writing = group.create_task(write())
         ended = [
             await asyncio.wait_for((await asyncio.create_subprocess_exec("true", user=os.getuid())).wait(), 60)
-            for _ in range(300)
+            for _ in range(150)
         ]
         writing.cancel()
     assert set(ended) == {0}

@@ -1,4 +1,4 @@
-"""Random transactions: the store in memory is the model, and every etcd must answer as it does."""
+"""Every etcd version executes random transactions exactly as the in-memory store does."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Mutual TLS against a real etcd, every version found: the files work, each wrong one is named, and roles are kept."""
+"""Mutual TLS against every etcd version: valid files work, each invalid one is diagnosed, and roles are enforced."""
 
 from __future__ import annotations
 
@@ -76,9 +76,9 @@ async def test_each_way_in_which_tls_fails_is_named_with_what_to_do(
     cases = [
         # server's certificate, our files, what it is called, in the message, in the hint
         ("old", client, "StoreCertificateExpired", "server has expired", "renew"),
-        ("server", ours.files("old"), "StoreCertificateExpired", "old.pem expired at 2020-01-02", "date"),
-        ("server", ours.files("client", ca=foreign.folder / "ca.pem"), "StoreUnknownCa", "do not trust", "CA file"),
-        ("server", theirs, "StoreClientCertificateRefused", "refuses our client", "--trusted-ca-file"),
+        ("server", ours.files("old"), "StoreCertificateExpired", "old.pem expired at 2020-01-02", "--trusted-ca-file"),
+        ("server", ours.files("client", ca=foreign.folder / "ca.pem"), "StoreUnknownCa", "untrusted CA", "CA file"),
+        ("server", theirs, "StoreClientCertificateRefused", "rejects our client", "--trusted-ca-file"),
         ("server", ours.files(), "StoreClientCertificateRefused", "no client certificate", "--trusted-ca-file"),
         ("named", client, "StoreHostMismatch", "another host name", "subjectAltName"),
     ]

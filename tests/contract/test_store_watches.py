@@ -1,4 +1,4 @@
-"""The contract of watches, and of being cut off, on every implementation of the store port."""
+"""The contract of watches and of outages, on every implementation of the store port."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from infctl.ports.store import (
 )
 from tests.contract.conftest import Backend
 from tests.support.etcd import Reader, within
-from tests.support.witness import PATIENCE
+from tests.support.stream_client import PATIENCE
 
 pytestmark = pytest.mark.timeout(240)
 

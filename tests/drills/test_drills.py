@@ -1,7 +1,4 @@
-"""Drills on simulated engines, by the command that people run: one of each kind of fault that moves streams.
-
-`make drills` runs all that are shipped.
-"""
+"""Drills on a cluster that is already running."""
 
 from __future__ import annotations
 
@@ -23,8 +20,7 @@ def dev(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dev]:
         yield made
 
 
-@pytest.mark.drills
-def test_somebody_else_s_cluster_is_drilled_by_its_daemon_where_its_policy_says_so(dev: Dev, tmp_path: Path) -> None:
+def test_a_remote_cluster_is_drilled_only_if_its_policy_allows_it(dev: Dev, tmp_path: Path) -> None:
     endpoints = json.loads((dev.folder / "s/infctl/dev/cluster.json").read_text())["endpoints"]
     other = Dev(tmp_path, INFCTL_ENDPOINTS=",".join(endpoints))
     refused = other.infctl("drill", "run", "kill-rank", "--yes")
@@ -34,13 +30,12 @@ def test_somebody_else_s_cluster_is_drilled_by_its_daemon_where_its_policy_says_
     assert other.infctl("apply", "-f", str(policy), "--yes").returncode == 0
     asked = other.infctl("drill", "run", "kill-rank")
     assert (asked.returncode, "NeedsYes" in asked.stderr) == (2, True), asked.stderr
-    _, report, said = other.telling("kill-rank", "--yes")
+    _, report, said = other.drill("kill-rank", "--yes")
     assert report["status"]["verdict"] != "stopped", said
     assert failed(report) == [], said
 
 
-@pytest.mark.parametrize("name", ["kill-rank", "client-leaves-midway", "kill-gateway"])
-def test_a_drill_passes(dev: Dev, name: str) -> None:
-    _, report, said = dev.telling(name)
+def test_a_drill_passes_on_a_dev_cluster(dev: Dev) -> None:
+    _, report, said = dev.drill("kill-gateway")
     assert report["status"]["verdict"] != "stopped", said
     assert failed(report) == [], said

@@ -1,31 +1,28 @@
-"""Every drill that is shipped, on clusters of their own: what comes of it counts, not how soon, for others run beside.
-
-`make drills` runs these, and the drills that have to fail.
-"""
+"""Every shipped drill passes on a fresh cluster. Timing checks are off, because other tests share the machine."""
 
 from __future__ import annotations
 
 import json
-from pathlib import Path
 
 import pytest
 
-from infctl.config.drill import shipped
+from infctl.config.documents.drill import shipped
 from tests.support.drills import Dev, failed, living
 
-pytestmark = [pytest.mark.drills, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.faults, pytest.mark.timeout(1500)]
 
-# each share has a cluster of its own; the longest first
+# Each share has its own cluster. The longest comes first.
 _PLAIN = [name for name, drill in shipped().items() if not drill.wired and name != "soak"]
 SHARES = [
-    ["soak"],
+    pytest.param(["soak"], marks=pytest.mark.long),
     [name for name, drill in shipped().items() if drill.wired],
     *(_PLAIN[n::3] for n in range(3)),
 ]
 
 
 @pytest.mark.parametrize("names", SHARES, ids=lambda names: names[0])
-def test_they_pass(tmp_path: Path, names: list[str]) -> None:
+def test_they_pass(tmp_path_factory: pytest.TempPathFactory, names: list[str]) -> None:
+    tmp_path = tmp_path_factory.mktemp("d")  # short, because the sockets for KV events are below it
     dev = Dev(tmp_path)
     done = dev.infctl("drill", "run", *names, "--fresh", "--untimed", "--seed", "3", "-o", "json", timeout=1400)
     reports = {one["spec"]["drill"]: one for one in map(json.loads, done.stdout.splitlines())}

@@ -14,8 +14,8 @@ import time
 from pathlib import Path
 from typing import Any
 
-from infctl_daemon.gpu import throwaway
-from infctl_daemon.gpu.doctor import Options, examine, report
+from infctl_daemon.gpu import subprocess_runner as throwaway
+from infctl_daemon.gpu.doctor import DoctorOptions, examine, report
 from tests.gpu.parts import PARTS, device_there
 
 ROOT = Path(__file__).parent.parent.parent
@@ -42,7 +42,7 @@ async def part(name: str) -> dict[str, Any]:
 async def make() -> dict[str, Any]:
     began = time.monotonic()
     found: dict[str, Any] = {"machine": platform.platform(), "parts": {}}
-    checks = await examine(Options(deadline=15.0), lambda _: None)
+    checks = await examine(DoctorOptions(deadline=15.0), lambda _: None)
     found["doctor"] = report(checks, (time.monotonic() - began) * 1000.0)
     for name in PARTS:
         found["parts"][name] = await part(name)

@@ -1,4 +1,4 @@
-"""docs/health.md names every cause and every reason that the code can give."""
+"""Check that docs/concepts/health.md lists every cause and every failure reason."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from pathlib import Path
 import pytest
 
 from infctl.domain.causes import Cause, Kind, Recovery, traits
-from infctl.domain.health_events import Reason
+from infctl.domain.group.health_events import Reason
 
-PAGE = (Path(__file__).parents[2] / "docs" / "health.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs" / "concepts" / "health.md").read_text()
 ROWS = [line.split("|") for line in PAGE.split("## Causes")[1].split("## Restarts")[0].splitlines() if "| `" in line]
 
 
 @pytest.mark.parametrize("cause", Cause)
-def test_every_cause_has_its_row_and_the_row_says_what_the_code_does(cause: Cause) -> None:
+def test_cause_row_matches_its_traits(cause: Cause) -> None:
     (row,) = [r for r in ROWS if f"`{cause}`" in r[1]]
     what = traits(cause)
     assert row[3].strip() == str(what.kind if what.kind is not Kind.DATA_PATH else "data path")
@@ -23,6 +23,6 @@ def test_every_cause_has_its_row_and_the_row_says_what_the_code_does(cause: Caus
     assert row[5].strip() == ("yes" if what.unexplained else "no")
 
 
-def test_every_reason_that_speaks_against_a_launch_is_named() -> None:
+def test_every_failure_reason_is_named() -> None:
     good = {Reason.ANSWERS, Reason.MOVES, Reason.SERVES, Reason.RIGHT}
     assert {str(r) for r in Reason if r not in good} <= set(re.findall(r"`(\w+)`", PAGE))

@@ -1,32 +1,48 @@
-"""docs/openapi.yaml has the paths, headers, errors and bodies of the gateway's source, and no other."""
+"""Check that docs/reference/openapi.yaml matches the gateway's routes, headers, errors and request bodies."""
 
 from __future__ import annotations
 
 import os
 import re
+from dataclasses import fields as dataclass_fields
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import yaml
 
-from infctl.config.access import Access
-from infctl.domain.request_events import ErrorType
-from infctl_daemon.gateway.body_chat import ChatBody
-from infctl_daemon.gateway.body_completion import CompletionBody
-from infctl_daemon.gateway.body_generate import GenerateBody
-from infctl_daemon.gateway.gate import Gate
-from infctl_daemon.gateway.http import client_app
-from infctl_daemon.runtime import log
+from infctl.domain.request.events import ErrorType
+from infctl_daemon.gateway.protocols.chat.request import ChatBody
+from infctl_daemon.gateway.protocols.completions.request import CompletionBody
+from infctl_daemon.gateway.protocols.generate.request import GenerateBody
+from infctl_daemon.gateway.protocols.messages.request import CountTokensBody, MessagesBody
+from infctl_daemon.gateway.protocols.responses.request import ResponsesBody
+from infctl_daemon.gateway.protocols.tokenize import DetokenizeBody, TokenizeBody
+from infctl_daemon.gateway.server.responses_routes import ResponsesRoutes
+from infctl_daemon.gateway.server.routes import ClientRoutes
+from infctl_daemon.gateway.tools.routes import ToolClaimBody, ToolRenewBody, ToolResultBody, ToolRoutes
 
 ROOT = Path(__file__).parents[2]
-FILE = ROOT / "docs" / "openapi.yaml"
+FILE = ROOT / "docs" / "reference" / "openapi.yaml"
 MARK = "INFCTL_UPDATE_GOLDEN=1.\n"
-BODIES: tuple[type[msgspec.Struct], ...] = (ChatBody, CompletionBody, GenerateBody)
+BODIES: tuple[type[msgspec.Struct], ...] = (
+    ChatBody,
+    CompletionBody,
+    GenerateBody,
+    MessagesBody,
+    CountTokensBody,
+    TokenizeBody,
+    DetokenizeBody,
+    ResponsesBody,
+    ToolClaimBody,
+    ToolRenewBody,
+    ToolResultBody,
+)
 
 
 def schema_of(body: type[msgspec.Struct]) -> str:
-    """What a body takes, a line for each field. `Raw` fields are refused by name, and are no part of it."""
+    """Render a body's schema with one line per field, omitting the `Raw` fields that the gateway rejects."""
     fields = [field for field in msgspec.structs.fields(body) if field.type is not msgspec.Raw]
     needed = ", ".join(field.encode_name for field in fields if field.required)
     lines = [f"    {body.__name__}:", "      type: object", f"      required: [{needed}]", "      properties:"]
@@ -37,10 +53,11 @@ def schema_of(body: type[msgspec.Struct]) -> str:
 
 
 def shape_of(kind: Any) -> dict[str, Any]:
-    """Alternatives of different types as one, which says the same in a line: a keyword concerns one type only."""
+    """Return a type's schema, merging `anyOf` alternatives of distinct types to keep it on one line."""
     shape = msgspec.json.schema(kind)
     inner = {f"#/$defs/{name}": known for name, known in shape.pop("$defs", {}).items()}
-    some = [inner.get(one.get("$ref", ""), one) for one in shape.get("anyOf", [shape])]
+    shape = inlined(shape, inner)
+    some = shape.get("anyOf", [shape])
     types = [one["type"] for one in some if "type" in one]
     if len(some) == 1 or len(set(types)) < len(some):
         return some[0] if len(some) == 1 else {"anyOf": some}
@@ -48,8 +65,19 @@ def shape_of(kind: Any) -> dict[str, Any]:
     return {**merged, "type": types}
 
 
-def test_bodies_are_those_that_the_gateway_reads() -> None:
-    """After a change of a body, INFCTL_UPDATE_GOLDEN=1 writes them anew."""
+def inlined(shape: Any, known: dict[str, Any]) -> Any:
+    """Replace references by their schemas. Those inside these become plain objects, which keeps the lines short."""
+    if isinstance(shape, list):
+        return [inlined(one, known) for one in shape]
+    if not isinstance(shape, dict):
+        return shape
+    if "$ref" in shape or "discriminator" in shape:
+        return inlined(known.get(shape.get("$ref"), {"type": "object"}), {})
+    return {name: inlined(value, known) for name, value in shape.items()}
+
+
+def test_body_schemas_are_current() -> None:
+    """INFCTL_UPDATE_GOLDEN=1 regenerates the body schemas."""
     head, mark, _ = FILE.read_text().partition(MARK)
     assert mark
     text = head + mark + "".join(map(schema_of, BODIES))
@@ -58,30 +86,33 @@ def test_bodies_are_those_that_the_gateway_reads() -> None:
     assert FILE.read_text() == text, f"INFCTL_UPDATE_GOLDEN=1 pytest {__file__}"
 
 
-def test_paths_are_those_that_the_gateway_serves() -> None:
+def test_paths_match_the_routes() -> None:
+    routes = ClientRoutes(*(Mock() for _ in dataclass_fields(ClientRoutes)))
+    routes.responses, routes.tools = ResponsesRoutes(Mock()), ToolRoutes(Mock())
+    app = routes.app()
     served = {
         (route.resource.canonical, route.method.lower())
-        for route in client_app(cast("Any", None), Gate(Access(), log.get("test"), {}), 1, 1.0).router.routes()
-        if route.resource is not None and route.method != "HEAD"
+        for route in app.router.routes()
+        if route.resource is not None and route.method not in ("HEAD", "*")
     }
-    told = {
+    documented = {
         (path, method)
         for path, methods in yaml.safe_load(FILE.read_text())["paths"].items()
         for method in methods
         if method != "parameters"
     }
-    assert told == served
+    assert documented == served
 
 
-def test_headers_are_those_that_the_gateway_reads_and_writes() -> None:
+def test_headers_match_the_source() -> None:
     gateway = ROOT / "daemon" / "infctl_daemon" / "gateway"
-    others = {"peers.py", "admin.py", "admin_streams.py"}  # not for clients
-    source = "".join(path.read_text() for path in gateway.glob("*.py") if path.name not in others)
+    internal = {gateway / "resume" / "peers.py", *(gateway / "admin").glob("*.py")}
+    source = "".join(path.read_text() for path in set(gateway.rglob("*.py")) - internal)
     known = r"(x-infctl-[a-z-]+|idempotency-key|last-event-id|retry-after)"
-    told = set(re.findall(rf"(?:name: |^ +){known}", FILE.read_text(), re.MULTILINE))
-    assert told == set(re.findall(rf'"{known}"', source))
+    documented = set(re.findall(rf"(?:name: |^ +){known}", FILE.read_text(), re.MULTILINE))
+    assert documented == set(re.findall(rf'"{known}"', source))
 
 
-def test_errors_are_those_that_there_are() -> None:
+def test_error_types_match_the_source() -> None:
     error = yaml.safe_load(FILE.read_text())["components"]["schemas"]["Error"]["properties"]["error"]
     assert error["properties"]["type"]["enum"] == [str(kind) for kind in ErrorType]

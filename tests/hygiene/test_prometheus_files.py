@@ -1,4 +1,4 @@
-"""The rules, alerts and the dashboard that we give: Prometheus takes them, and they ask only for what is told."""
+"""Check that the shipped Prometheus rules and Grafana dashboard are valid and use only exported metrics."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import Any
 
 import yaml
 
-from infctl_daemon.gateway.catalogue import GATEWAY
-from infctl_daemon.node.catalogue import NODE
+from infctl_daemon.gateway.metrics import GATEWAY
+from infctl_daemon.node.metrics import NODE
 from infctl_daemon.runtime.exposition import OURS
-from infctl_daemon.runtime.metrics import Kind, Metric
-from infctl_daemon.runtime.process_numbers import PROCESS
+from infctl_daemon.runtime.metrics import Metric, MetricKind
+from infctl_daemon.runtime.process_metrics import PROCESS
 from tests.support.promtool import promtool
 
 CONFIGS = Path(__file__).parents[2] / "configs"
@@ -24,7 +24,7 @@ NAME = re.compile(r"\binfctl[_:][a-z0-9_:]+")
 
 
 def samples(metric: Metric) -> set[str]:
-    if metric.kind is Kind.HISTOGRAM:
+    if metric.kind is MetricKind.HISTOGRAM:
         return {f"{metric.name}_{part}" for part in ("bucket", "sum", "count")}
     return {metric.shown}
 
@@ -33,26 +33,28 @@ def rules() -> list[dict[str, Any]]:
     return [rule for path in RULES for group in yaml.safe_load(path.read_text())["groups"] for rule in group["rules"]]
 
 
-def test_every_series_that_they_ask_for_is_told_or_recorded() -> None:
-    told = {name for catalogue in (GATEWAY, NODE, PROCESS, OURS) for metric in catalogue for name in samples(metric)}
-    told |= {rule["record"] for rule in rules() if "record" in rule}
-    asked = {name for text in (*SHOWN, *(rule["expr"] for rule in rules())) for name in NAME.findall(text)}
-    assert len(asked) > 30
-    assert sorted(asked - told) == []
+def test_queries_use_only_exported_or_recorded_series() -> None:
+    exported = {
+        name for catalogue in (GATEWAY, NODE, PROCESS, OURS) for metric in catalogue for name in samples(metric)
+    }
+    exported |= {rule["record"] for rule in rules() if "record" in rule}
+    queried = {name for text in (*SHOWN, *(rule["expr"] for rule in rules())) for name in NAME.findall(text)}
+    assert len(queried) > 30
+    assert sorted(queried - exported) == []
 
 
-def test_prometheus_takes_the_rules_and_every_expression_of_the_dashboard(tmp_path: Path) -> None:
+def test_promtool_accepts_the_rules_and_dashboard_queries(tmp_path: Path) -> None:
     filled = [expr.replace("$__rate_interval", "5m").replace("$cluster", ".*") for expr in SHOWN]
     assert not any("$" in expr for expr in filled)
     panels = tmp_path / "panels.yaml"
     named = [{"record": f"panel:{n}", "expr": expr} for n, expr in enumerate(filled)]
     panels.write_text(yaml.safe_dump({"groups": [{"name": "panels", "rules": named}]}))
-    code, said = promtool("check", "rules", "--lint-fatal", *RULES, panels)
-    assert code == 0, said
+    code, output = promtool("check", "rules", "--lint-fatal", *RULES, panels)
+    assert code == 0, output
 
 
-def test_alerts_are_given_when_they_should_be_and_not_before(tmp_path: Path) -> None:
-    """Ten minutes, a value a minute: in the first half all is well."""
+def test_alerts_fire_only_after_the_fault(tmp_path: Path) -> None:
+    """The series have one sample per minute and are healthy for the first five minutes."""
     here = '{instance="gw1"}'
     bad = {
         "infctl_gateway_sequence_gaps_total" + here: "0x5 1x9",
@@ -70,15 +72,23 @@ def test_alerts_are_given_when_they_should_be_and_not_before(tmp_path: Path) -> 
         for alert in alerts
         for at, fires in (("4m", False), ("12m", alert in given))
     ]
+    for model, groups, survives in (("alone", "1x30", "0x30"), ("pair", "2x5 1x25", "1x5 0x25")):
+        series += [
+            {"series": f'infctl_gateway_model_groups{{model="{model}"}}', "values": groups},
+            {"series": f'infctl_gateway_model_survives_largest_loss{{model="{model}"}}', "values": survives},
+        ]
+    firing = {"labels": '{model="pair"}', "value": 1}
+    spare = {"expr": 'sum by (model) (ALERTS{alertname="InfctlNoSpareGroup"})', "eval_time": "25m"}
     test = {"interval": "1m", "input_series": series, "alert_rule_test": expected}
+    test["promql_expr_test"] = [spare | {"exp_samples": [firing]}]
     file = tmp_path / "test.yaml"
     file.write_text(yaml.safe_dump({"rule_files": [str(path) for path in RULES], "tests": [test]}))
-    code, said = promtool("test", "rules", file)
-    assert code == 0, said
+    code, output = promtool("test", "rules", file)
+    assert code == 0, output
 
 
 def _fired(rule: dict[str, Any], labels: str) -> dict[str, Any]:
-    """With the words that Prometheus fills in."""
-    told = {word: text.replace("{{ $labels.instance }}", "gw1") for word, text in rule["annotations"].items()}
-    told["description"] = told["description"].replace("{{ $value | humanizePercentage }}", "50%")
-    return {"exp_labels": rule["labels"] | ({"instance": "gw1"} if labels else {}), "exp_annotations": told}
+    """Return the expected alert, with its templates expanded."""
+    filled = {word: text.replace("{{ $labels.instance }}", "gw1") for word, text in rule["annotations"].items()}
+    filled["description"] = filled["description"].replace("{{ $value | humanizePercentage }}", "50%")
+    return {"exp_labels": rule["labels"] | ({"instance": "gw1"} if labels else {}), "exp_annotations": filled}

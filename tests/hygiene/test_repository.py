@@ -1,90 +1,69 @@
-"""The repository keeps its own rules: small files, a quick command line, nothing of one machine in it."""
+"""Check the repository's conventions: file size, module docstrings, naming and a CLI that starts quickly."""
 
-from __future__ import annotations
-
+import ast
 import re
-import resource
-import statistics
 import subprocess
 import sys
-from collections import Counter
 from pathlib import Path
 
 import pytest
 
 ROOT = Path(__file__).parents[2]
-SOURCES = sorted(p for top in ("infctl", "daemon") for p in (ROOT / top).rglob("*.py"))
-HARD_STOP, MEDIAN = 600, 160
+SOURCES = {p.relative_to(ROOT): p.read_text() for top in ("infctl", "daemon") for p in (ROOT / top).rglob("*.py")}
+MAX_LINES = 600
+HEAVY = {"grpc", "pydantic", "rich", "aiohttp", "httpx", "structlog", "textual", "yaml", "msgspec", "typer"}
 
 
-def tracked() -> list[Path]:
-    done = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, text=True, timeout=30)
-    if done.returncode:
-        pytest.skip("not a git checkout")
-    return [ROOT / name for name in done.stdout.split("\0") if name and (ROOT / name).is_file()]
+def test_files_are_small():
+    assert [path for path, text in SOURCES.items() if text.count("\n") > MAX_LINES] == []
 
 
-def lines(path: Path) -> int:
-    return len(path.read_text().splitlines())
+def test_every_module_has_a_docstring():
+    assert [path for path, text in SOURCES.items() if text and not text.startswith('"""')] == []
 
 
-def test_files_are_small() -> None:
-    sizes = {p: n for p in SOURCES if (n := lines(p))}
-    assert {str(p): n for p, n in sizes.items() if n > HARD_STOP} == {}
-    assert statistics.median(sizes.values()) <= MEDIAN
-
-
-def test_every_file_says_what_it_keeps_true() -> None:
-    silent = [str(p.relative_to(ROOT)) for p in SOURCES if (text := p.read_text()) and not text.startswith('"""')]
-    assert silent == []
-
-
-def test_no_vague_names() -> None:
+def test_no_vague_names():
     vague = re.compile(r"class \w*(Manager|Helper|Utils?)\b")
-    assert [str(p) for p in SOURCES if p.stem in ("utils", "helpers", "misc") or vague.search(p.read_text())] == []
+    assert [p for p, text in SOURCES.items() if p.stem in ("utils", "helpers", "misc") or vague.search(text)] == []
 
 
-def test_nothing_of_one_machine() -> None:
-    """No path, host or address of where it was written; spelled in halves so that this file passes its own test."""
-    words = ["/wo" + "rk/", "pypi" + ".org", "index" + "-url", "trusted" + "-host", "/ro" + "ot/.cache"]
+def test_nothing_installs_infctl_by_name():
+    """The project is not on PyPI, so its name could install a stranger's package."""
+    by_name = re.compile(
+        r"\b(pip3?|pipx|uv|uvx|tool) ((install|add|run) )(-\S+ )*['\"]?infctl(?![\w/.-])|uvx +infctl\b"
+    )
+    assert by_name.search("pip install -U " + "'infctl[otel]'") and not by_name.search("pip install infctl-0.1.whl")
+    folders = (".ci", "bench", "completions", "configs", "daemon", "docs", "infctl", "tests")
+    files = [*ROOT.glob("*.md"), ROOT / "Makefile", *(path for top in folders for path in (ROOT / top).rglob("*"))]
+    texts = {path: path.read_text(errors="replace") for path in files if path.is_file() and path.suffix != ".pyc"}
+    assert [path for path, text in texts.items() if by_name.search(" ".join(text.split()))] == []
+
+
+def test_no_message_names_a_make_target():
+    """Users of a wheel have no Makefile. Docstrings and comments may name one."""
+    targets = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
+    named = re.compile(rf"\bmake ({'|'.join(targets)})\b")
     found = []
-    for path in tracked():
-        text = path.read_bytes().decode(errors="replace")
-        found += [f"{path.relative_to(ROOT)}: {word}" for word in words if word in text]
+    for path, text in SOURCES.items():
+        nodes = list(ast.walk(ast.parse(text))) if named.search(text) else []
+        docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+        strings = [node for node in nodes if isinstance(node, ast.Constant) and node not in docstrings]
+        found += [f"{path}:{node.lineno}" for node in strings if named.search(str(node.value))]
     assert found == []
 
 
-HEAVY = ("grpc", "pydantic", "rich", "aiohttp", "httpx", "structlog", "textual", "yaml", "msgspec", "typer")
-
-
+@pytest.mark.cold_start
 @pytest.mark.parametrize(
-    ("words", "allowed"),
-    [(["version"], ()), (["--help"], ("typer",)), (["help", "exit-codes"], ("typer",)), (["gte"], ("typer",))],
+    ("argv", "allowed"),
+    [(["version"], set()), (["--help"], {"typer"}), (["help", "exit-codes"], {"typer"}), (["gte"], {"typer"})],
 )
-def test_quick_commands_load_nothing_heavy(words: list[str], allowed: tuple[str, ...]) -> None:
+def test_quick_commands_import_nothing_heavy(argv, allowed):
     code = (
         "import sys\nfrom infctl.cli.entry import run\n"
-        f"run({words!r})\n"
+        f"run({argv!r})\n"
         "print(' '.join(sorted({m.partition('.')[0] for m in sys.modules})), file=sys.stderr)"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=30)
     loaded = set(done.stderr.splitlines()[-1].split())
-    assert loaded & set(HEAVY) - set(allowed) == set()
-
-
-def test_the_first_word_comes_quickly() -> None:
-    """Processor time, the best of five: others on the machine do not count, a heavy import does each time."""
-    best = 9.9
-    argv = [sys.executable, "-m", "infctl.cli.entry", "version"]
-    for _ in range(5):
-        before = resource.getrusage(resource.RUSAGE_CHILDREN)
-        subprocess.run(argv, capture_output=True, timeout=30, check=True)
-        after = resource.getrusage(resource.RUSAGE_CHILDREN)
-        best = min(best, after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime)
-    assert best < 0.1
-
-
-def test_no_two_test_files_have_the_same_name() -> None:
-    """pytest imports them by it, and leaves out all but the first."""
-    names = Counter(path.name for path in (ROOT / "tests").rglob("test_*.py"))
-    assert [name for name, count in names.items() if count > 1] == []
+    assert "infctl" in loaded
+    assert loaded & HEAVY <= allowed

@@ -1,12 +1,12 @@
-"""The fault matrix as data: what strikes, when, on which kind of request, and what its client may rely on.
+"""The fault matrix as data: faults, moments, request kinds, and the guarantee for each combination.
 
-Pure. `orders` says what the engines are told for a cell; `promised` is the whole of the promise.
+`orders` gives the faults to inject for a cell, and `promised` gives what its client can rely on.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Any
 
@@ -44,14 +44,21 @@ class Surface(StrEnum):
 
 @dataclass(frozen=True)
 class Kind:
-    """`protected`: it can be continued on another worker once it has begun."""
+    """`protected`: it can be continued on another worker once it has begun. `stateful`: only with the plugin."""
 
     surface: Surface
     stream: bool
     protected: bool = True
+    stateful: bool = False
+    image: bool = False
 
     def __str__(self) -> str:
-        return f"{self.surface}-{'stream' if self.stream else 'whole'}{'' if self.protected else '-unprotected'}"
+        more = "-stateful" if self.stateful else "" if self.protected else "-unprotected"
+        return f"{self.surface}-{'stream' if self.stream else 'whole'}{more}{'-image' * self.image}"
+
+    @property
+    def contract(self) -> str:
+        return "continuable" if self.protected else "none" if self.stream else "restart-only"
 
 
 @dataclass(frozen=True)
@@ -64,6 +71,9 @@ class Cell:
         return f"{self.fault}_{self.moment}_{self.kind}"
 
 
+WITH_IMAGE = Kind(Surface.CHAT, stream=True, image=True)
+
+
 def kinds(moment: Moment) -> tuple[Kind, ...]:
     """What is never moved cannot be struck while it is."""
     protected = tuple(Kind(surface, stream) for stream in (True, False) for surface in Surface)
@@ -73,16 +83,21 @@ def kinds(moment: Moment) -> tuple[Kind, ...]:
 
 
 def cells(which: str) -> Iterator[Cell]:
-    """`all` of them; `each` fault at each moment, the kinds in turn; or the `diagonal`, each fault once."""
+    """Yield `all` cells, or `each` fault at each moment with the kinds in rotation, some with state or an image."""
     for row, fault in enumerate(Fault):
         for column, moment in enumerate(Moment):
             every = kinds(moment)
             if which == "all":
-                yield from (Cell(fault, moment, kind) for kind in every)
-            elif which == "each":
-                yield Cell(fault, moment, every[(row + column) % len(every)])
-            elif column == row % len(Moment):
-                yield Cell(fault, moment, every[row * 3 % len(every)])
+                stateful = (replace(kind, stateful=True) for kind in every if kind.protected)
+                yield from (Cell(fault, moment, kind) for kind in (*every, *stateful, WITH_IMAGE))
+                continue
+            kind = every[(row + column) % len(every)]
+            # a stateful request waits longer on a slow worker, which may be compiling for it
+            if kind.protected and (row + column // 2) % 2 == 0 and fault is not Fault.CRAWL:
+                kind = replace(kind, stateful=True)
+            elif kind.surface is Surface.CHAT and fault not in (Fault.CRAWL, Fault.FULL_QUEUE):
+                kind = replace(kind, image=True)
+            yield Cell(fault, moment, kind)
 
 
 @dataclass(frozen=True)
@@ -91,6 +106,13 @@ class Order:
 
     fault: dict[str, Any]
     second: bool = False
+
+    def faults(self) -> list[dict[str, Any]]:
+        """Return what to send to the engine. It holds the request until the fault strikes, however late that is."""
+        when = {key: self.fault[key] for key in ("call", "tokens", "after") if key in self.fault}
+        if not when:
+            return [self.fault]
+        return [{"kind": "hold", "at": when.get("tokens", 1)}, self.fault, {"kind": "hold", "at": 0, **when}]
 
 
 _WHAT: dict[Fault, dict[str, Any]] = {
@@ -136,6 +158,8 @@ def orders(fault: Fault, moment: Moment) -> tuple[Order, ...]:
         return Order({**_WHAT[Fault.CUT], **when}), Order(_REFUSED, second=True)
     if fault is Fault.ERROR_BEFORE and moment is Moment.QUEUED:
         return (Order(_REFUSED),)
+    if what["kind"] == "wire" and moment in (Moment.QUEUED, Moment.PREFILL):
+        when = {"call": True}  # a timer could fire after the first token
     if fault is Fault.ERROR_AFTER and not begun:
         when = _WHEN[Moment.FIRST_TOKEN]
     if fault is Fault.WRONG_TOKEN and begun:
@@ -163,15 +187,15 @@ class Promise:
 
 def sits_it_out(cell: Cell) -> bool:
     """Return whether the request stays on its slow worker, because it has tokens and cannot be replayed."""
-    return cell.fault is Fault.CRAWL and not cell.kind.protected and cell.moment in _BEGUN
+    return cell.fault is Fault.CRAWL and cell.kind.contract == "none" and cell.moment in _BEGUN
 
 
 def promised(cell: Cell) -> Promise:
-    """Another worker is well, so an answer is whole, unless it had begun and was said to be unprotected."""
+    """Another worker is well, so an answer is whole, unless its client has seen a part that cannot be continued."""
     fault, moment = cell.fault, cell.moment
     if sits_it_out(cell):
         return Promise({End.WHOLE}, 1, silence=20.0)
-    lost = not cell.kind.protected and (moment in _BEGUN or fault is Fault.ERROR_AFTER)
+    lost = cell.kind.contract == "none" and (moment in _BEGUN or fault is Fault.ERROR_AFTER)
     ends = {End.NOT_RECOVERABLE if lost else End.WHOLE}
     attempts = 1 if lost else 1 + len(orders(fault, moment))
     if moment is Moment.LAST_TOKEN:  # the engine may be quicker than its end

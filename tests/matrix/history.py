@@ -1,4 +1,4 @@
-"""A client that writes down all it receives, on any path, and says which promises did not hold."""
+"""A client for every API that records all it receives and lists the guarantees that were broken."""
 
 from __future__ import annotations
 
@@ -12,24 +12,36 @@ from typing import Any
 import aiohttp
 
 from tests.matrix.cells import TOKENS, Kind, Surface
-from tests.support.witness import Seen
+from tests.support import images
+from tests.support.stream_client import Seen
 
 LONG = 1000
 URLS = {Surface.CHAT: "/v1/chat/completions", Surface.COMPLETION: "/v1/completions", Surface.GENERATE: "/generate"}
+PENALTIES = {"repetition_penalty": 1.5, "presence_penalty": 1, "frequency_penalty": 1}
+STATE = {
+    Surface.CHAT: {"response_format": {"type": "json_object"}},
+    Surface.COMPLETION: {**PENALTIES, "stop_regex": "@{9}", "temperature": 0.8, "seed": 7},
+    Surface.GENERATE: {"regex": "[a-z]{4}-[0-9]{40}", **PENALTIES},
+}
 _MOVED = re.compile(r"infctl migrated attempt=(\d+) at=(\d+)")
 
 
 def request(kind: Kind, *, long: bool) -> dict[str, Any]:
-    """A greedy answer of `TOKENS` tokens, to four tokens or to `LONG`."""
+    """A repeatable answer of `TOKENS` tokens, to four tokens or to `LONG`."""
     words = LONG if long else 4
     ids, text = [7 + n % 200 for n in range(words)], "worker " * words
     sampling: dict[str, Any] = {"temperature": 0, "ignore_eos": True}
     if not kind.protected:
-        sampling["repetition_penalty"] = 1.1  # counts tokens that a next worker would take for the prompt's
+        sampling["watermark"] = {"enabled": True}
+    if kind.stateful:
+        sampling |= STATE[kind.surface]
     if kind.surface is Surface.GENERATE:
-        return {"input_ids": ids, "stream": kind.stream, "sampling_params": {**sampling, "max_new_tokens": TOKENS}}
+        budget = {"max_thinking_tokens": 8} if kind.stateful else {}
+        sampling["max_new_tokens"] = TOKENS
+        return {"input_ids": ids, "stream": kind.stream, "sampling_params": sampling, **budget}
     chat = kind.surface is Surface.CHAT
-    asked = {"messages": [{"role": "user", "content": text}]} if chat else {"prompt": ids}
+    content = [images.text(text), images.image(images.picture())] if kind.image else text
+    asked = {"messages": [{"role": "user", "content": content}]} if chat else {"prompt": ids}
     more = {"stream_options": {"include_usage": True}} if kind.stream else {}
     fixed = {"model": "tiny", "max_tokens": TOKENS, "return_token_ids": True, "stream": kind.stream}
     return {**fixed, **sampling, **asked, **more}
@@ -85,6 +97,7 @@ class History(Seen):
                 self.finish = choice["finish_reason"] or self.finish
             if usage := body.get("usage"):
                 self.recomputed = usage.pop("infctl", {}).get("recomputed_tokens", 0)
+                usage.pop("prompt_tokens_details")  # depends on earlier requests
                 self.usage = usage
         if fresh:
             self.ids += fresh
@@ -105,12 +118,16 @@ class History(Seen):
 
 async def ask(url: str, kind: Kind, *, long: bool, group: str = "") -> History:
     """Run one request to its end; `group` is its first worker."""
-    history = History(surface=kind.surface)
     headers = {"x-infctl-group": group} if group else {}
-    limit = aiohttp.ClientTimeout(total=40)
+    return await send(url, request(kind, long=long), History(surface=kind.surface), headers)
+
+
+async def send(url: str, body: dict[str, Any], history: History, headers: dict[str, str], timeout: int = 40) -> History:
+    """Run a request to the API of `history`, which can be looked at meanwhile."""
+    limit = aiohttp.ClientTimeout(total=timeout)
     async with (
         aiohttp.ClientSession(timeout=limit, read_bufsize=2**20) as http,
-        http.post(url + URLS[kind.surface], json=request(kind, long=long), headers=headers) as answer,
+        http.post(url + URLS[history.surface], json=body, headers=headers) as answer,
     ):
         history.status, history.headers = answer.status, dict(answer.headers)
         if answer.content_type == "text/event-stream":

@@ -1,8 +1,7 @@
-"""Every fault at every moment, on real processes: the answer is whole all the same, and the client's record proves it.
+"""Inject every fault at every moment of a request, on real processes, and check what the client received.
 
-`cells` holds the promise. `INFCTL_MATRIX` says which cells run: `diagonal` (unless it is set), `each` or `all`. After
-each move the worker that was left speaks up again, with a token that no worker would say: a client that sees it was
-given a frame of a fenced epoch.
+INFCTL_MATRIX=all runs every request kind too. After each migration, the gateway is fed a bogus token from the old
+worker: a client that sees it received a frame of a fenced epoch.
 """
 
 from __future__ import annotations
@@ -24,11 +23,12 @@ import pytest_asyncio
 from infctl.adapters.free_port import free_ports
 from infctl.store.codec import decode
 from infctl.store.records import Secret, StreamRecord
-from tests.matrix.cells import Cell, End, Fault, Kind, Moment, cells, kinds, orders, promised, sits_it_out
+from infctl_daemon.engine.sim.model import write_model
+from tests.matrix.cells import Cell, End, Fault, Kind, Moment, cells, orders, promised, sits_it_out
 from tests.matrix.history import LONG, History, ask
 from tests.support import sabotage
 from tests.support.cluster import Cluster, running
-from tests.support.witness import body, until, watch
+from tests.support.stream_client import Seen, body, until, watch
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 
@@ -41,12 +41,14 @@ SIM: tuple[str, ...] = (
     "--sim-load-seconds",
     "0.1",
 )
+SIM += ("--enable-strict-thinking",)
 SIM += ("--disable-radix-cache",)  # a prompt costs its time whenever it comes
 GATEWAY = (sys.executable, str(Path(sabotage.__file__)), "late-frames")
 QUICK = {
     "restart": {"firstDelaySeconds": 0.2, "maxDelaySeconds": 0.3, "attempts": 1000},
     "health": {"hangSeconds": 15, "warmup": False},
 }
+CELLS = list(cells(os.environ.get("INFCTL_MATRIX", "each")))
 STANDS_STILL = (Fault.FREEZE_RANK, Fault.CRAWL)
 
 
@@ -62,10 +64,12 @@ class Field:
 
     @classmethod
     async def made(cls, cluster: Cluster, admin: dict[str, int]) -> Field:
-        whole = {replace(kind, stream=True) for kind in kinds(Moment.QUEUED)}
-        undisturbed = [(kind, long) for kind in whole for long in (False, True)]
-        answers = await asyncio.gather(*(ask(cluster.url, kind, long=long) for kind, long in undisturbed))
-        return cls(cluster, admin, dict(zip(undisturbed, answers, strict=True)))
+        whole, expected = {replace(cell.kind, stream=True) for cell in CELLS}, {}
+        for stateful in (False, True):  # all long prompts at once would look like a stall
+            undisturbed = [(kind, long) for kind in whole if kind.stateful == stateful for long in (False, True)]
+            answers = await asyncio.gather(*(ask(cluster.url, kind, long=long) for kind, long in undisturbed))
+            expected |= zip(undisturbed, answers, strict=True)
+        return cls(cluster, admin, expected)
 
     async def well(self, count: int) -> list[str]:
         """`count` groups that can take requests, the one that was hurt longest ago first."""
@@ -80,6 +84,8 @@ class Field:
             return found[:count] if len(found) >= count else None
 
         found: list[str] = await until(look, 40, f"{count} groups are well", every=0.05)
+        # a completed request closes a circuit that earlier cells have opened
+        await asyncio.gather(*(watch(self.cluster.url, body(tokens=1), group=group) for group in found))
         return found
 
     async def order_fault(self, group: str, fault: dict[str, Any], after: float = 0.0) -> None:
@@ -128,27 +134,30 @@ class Field:
 async def ground(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Field]:
     admin = dict(zip(GROUPS, free_ports(len(GROUPS)), strict=True))
     own = {group: ("--sim-admin-port", str(port)) for group, port in admin.items()}
-    async with running(
-        tmp_path_factory.mktemp("matrix"), GROUPS, sim=SIM, own=own, gateway=GATEWAY, **QUICK
-    ) as cluster:
+    pool = {"routing": "least-loaded"}  # the cells steer each replay to their second group by load
+    write_model((folder := tmp_path_factory.mktemp("matrix")) / "model", vision=True)
+    async with running(folder, GROUPS, sim=SIM, own=own, pool=pool, gateway=GATEWAY, **QUICK) as cluster:
         yield await Field.made(cluster, admin)
 
 
-@pytest.mark.parametrize("cell", cells(os.environ.get("INFCTL_MATRIX", "diagonal")), ids=str)
+@pytest.mark.parametrize("cell", CELLS, ids=str)
 async def test_the_answer_is_whole(ground: Field, cell: Cell) -> None:
     cluster = ground.cluster
     told = orders(cell.fault, cell.moment)
     first, second, *rest = await ground.well(1 + len(told))
     hurt = [first, second][: len(told)]
     before = {group: await cluster.endpoint(group) for group in hurt}
-    mains = [psutil.Process((await cluster.status(group)).pid) for group in hurt]
+    mains = [(await cluster.tree(group))[0] for group in hurt]
     long = cell.moment in (Moment.PREFILL, Moment.MIGRATION)
     busy: list[asyncio.Task[Any]] = []
     try:
         for order in told:
-            await ground.order_fault(second if order.second else first, order.fault)
+            for fault in order.faults():
+                await ground.order_fault(second if order.second else first, fault)
         if rest:  # where the stream goes first: the least loaded one
-            busy.append(asyncio.create_task(watch(cluster.url, body(tokens=3000), group=rest[0])))
+            load = Seen()
+            busy.append(asyncio.create_task(watch(cluster.url, body(tokens=3000), load, group=rest[0])))
+            await until(lambda: load.ids, 20, f"{rest[0]} is busy")
         if cell.moment is Moment.QUEUED:
             busy.append(await ground.occupy(first))
         if sits_it_out(cell):
@@ -187,7 +196,7 @@ async def judge(ground: Field, cell: Cell, history: History, expected: History) 
     """Fails with all that the client and the gateway have to say."""
     promise, record = promised(cell), await ground.record(history)
     wrong = list(history.broken)
-    if (said := history.headers.get("x-infctl-recovery", "")).startswith("none") is cell.kind.protected:
+    if not (said := history.headers.get("x-infctl-recovery", "")).startswith(cell.kind.contract):
         wrong.append(f"what was promised: {said}")
     end = history.error["type"] if history.error else End.WHOLE
     if end not in promise.ends:

@@ -1,4 +1,4 @@
-"""However it is asked and whatever the clock does, a bucket gives no more than its burst and its rate allow."""
+"""A token bucket never grants more than its burst and rate allow, even if the clock jumps."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import hypothesis.strategies as st
 import pytest
 from hypothesis import given
 
-from infctl.domain.bucket import Bucket
+from infctl.domain.routing.token_bucket import TokenBucket
 
 AMOUNTS = st.floats(0.0, 20.0)
 ASKED = st.lists(st.tuples(st.floats(-1.0, 5.0), AMOUNTS), max_size=40)
@@ -16,7 +16,7 @@ ASKED = st.lists(st.tuples(st.floats(-1.0, 5.0), AMOUNTS), max_size=40)
 
 @given(st.floats(0.0, 10.0), st.floats(0.5, 20.0), ASKED)
 def test_never_more_than_burst_and_rate_allow(rate: float, burst: float, asked: list[tuple[float, float]]) -> None:
-    bucket, now, newest, taken = Bucket.full(rate, burst, 100.0), 100.0, 100.0, 0.0
+    bucket, now, newest, taken = TokenBucket.full(rate, burst, 100.0), 100.0, 100.0, 0.0
     for seconds, amount in asked:
         now += seconds
         newest = max(newest, now)
@@ -28,7 +28,7 @@ def test_never_more_than_burst_and_rate_allow(rate: float, burst: float, asked: 
 
 @given(st.floats(0.1, 10.0), st.floats(0.5, 20.0), AMOUNTS, AMOUNTS)
 def test_after_the_wait_that_it_names_there_is_enough(rate: float, burst: float, first: float, then: float) -> None:
-    bucket, _ = Bucket.full(rate, burst, 0.0).take(min(first, burst), 0.0)
+    bucket, _ = TokenBucket.full(rate, burst, 0.0).take(min(first, burst), 0.0)
     same, wait = bucket.take(then, 0.0)
     if math.isinf(wait):
         assert then > burst
@@ -40,7 +40,7 @@ def test_after_the_wait_that_it_names_there_is_enough(rate: float, burst: float,
 
 
 def test_what_is_earned_is_capped_and_a_late_bill_empties_it_at_most() -> None:
-    bucket = Bucket(rate=0.0, burst=10.0, level=1.0, at=0.0)
+    bucket = TokenBucket(rate=0.0, burst=10.0, level=1.0, at=0.0)
     assert bucket.give(0.5, 1.0).held(1.0) == pytest.approx(1.5)
     assert bucket.give(50.0, 1.0).held(1.0) == 10.0
     assert bucket.give(-5.0, 1.0).held(1.0) == 0.0

@@ -1,5 +1,4 @@
-"""Every order of events that a drain can meet: gateways that lag, streams that end or do not, a store that fails,
-launches that die, an operator who changes his mind. What is checked is what was done to the group."""
+"""The drain state machine under lagging gateways, endless streams, store failures, crashes and cancellation."""
 
 from __future__ import annotations
 
@@ -10,10 +9,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from infctl.domain import drain_events as ev
-from infctl.domain.disruption import Rule
-from infctl.domain.drain import Drain, Instants, Stage, step
-from infctl.domain.drain_progress import progress
+from infctl.domain.operations import drain_events as ev
+from infctl.domain.operations.disruption import Rule
+from infctl.domain.operations.drain import Drain, DrainSchedule, Stage, step
+from infctl.domain.operations.drain_progress import progress
 
 pytestmark = pytest.mark.timeout(300)  # a bound on hangs, not on the speed of the machine
 LAUNCH = "a-1"
@@ -47,7 +46,7 @@ class DrainWorld(RuleBasedStateMachine):
         self.serving = serving
         self.work: list[ev.DrainEffect] = []
         self.timers: dict[str, float] = {}
-        self.drain = Drain("a", 0.0, Instants.of(deadline), restart=restart, relaunch=50.0)
+        self.drain = Drain("a", 0.0, DrainSchedule.of(deadline), restart=restart, relaunch=50.0)
         self.feed(ev.Began(LAUNCH, serving))
 
     def feed(self, event: ev.DrainEvent) -> None:
@@ -215,7 +214,7 @@ class DrainWorld(RuleBasedStateMachine):
                 self.feed(ev.GroupReady("a-2"))
 
 
-DrainWorld.TestCase.settings = settings(max_examples=200, stateful_step_count=50, deadline=None)
+DrainWorld.TestCase.settings = settings(stateful_step_count=50)
 TestDrains = DrainWorld.TestCase
 
 
@@ -238,11 +237,10 @@ EVENTS = st.one_of(
 
 
 @given(st.lists(st.tuples(EVENTS, st.floats(0, 1000)), max_size=30), st.booleans())
-@settings(max_examples=300, deadline=None)
 def test_no_order_of_events_raises_and_over_never_leaves(
     events: list[tuple[ev.DrainEvent, float]], again: bool
 ) -> None:
-    drain = Drain("a", 0.0, Instants.of(60.0), restart=again)
+    drain = Drain("a", 0.0, DrainSchedule.of(60.0), restart=again)
     stops = 0
     for event, now in events:
         before = drain

@@ -1,8 +1,7 @@
-"""Every order of events that a host's GPUs can meet, with clocks that leap: what the findings promise.
+"""The GPU findings state machine under any order of events and clock jumps.
 
-The world plays the executor: it stops routing when it is told to, ends the stop with the judgement of the same
-finding, and wakes the machine when it asked. What is checked: no step raises, each stop gets its judgement in time,
-nothing heavy closes without a reason, nothing grows without bound, and a GPU's state is that of its worst finding.
+The model acts as the executor. Invariants: no step raises, every routing stop gets a verdict in time, no severe
+finding closes without a reason, state stays bounded, and a GPU's state is that of its worst finding.
 """
 
 from __future__ import annotations
@@ -13,31 +12,31 @@ from typing import Any
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize, invariant
-from weighted import WeightedWorld, action
 
-from infctl.domain import gpu_events as ev
-from infctl.domain import gpu_findings as machine
-from infctl.domain.gpu import FaultClass, GpuState
-from infctl.domain.gpu_gate import refuse
-from infctl.domain.gpu_sample import GpuSample, NodeSample, Owner
-from infctl.domain.gpu_state import state_of, views
-from infctl.domain.kernel_line import KernelLine, LineKind, Severity
-from infctl.domain.xid_meaning import Meaning
+from infctl.domain.gpu import events as ev
+from infctl.domain.gpu.findings import machine
+from infctl.domain.gpu.kernel.line import KernelLine, LineKind, Severity
+from infctl.domain.gpu.sample import GpuSample, NodeSample, Owner
+from infctl.domain.gpu.start_check import refuse
+from infctl.domain.gpu.status import state_of, views
+from infctl.domain.gpu.types import FaultClass, GpuState
+from infctl.domain.gpu.xid.meaning import XidMeaning
+from tests.property.weighted import WeightedWorld, action
 
 PCIS = ["00000000:18:00", "00000000:2a:00", "00000000:3c:00"]
 UUIDS = {pci: f"GPU-{index}" for index, pci in enumerate(PCIS)}
 XIDS = [13, 31, 43, 45, 48, 63, 74, 79, 94, 95, 109, 119, 157, 999, 12020, 12028]
 EPOCH = 1_700_000_000.0
 STATES = {FaultClass.DRAIN_RESET: GpuState.DRAIN, FaultClass.HW: GpuState.DRAIN, FaultClass.RESET: GpuState.RESET}
-REASONS = ("the driver", "the GPU was reset", "cleared by", "the host booted", "it is that", "the canary", "NVML")
+REASONS = ("the driver", "the GPU was reset", "cleared by", "the host rebooted", "attributed to", "the level", "NVML")
 
 
-def meaning_of(line: KernelLine) -> Meaning:
+def meaning_of(line: KernelLine) -> XidMeaning:
     classes = list(FaultClass)
     number = line.xid or 0
     fixed = {13: FaultClass.APP, 31: FaultClass.APP, 43: FaultClass.APP, 79: FaultClass.REBOOT, 63: FaultClass.INFO}
     wanted = fixed.get(number, classes[number % len(classes)])
-    return Meaning(number, "", wanted, derived=number == 45, follow_driver=number in (48, 109, 119))
+    return XidMeaning(number, "", wanted, derived=number == 45, follow_driver=number in (48, 109, 119))
 
 
 a_pci = st.sampled_from([*PCIS, PCIS[0], ""])
@@ -241,15 +240,13 @@ class GpuWorld(WeightedWorld):
                 assert refuse([view], sample, ["0"]), "a held GPU is started on"
 
 
-GpuWorld.TestCase.settings = settings(max_examples=60, stateful_step_count=40)
+GpuWorld.TestCase.settings = settings(stateful_step_count=40)
 
 
 class TestGpuMachine(GpuWorld.TestCase):  # type: ignore[misc, name-defined]
     def runTest(self) -> None:
-        """A world in which nothing happens proves nothing: count what was done."""
         super().runTest()
-        never = [name for name, count in GpuWorld.counts.items() if count < 4]
-        assert not never, f"hardly ever done: {never}"
+        GpuWorld.assert_coverage()
 
 
 @given(
@@ -285,7 +282,6 @@ class TestGpuMachine(GpuWorld.TestCase):  # type: ignore[misc, name-defined]
     ),
     st.lists(st.floats(), min_size=12, max_size=12),
 )
-@settings(max_examples=100)
 def test_no_event_and_no_clock_raises(events: list[ev.GpuEvent], times: list[float]) -> None:
     state, _ = machine.begin(machine.restore((), "b", "n"), math.nan, math.inf)
     for event, now in zip(events, times, strict=False):

@@ -1,9 +1,8 @@
-"""Every order of events that a group can meet, with a store that compares, engines that die and a daemon that crashes.
+"""The group state machine under any order of events.
 
-The world is the executor: store work takes effect at any time, or is answered "unknown" and takes effect or not,
-perhaps later; processes die unseen; leases end in the store before anybody hears of it; the daemon dies after any
-prefix of a plan, and the next one takes the launch over where it lives, or ends it. What is
-checked are outcomes: what the store holds, which processes run, where the group ends up when the world has calmed down.
+The model acts as the executor. Store writes apply late, or return "unknown" and may or may not apply. Processes die
+and leases expire unnoticed. The daemon crashes after any prefix of its effects, and its successor adopts or kills the
+launch. The checks cover the store's content, the running processes and the group's phase once the faults stop.
 """
 
 from __future__ import annotations
@@ -14,12 +13,12 @@ import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize, invariant
-from weighted import WeightedWorld, action
 
-from infctl.domain import group as machine
-from infctl.domain import group_events as ev
 from infctl.domain.causes import Cause
-from infctl.domain.group import ALIVE, Group, Phase, RestartPolicy
+from infctl.domain.group import events as ev
+from infctl.domain.group import machine
+from infctl.domain.group.machine import ALIVE, Group, Phase, RestartPolicy
+from tests.property.weighted import WeightedWorld, action
 
 pytestmark = pytest.mark.timeout(300)  # a bound on hangs, not on the speed of the machine
 RANKS = 2
@@ -575,7 +574,5 @@ GroupWorld.TestCase.settings = settings(stateful_step_count=80)
 
 class TestGroupMachine(GroupWorld.TestCase):  # type: ignore[misc, name-defined]
     def runTest(self) -> None:
-        """A world in which nothing happens proves nothing: count what was done."""
         super().runTest()
-        never = [name for name, count in GroupWorld.counts.items() if count < 4]
-        assert not never, f"hardly ever done: {never}"
+        GroupWorld.assert_coverage()

@@ -1,8 +1,7 @@
-"""Any course of an engine's troubles: what is withdrawn is doubted, what is ended was wrong or stalled for long.
+"""The health state machine withdraws only suspect launches and kills only wrong or long-stalled ones.
 
-The world is an engine with faults that come and go, gateways that suspect, and other groups that go bad; questions are
-on their way for as long as the world likes, and clocks only go forward. What the machine may know is what it was told,
-so the checks stand on the answers that were given, not on the machine's own fields.
+The model has an engine with transient faults, gateways that report suspicions, other groups that fail, and probes with
+arbitrary delay. The checks use the probe results that the machine received, not the machine's own fields.
 """
 
 from __future__ import annotations
@@ -13,13 +12,13 @@ import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize, invariant
-from weighted import WeightedWorld, action
 
-from infctl.domain import health as machine
-from infctl.domain import health_events as ev
 from infctl.domain.causes import Cause
-from infctl.domain.health import HealthPolicy
-from infctl.domain.health_events import Layer, Reason
+from infctl.domain.group import health as machine
+from infctl.domain.group import health_events as ev
+from infctl.domain.group.health import HealthPolicy
+from infctl.domain.group.health_events import Layer, Reason
+from tests.property.weighted import WeightedWorld, action
 
 pytestmark = pytest.mark.timeout(300)  # a bound on hangs, not on the speed of the machine
 
@@ -223,7 +222,5 @@ HealthWorld.TestCase.settings = settings(stateful_step_count=60)
 
 class TestHealthMachine(HealthWorld.TestCase):  # type: ignore[misc, name-defined]
     def runTest(self) -> None:
-        """A world in which nothing happens proves nothing: count what was done."""
         super().runTest()
-        never = [name for name, count in HealthWorld.counts.items() if count < 4]
-        assert not never, f"hardly ever done: {never}"
+        HealthWorld.assert_coverage()

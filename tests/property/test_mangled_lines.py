@@ -1,4 +1,4 @@
-"""Whatever becomes of a line on its way: it never raises, and what is whole is read the same."""
+"""The kernel log parser never raises on a damaged line, and ignores prefixes and escaping."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 
 from infctl.config.xid_catalogue import load
-from infctl.domain.kernel_line import LineKind
-from infctl.domain.kernel_parse import parse, parse_message, parse_stream, unescape
-from infctl.domain.kernel_record import split_record
+from infctl.domain.gpu.kernel.line import LineKind
+from infctl.domain.gpu.kernel.parse import parse, parse_message, parse_stream, unescape
+from infctl.domain.gpu.kernel.record import split_record
 from tests.support.kernel_lines import samples
 
 LINES = [text for text, _ in samples()]

@@ -1,9 +1,8 @@
-"""Every order of events that one host's part of a launch can meet, with the machine and what turns keys into events.
+"""The state machine of one host's share of a multi-host launch, under any order of events.
 
-The world is the store with its two watches, the owner, the network and the executor: plans, records, rank keys and
-notices are heard of late and in any order between the watches, or by a relist; store work takes effect or not, perhaps
-later; processes die unseen; the daemon dies after any prefix of a plan, and the next one takes the part over where it
-lives, or ends it, before it hears anything from the store. What is checked are outcomes.
+The model covers the store, the owner, the network and the executor. The two watches deliver keys late, in any order or
+through a relist. Store writes may apply late or never, and processes die unnoticed. The daemon crashes after any prefix
+of its effects, and its successor adopts or kills the processes before it reads the store.
 """
 
 from __future__ import annotations
@@ -17,16 +16,16 @@ import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize, invariant
-from weighted import WeightedWorld, action
 
-from infctl.domain import member as machine
-from infctl.domain import member_events as ev
 from infctl.domain.causes import Cause, traits
-from infctl.domain.member import ALIVE, UNREACHED, Member, Phase
+from infctl.domain.group import member as machine
+from infctl.domain.group import member_events as ev
+from infctl.domain.group.member import ALIVE, UNREACHED, Member, Phase
 from infctl.store.codec import decode, encode
 from infctl.store.records import FaultNotice, GroupSpec, Host, LaunchPlan, LaunchRecord, RankPart
-from infctl_daemon.node.members import Members
-from infctl_daemon.node.world import World
+from infctl_daemon.node.cluster.snapshot import ClusterSnapshot
+from infctl_daemon.node.groups.members import MemberRegistry
+from tests.property.weighted import WeightedWorld, action
 
 pytestmark = pytest.mark.timeout(300)  # a bound on hangs, not on the speed of the machine
 RANKS = 2
@@ -94,9 +93,11 @@ class MemberWorld(WeightedWorld):
         self.listed = False
         self.news: dict[str, list[tuple[Key, bytes | None]]] = {"groups": [], "faults": []}
         self.seen: set[Key] = set()
-        context: Any = SimpleNamespace(node="me", world=World(), state=SimpleNamespace(read=lambda _: self.recorded))
-        self.members = Members(context)
-        self.world: World = context.world
+        context: Any = SimpleNamespace(
+            node="me", world=ClusterSnapshot(), state=SimpleNamespace(read=lambda _: self.recorded)
+        )
+        self.members = MemberRegistry(context)
+        self.world: ClusterSnapshot = context.world
         loop: Any = SimpleNamespace(post=self.posted.append)
         self.members.loops["g"] = loop
 
@@ -587,7 +588,5 @@ MemberWorld.TestCase.settings = settings(stateful_step_count=80)
 
 class TestMemberMachine(MemberWorld.TestCase):  # type: ignore[misc, name-defined]
     def runTest(self) -> None:
-        """A world in which nothing happens proves nothing: count what was done."""
         super().runTest()
-        never = [name for name, count in MemberWorld.counts.items() if count < 4]
-        assert not never, f"hardly ever done: {never}"
+        MemberWorld.assert_coverage()

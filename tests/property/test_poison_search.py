@@ -1,4 +1,4 @@
-"""One request ends every engine that runs it: it is found after few ends, and everybody else gets the whole answer."""
+"""A request that crashes every engine is identified after a few crashes, and all other requests complete."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 import hypothesis.strategies as st
 from hypothesis import given
 
-from infctl.domain.poison import ALONE, COHORT, TRIED, blame, may_board, proven
+from infctl.domain.request.poison import ALONE, COHORT, TRIED, blame, may_board, proven
 
 WHOLE = 40
 

@@ -1,8 +1,8 @@
-"""Every order of events that a request can meet, in a small world of launches, attempts, timers and readers.
+"""The request state machine under any order of events.
 
-The world is the executor: it carries out effects, lets engines speak at any time (also those that nobody listens to
-any more), loses, repeats and reorders what they say, and may die after any prefix of a plan. What is checked are
-outcomes: the tokens that the client has, who was allowed to say them, how many attempts hold a worker, how it ends.
+The model acts as the executor. Engines send tokens at any time, also for abandoned attempts. Frames are lost, repeated
+and reordered, and the gateway may crash after any prefix of its effects. The checks cover the client's tokens, which
+attempt produced them, how many attempts hold a worker, and the final state.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize, invariant
-from weighted import WeightedWorld, action
 
-from infctl.domain import request as machine
-from infctl.domain import request_events as ev
 from infctl.domain.ids import Epoch
-from infctl.domain.request import ON_WORKER, TERMINAL, Phase, Request
-from infctl.domain.request_events import Break, ErrorType
+from infctl.domain.request import events as ev
+from infctl.domain.request import machine
+from infctl.domain.request.events import Break, ErrorType
+from infctl.domain.request.machine import ON_WORKER, TERMINAL, Phase, Request
+from tests.property.weighted import WeightedWorld, action
 
 ANSWER = tuple(range(1000, 1009))
 POISON = -1
@@ -577,7 +577,5 @@ RequestWorld.TestCase.settings = settings(stateful_step_count=60)
 
 class TestRequestMachine(RequestWorld.TestCase):  # type: ignore[misc, name-defined]
     def runTest(self) -> None:
-        """A world in which nothing happens proves nothing: count what was done."""
         super().runTest()
-        never = [name for name, count in RequestWorld.counts.items() if count < 4]
-        assert not never, f"hardly ever done: {never}"
+        RequestWorld.assert_coverage()

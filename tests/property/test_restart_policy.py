@@ -1,4 +1,4 @@
-"""The restart policy over any history of ends: bounded delays, honest giving-up, nothing counted that was ordered."""
+"""For any history of exits, restart delays are bounded, crash loops stop, and planned stops do not count."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from infctl.domain.causes import Cause, Recovery, traits
-from infctl.domain.restart import Again, Failures, GiveUp, RestartPolicy, chance, verdict
+from infctl.domain.group.restart import Again, Failures, GiveUp, RestartPolicy, chance, verdict
 
 CAUSES = st.sampled_from(Cause)
 ENDS = st.lists(st.tuples(st.floats(0.1, 400.0), CAUSES, st.floats(0.0, 400.0)), max_size=30)

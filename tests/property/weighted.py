@@ -1,7 +1,7 @@
-"""Actions of a small world, each with a weight: one rule draws among those that are possible now.
+"""A Hypothesis state machine whose actions have weights.
 
-Hypothesis picks among rules evenly and switches some of them off for a whole run; in a world where each step needs
-the one before it, runs then seldom get anywhere. Weights keep the usual usual and the rare rare.
+Hypothesis picks rules uniformly and disables some for a whole run. Where each step depends on the previous one, such
+runs rarely get far. Here a single rule draws among the enabled actions by weight.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, ClassVar
 
+from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule
 
@@ -34,6 +35,13 @@ class WeightedWorld(RuleBasedStateMachine):
     def __init_subclass__(cls) -> None:
         cls._actions = {name: body.action for name, body in vars(cls).items() if hasattr(body, "action")}
         cls.counts = dict.fromkeys(cls._actions, 0)
+
+    @classmethod
+    def assert_coverage(cls) -> None:
+        """Fail if the runs so far hardly exercised the model. Only a long run must reach the rarest actions."""
+        rare = [name for name, count in cls.counts.items() if count < 4]
+        allowed = 0 if settings().max_examples >= 250 else len(cls.counts) // 4
+        assert len(rare) <= allowed, f"hardly ever run: {rare}"
 
     @rule(data=st.data())
     def something_happens(self, data: st.DataObject) -> None:

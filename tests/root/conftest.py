@@ -1,7 +1,4 @@
-"""Tests that need root: a real systemd, or several hosts, in namespaces.
-
-Skipped with the reason elsewhere; in CI a skip is a failure.
-"""
+"""Fixtures for tests that need root. Without root the tests are skipped, except in CI, where they fail."""
 
 from __future__ import annotations
 

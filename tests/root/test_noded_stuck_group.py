@@ -1,4 +1,4 @@
-"""A group with a process that cannot die: its status says where that waits, and nothing is started in its place."""
+"""A group with an unkillable process reports where that process is blocked, and is not restarted meanwhile."""
 
 from __future__ import annotations
 

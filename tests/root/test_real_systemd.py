@@ -1,4 +1,4 @@
-"""The systemd that the other tests of this folder rely on is a real one, and nothing of it is left."""
+"""The systemd that the other root tests boot works like a real one and leaves nothing behind."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""A process that SIGKILL does not end is reported with the place where it waits, and is not called gone.
-
-State D is made for real: a frozen cgroup of the first version holds its members in the kernel, signals or not.
-"""
+"""A process in state D that survives SIGKILL is reported with its wait channel and is not treated as gone."""
 
 from __future__ import annotations
 
@@ -12,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from infctl_daemon.proc import cgroupfs, kill
-from infctl_daemon.proc.pidfd import Tree, Watched
+from infctl_daemon.proc.tree import ProcessTree, WatchedProcess
 from tests.support import container_cases as cases
 from tests.support.freezer import Freezer
 
@@ -29,10 +26,10 @@ async def test_a_launch_with_a_process_in_state_d_is_stuck_until_it_is_gone(
     monkeypatch.setattr(cgroupfs, "kill", lambda group: (kills.append(group), whole(group))[1])
     driver = await cases.driver(kind, tmp_path)
     container = await driver.start(cases.order(tmp_path, ["/bin/sh", "-c", "sleep 600 & sleep 600 & wait"]))
-    tree = Tree(container.main, lambda one: None, container=container)
+    tree = ProcessTree(container.main, lambda one: None, container=container)
     tree.begin("main")
     await cases.until_grown(tree, 3)
-    one: Watched = next(w for w in tree.living if w.ident != tree.main)
+    one: WatchedProcess = next(w for w in tree.living if w.ident != tree.main)
     freezer.hold(one.ident.pid)
     kills.clear()  # of the driver's proof
     monkeypatch.setattr(signal, "pidfd_send_signal", lambda fd, number: (kills.append(fd), single(fd, number))[1])

@@ -1,5 +1,4 @@
-"""The installed units under a real systemd: they start and notify, a stuck loop is ended, a wrong file does not loop,
-and stopping the daemon stops the daemon alone."""
+"""The installed units under a real systemd: start, reload, watchdog, hardening, bad configuration and stop."""
 
 from __future__ import annotations
 
@@ -13,7 +12,7 @@ import pytest
 from infctl.ports.store import Delete
 from infctl.store.codec import decode, encode
 from infctl.store.keys import Keys
-from infctl.store.records import EndpointRecord, FaultNotice, GroupSpec, PoolSpec
+from infctl.store.records import EndpointRecord, FaultNotice, GroupSpec, Health, PoolSpec
 from tests.support.etcd import BINARIES, live_etcd, store_on
 from tests.support.hub import hub_serving
 from tests.support.noded import model, until
@@ -174,6 +173,7 @@ async def test_a_group_is_supervised_from_within_the_unit(systemd: RealSystemd, 
             max_queued=4,
             engine_args=["--sim-load-seconds", "0.1"],
             env={"PYTHONPATH": f"{PROJECT}:{PROJECT}/daemon"},
+            health=Health(warmup=False),
         )
         await store.put(keys.pool_spec("p"), encode(PoolSpec(name="p", model="tiny")))
         await store.put(keys.group_spec("a"), encode(spec))
@@ -226,9 +226,9 @@ async def test_the_gateway_starts_without_etcd_and_says_when_it_serves(systemd: 
         configured(systemd, GATEWAY_YAML, etcd.endpoint, listen='"127.0.0.1:0"', admin='"127.0.0.1:0"')
         systemd.run("systemctl", "start", GATEWAY)
         shown = systemd.show(GATEWAY)
-        assert (shown["ActiveState"], shown["StatusText"]) == ("active", "waits for etcd")
+        assert (shown["ActiveState"], shown["StatusText"]) == ("active", "waiting for etcd")
         etcd.thaw()
-        systemd.until(GATEWAY, lambda s: s["StatusText"] == "routing table read", "it reads its table")
+        systemd.until(GATEWAY, lambda s: s["StatusText"] == "routing table loaded", "it reads its table")
         user = systemd.run("stat", "-c", "%U", f"/proc/{shown['MainPID']}").stdout.strip()
         assert user == "infctl-gateway"
         systemd.run("systemctl", "stop", GATEWAY)

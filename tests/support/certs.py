@@ -1,4 +1,4 @@
-"""Certificates made with openssl, good ones and every kind of bad one, and an etcd that asks for them."""
+"""Valid and invalid certificates made with openssl, and an etcd that requires client certificates."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from infctl.adapters.etcd_binary import EtcdBinary
 from infctl.domain.errors import StoreUnavailable
 from tests.support.etcd import ETCDCTL
 from tests.support.net import free_ports
-from tests.support.witness import until
+from tests.support.stream_client import until
 
 HAVE_OPENSSL = shutil.which("openssl") is not None
 _CURVE = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes")
@@ -100,7 +100,7 @@ async def tls_etcd(binary: EtcdBinary, folder: Path, authority: Authority, serve
     with open(folder / "log", "wb") as log:
         process = await asyncio.create_subprocess_exec(*argv, stdout=log, stderr=log, cwd=folder)
         try:
-            await until(lambda: process.returncode is not None or _listens(client), 45, "etcd with TLS listens")
+            await until(lambda: process.returncode is not None or _serves(folder / "log"), 45, "etcd serves TLS")
             assert process.returncode is None, (folder / "log").read_text()[-3000:]
             yield f"127.0.0.1:{client}"
         finally:
@@ -109,12 +109,9 @@ async def tls_etcd(binary: EtcdBinary, folder: Path, authority: Authority, serve
             await process.wait()
 
 
-async def _listens(port: int) -> bool:
-    with contextlib.suppress(OSError):
-        _, writer = await asyncio.open_connection("127.0.0.1", port)
-        writer.close()
-        return True
-    return False
+def _serves(log: Path) -> bool:
+    """Read the log, because etcd accepts connections well before it answers a TLS handshake."""
+    return b"serving client" in log.read_bytes()
 
 
 async def answering(store: EtcdStore) -> EtcdStore:

@@ -1,7 +1,7 @@
-"""A whole cluster on this machine for tests: etcd, the node daemon, a gateway, groups of simulated engines.
+"""A local cluster: etcd, a node daemon, a gateway and groups of simulated engines.
 
-All are real processes started by the commands users run; specs go in through `infctl apply`. Whatever a test kills or
-freezes, leaving the context ends every process that was started here, by pid.
+All are real processes, and specs are applied with `infctl apply`. Leaving the context ends every process by pid,
+whatever the test killed or froze.
 """
 
 from __future__ import annotations
@@ -25,23 +25,34 @@ import yaml
 from infctl.adapters.etcd import EtcdStore, TlsFiles
 from infctl.store.codec import Record, decode
 from infctl.store.keys import Keys
-from infctl.store.records import EndpointRecord, EventRecord, FaultNotice, GroupStatus, StreamRecord
+from infctl.store.records import EndpointRecord, EventRecord, FaultNotice, GatewayRecord, GroupStatus, StreamRecord
 from infctl_daemon.engine.sim.model import write_model
 from infctl_daemon.proc import kill
 from infctl_daemon.proc.state_file import StateFile
-from tests.support.code import ENGINE_ENV
 from tests.support.containers import remove_cgroups
+from tests.support.engine_env import ENGINE_ENV
 from tests.support.etcd import BINARIES, LiveCluster, LiveEtcd
-from tests.support.left_behind import Footprint, footprint, nothing_left, sweep
-from tests.support.witness import until
-from tests.support.written import whole_lines
+from tests.support.leftovers import Footprint, footprint, nothing_left, sweep
+from tests.support.log_file import whole_lines
+from tests.support.stream_client import until
 
 BIN = Path(sys.executable).parent
-COMMAND_S = 180.0  # that any command may take: a drain waits for streams, which are longer on a busy machine
+COMMAND_S = 180.0  # deadline of a command; a drain waits for streams, which are longer on a busy machine
+
+
+def _runs(pid: int) -> bool:
+    """Check that the process is neither dead nor stopped, nor about to be by a pending signal."""
+    try:
+        status = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
+    except OSError:
+        return False
+    pending = int(status["SigPnd"], 16) | int(status["ShdPnd"], 16)
+    doomed = any(pending >> (number - 1) & 1 for number in (signal.SIGKILL, signal.SIGSTOP))
+    return status["State"].split()[0] in "RSD" and not doomed
 
 
 class Cluster:
-    """Handles to look at the cluster and to hurt it."""
+    """Inspect a running cluster and inject faults."""
 
     def __init__(self, folder: Path, etcd: Any, record: bool, tls: TlsFiles | None = None) -> None:
         self.folder = folder
@@ -57,7 +68,8 @@ class Cluster:
         self.gateway_flags: list[str] = []
         self.daemon_flags: list[str] = []
         self.stops_groups = True
-        self.ports: dict[str, int] = {}  # of groups that are not to choose theirs
+        self.ports: dict[str, int] = {}  # fixed ports, by group
+        self.host = "127.0.0.1"  # of the gateways
         self.url = ""
         self.admin = ""
 
@@ -79,12 +91,12 @@ class Cluster:
     async def spawn_gateway(
         self, process: str, name: str, command: Sequence[str] = (), port: str = "0"
     ) -> tuple[str, str]:
-        """One more gateway; the addresses for clients and for operators."""
+        """Start another gateway; return its client and admin URLs."""
         log = self.folder / f"{process}.log"
         before = self.log(process).count("gateway.listening") if log.exists() else 0
         run = list(command or [str(BIN / "infctl-gateway")])
         run = [*run, "--name", name, "--state-dir", str(self.folder / "gateway"), *self.gateway_flags]
-        self.spawn(process, [*run, "--listen", f"127.0.0.1:{port}", "--admin", "127.0.0.1:0"])
+        self.spawn(process, [*run, "--listen", f"{self.host}:{port}", "--admin", f"{self.host}:0"])
         await until(lambda: self.log(process).count("gateway.listening") > before, 30, f"{name} listens")
         line = [one for one in self.log(process).splitlines() if "gateway.listening" in one][-1]
         url, admin = (re.search(rf'"{word}": "([^"]+)"', line) for word in ("url", "admin"))
@@ -107,10 +119,10 @@ class Cluster:
         return process.returncode or 0, out.decode(), err.decode()
 
     async def outlasts(self, commands: int, token_s: float) -> int:
-        """Tokens of a stream that is still there after so many commands, each as slow as one is at this moment."""
+        """Return the length in tokens of a stream that outlasts this many commands at the machine's current speed."""
         began = time.monotonic()
         await self.cli("get", "groups")
-        return int((3.0 + 3 * commands * (time.monotonic() - began)) / token_s)
+        return int((3.0 + commands * (1.0 + 3 * (time.monotonic() - began))) / token_s)
 
     async def apply_groups(
         self,
@@ -120,15 +132,19 @@ class Cluster:
         sim: Sequence[str],
         gpus: Mapping[str, Sequence[int | str]] | None = None,
         own: Mapping[str, Sequence[str]] | None = None,
+        pool: Mapping[str, object] | None = None,
         **spec: object,
     ) -> None:
-        """`gpus`: those of each group, where they are named; `own`: engine arguments that one group alone gets."""
+        """`gpus`: those of each group, where they are named; `own`: engine arguments that one group alone gets.
+
+        `pool`: more of the pool's spec.
+        """
         model = self.folder / "model"
         if not model.exists():
             write_model(model)
         head = {"apiVersion": "infctl/v1"}
         documents: list[dict[str, object]] = [
-            {**head, "kind": "Pool", "metadata": {"name": "tiny"}, "spec": {"model": "tiny"}}
+            {**head, "kind": "Pool", "metadata": {"name": "tiny"}, "spec": {"model": "tiny", **(pool or {})}}
         ]
         for name in names:
             body = {
@@ -144,6 +160,8 @@ class Cluster:
             }
             if gpus is not None:
                 body["hosts"] = [{"node": body.pop("node"), "gpus": list(gpus[name])}]
+            elif "hosts" in body:
+                del body["node"]
             if body["engine"] == "sim":
                 body["engineArgs"], body["env"] = [*arguments, "--sim-named-memory"], ENGINE_ENV
                 body.setdefault("health", {"warmup": False})  # it would add two seconds to every launch
@@ -155,7 +173,6 @@ class Cluster:
         code, out, err = await self.cli("apply", "-f", str(file))
         assert code == 0, out + err
 
-    # looking
     async def one(self, key: str, kind: type[Record]) -> Record | None:
         found = await self.store.get(key)
         return decode(kind, found.value) if found else None
@@ -177,6 +194,36 @@ class Cluster:
 
         result: list[EndpointRecord] = await until(routed, timeout, f"{', '.join(groups)} ready", every=0.05)
         return result
+
+    async def healthy(self, *groups: str, timeout: float = 60.0) -> list[str]:
+        """Wait until nothing that an earlier test did can keep a request from these groups; return their launches.
+
+        `ready` is not enough for that: a launch stays published for a moment after one of its processes was killed.
+        """
+
+        async def recovered() -> list[str]:
+            endpoints = await self.ready(*groups, timeout=timeout)
+            quarantined = (await self.get(self.admin + "/v1/status"))["quarantined"] if self.admin else ()
+            for endpoint in endpoints:
+                state = StateFile(self.folder / "node").read(endpoint.group)
+                if endpoint.state != "ready" or endpoint.launch in quarantined or state.launch != endpoint.launch:
+                    return []
+                needed = state.processes[:1] + [p for p in state.processes if "::" in p.title]  # others come and go
+                if not needed or not all(_runs(process.pid) for process in needed):
+                    return []
+            return [endpoint.launch for endpoint in endpoints]
+
+        return await until(recovered, timeout, f"{', '.join(groups)} healthy", every=0.05)
+
+    async def gateway_caught_up(self) -> None:
+        """Wait until the first gateway routes by the endpoints that are in etcd now."""
+        revision = max(kv.mod_revision for kv in (await self.store.range(self.keys.endpoints)).kvs)
+
+        async def acknowledged() -> bool:
+            record = await self.one(self.keys.gateway("gw1"), GatewayRecord)
+            return isinstance(record, GatewayRecord) and record.endpoints_revision >= revision
+
+        await until(acknowledged, 20, "the gateway has seen every endpoint")
 
     async def get(self, url: str) -> dict[str, object]:
         async with aiohttp.ClientSession() as http, http.get(url) as answer:
@@ -206,9 +253,8 @@ class Cluster:
     async def nothing_left(self, seen: Footprint, seconds: float = 5.0) -> None:
         await nothing_left(self.store, self.keys, seen, seconds)
 
-    # hurting
     async def tree(self, group: str) -> list[psutil.Process]:
-        """The processes of the group's launch: main first. Its status may come a moment after its endpoint."""
+        """Return the processes of the group's launch, main first. The status may lag the endpoint."""
 
         async def told() -> GroupStatus | None:
             status, endpoint = await self.status(group), await self.endpoint(group)
@@ -264,8 +310,7 @@ async def running(
     daemon_env: Mapping[str, str] | None = None,
     **spec: object,
 ) -> AsyncIterator[Cluster]:
-    """A cluster with ready groups; `cluster.etcd` is a `LiveCluster` where there are three members; extra keywords go
-    into every group's spec; `patience` is for the start of all of it."""
+    """Start a cluster and wait up to `patience` seconds for its groups. Extra keywords go into every group's spec."""
     kind: Any = LiveEtcd if etcd_members == 1 else LiveCluster
     etcd = await kind(BINARIES[0], folder / "etcd").start()
     cluster = Cluster(folder, etcd, record)

@@ -1,4 +1,4 @@
-"""A collector of traces: OTLP over HTTP as the standard has it, read with its own protobuf; what came is kept."""
+"""An OTLP/HTTP trace collector that decodes and stores the spans it receives."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from opentelemetry.proto.trace.v1.trace_pb2 import Status
 
 
 @dataclass
-class Got:
+class ReceivedSpan:
     """A span, ids in hex and times in seconds."""
 
     name: str
@@ -33,7 +33,7 @@ class Collector:
     """`async with Collector() as it`: listens at `it.url`. `refusing` answers with a 400, which nobody tries again."""
 
     def __init__(self) -> None:
-        self.spans: list[Got] = []
+        self.spans: list[ReceivedSpan] = []
         self.raw: list[bytes] = []
         self.refusing = False
         app = web.Application()
@@ -65,13 +65,13 @@ class Collector:
                 self.spans += [_got(span, service) for span in scope.spans]
         return web.Response(body=b"", content_type="application/x-protobuf")
 
-    def trace(self, named: str) -> list[Got]:
+    def trace(self, named: str) -> list[ReceivedSpan]:
         """Its spans, the earliest first."""
         return sorted((span for span in self.spans if span.trace == named), key=lambda span: span.start)
 
 
-def _got(span: Any, service: dict[str, Any]) -> Got:
-    return Got(
+def _got(span: Any, service: dict[str, Any]) -> ReceivedSpan:
+    return ReceivedSpan(
         span.name,
         span.trace_id.hex(),
         span.span_id.hex(),

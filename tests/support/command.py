@@ -1,4 +1,4 @@
-"""The command line as tests call it: `infctl(*words, stdin=, **env)` gives the finished process."""
+"""The type of the `infctl(*words, stdin=, **env)` fixture, which returns the finished process."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Protocol
 
 # Before a command that is to be interrupted: a shell starts what it puts into the background deaf to SIGINT, and so
 # tests and their children. Not with `preexec_fn`: code between fork and exec can hang or die in a process with threads.
-HEARS_INTERRUPTS = ("env", "--default-signal=INT")
+DEFAULT_SIGINT = ("env", "--default-signal=INT")
 
 
 class Run(Protocol):

@@ -1,6 +1,6 @@
-"""What every kind of container must do, as cases that take a driver: run in a test, or inside a booted systemd.
+"""Test cases that every container driver must pass. They run in pytest or inside a booted systemd.
 
-`python -m tests.support.container_cases KIND FOLDER [CASE]...` runs them and ends with 0 when all held.
+`python -m tests.support.container_cases KIND FOLDER [CASE]...` runs them and exits with 0 if all pass.
 """
 
 from __future__ import annotations
@@ -16,17 +16,20 @@ import sys
 import time
 import traceback
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import cast
 
 from infctl.domain.errors import StartFailed
 from infctl.domain.ids import launch_id
 from infctl_daemon.engine import roles
-from infctl_daemon.proc import choose, kill, procfs
-from infctl_daemon.proc.container import Container, Driver, Kind, Order, Status
-from infctl_daemon.proc.pidfd import Tree, Watched
-from infctl_daemon.proc.procfs import Ident
+from infctl_daemon.proc import drivers as choose
+from infctl_daemon.proc import kill, procfs
+from infctl_daemon.proc.container import Container, ContainerDriver, ExitStatus, Kind, SpawnRequest
+from infctl_daemon.proc.engine_user import EngineUser
+from infctl_daemon.proc.procfs import ProcessId
 from infctl_daemon.proc.systemd_unit import ask
+from infctl_daemon.proc.tree import ProcessTree, WatchedProcess
 
 # a child, a grandchild in a session of its own, and an orphan in another: its session's leader is gone
 FAMILY = """
@@ -49,12 +52,12 @@ TELL = "import json,os,sys; print(json.dumps([sys.argv[1:], dict(os.environ), os
 
 SHM = Path("/dev/shm")
 
-Case = Callable[[Driver, Path], Awaitable[None]]
+Case = Callable[[ContainerDriver, Path], Awaitable[None]]
 
 
-def order(folder: Path, argv: list[str], env: dict[str, str] | None = None) -> Order:
+def order(folder: Path, argv: list[str], env: dict[str, str] | None = None) -> SpawnRequest:
     launch = launch_id("case", secrets.token_bytes(5))
-    return Order(launch, argv, env or {"PATH": os.environ["PATH"]}, folder / "logs" / f"{launch}.log", folder)
+    return SpawnRequest(launch, argv, env or {"PATH": os.environ["PATH"]}, folder / "logs" / f"{launch}.log", folder)
 
 
 async def until(condition: Callable[[], object], what: str, seconds: float = 45.0) -> None:
@@ -78,13 +81,13 @@ def sleeper() -> subprocess.Popen[bytes]:
     return subprocess.Popen(["/bin/sleep", "600"], start_new_session=True)
 
 
-def watch(container: Container, told: list[Watched] | None = None) -> Tree:
-    tree = Tree(container.main, (told if told is not None else []).append, container=container)
+def watch(container: Container, told: list[WatchedProcess] | None = None) -> ProcessTree:
+    tree = ProcessTree(container.main, (told if told is not None else []).append, container=container)
     tree.begin("main")
     return tree
 
 
-async def until_grown(tree: Tree, size: int) -> None:
+async def until_grown(tree: ProcessTree, size: int) -> None:
     for _ in range(500):
         await tree.scan(deep=True)
         if len(tree.living) >= size:
@@ -93,13 +96,13 @@ async def until_grown(tree: Tree, size: int) -> None:
     raise AssertionError(f"{len(tree.living)} processes are found, not {size}")
 
 
-async def nothing_left(driver: Driver, container: Container) -> None:
+async def nothing_left(driver: ContainerDriver, container: Container) -> None:
     assert await container.remove()
     assert await driver.find(container.name, container.main) is None
     assert container.name not in await driver.names()
 
 
-async def arguments_and_environment_arrive_byte_for_byte(driver: Driver, folder: Path) -> None:
+async def arguments_and_environment_arrive_byte_for_byte(driver: ContainerDriver, folder: Path) -> None:
     env = {"A": ODD[0], "B_2": ODD[3], "SECRET": "kept", "PATH": os.environ["PATH"]}
     told = order(folder, [sys.executable, "-S", "-c", TELL, *ODD], env)
     container = await driver.start(told)
@@ -118,7 +121,7 @@ async def arguments_and_environment_arrive_byte_for_byte(driver: Driver, folder:
     await nothing_left(driver, container)
 
 
-async def the_whole_family_is_found_and_killed_and_nobody_else(driver: Driver, folder: Path) -> None:
+async def the_whole_family_is_found_and_killed_and_nobody_else(driver: ContainerDriver, folder: Path) -> None:
     stranger = sleeper()
     foreign = SHM / f"sgl_shm_foreign_{stranger.pid}_{secrets.token_hex(4)}"
     foreign.touch()
@@ -133,7 +136,7 @@ async def the_whole_family_is_found_and_killed_and_nobody_else(driver: Driver, f
         orphan = int(told.log.read_text().partition("orphan ")[2].split()[0])
         # it has neither our session nor a parent of ours: a scan cannot see it, a cgroup can
         seen = container.pids() is not None
-        deaths: list[Watched] = []
+        deaths: list[WatchedProcess] = []
         tree = watch(container, deaths)
         await until_grown(tree, 3 + seen)
         assert (orphan in tree.pids()) is seen
@@ -158,10 +161,10 @@ async def the_whole_family_is_found_and_killed_and_nobody_else(driver: Driver, f
         stranger.wait()
 
 
-async def exit_codes_and_signals_are_known(driver: Driver, folder: Path) -> None:
+async def exit_codes_and_signals_are_known(driver: ContainerDriver, folder: Path) -> None:
     for script, text in [("exit 0", "exit code 0"), ("exit 7", "exit code 7"), ("kill -SEGV $$", "signal 11")]:
         container = await driver.start(order(folder, ["/bin/sh", "-c", script]))
-        deaths: list[Watched] = []
+        deaths: list[WatchedProcess] = []
         tree = watch(container, deaths)
         await until(lambda: deaths, f"{script!r} is told")  # noqa: B023 - awaited here
         assert await ended(container) == text
@@ -170,7 +173,7 @@ async def exit_codes_and_signals_are_known(driver: Driver, folder: Path) -> None
         await nothing_left(driver, container)
 
 
-async def a_program_that_does_not_exist_is_refused_and_leaves_nothing(driver: Driver, folder: Path) -> None:
+async def a_program_that_does_not_exist_is_refused_and_leaves_nothing(driver: ContainerDriver, folder: Path) -> None:
     before = await driver.names()
     try:
         await driver.start(order(folder, ["/no/such/program"]))
@@ -182,7 +185,7 @@ async def a_program_that_does_not_exist_is_refused_and_leaves_nothing(driver: Dr
     assert list(folder.rglob("*.order")) == list(folder.rglob("*.gate")) == []
 
 
-async def forks_cannot_outrun_one_kill(driver: Driver, folder: Path) -> None:
+async def forks_cannot_outrun_one_kill(driver: ContainerDriver, folder: Path) -> None:
     if driver.kind == "session":
         return  # it can only chase them
     bomb = "while :; do (sleep 600 &) ; sleep 0.01; done"
@@ -196,6 +199,7 @@ async def forks_cannot_outrun_one_kill(driver: Driver, folder: Path) -> None:
 
 STARTER = """
 import asyncio, os, sys
+from dataclasses import replace
 from pathlib import Path
 from tests.support import container_cases as cases
 async def main():
@@ -209,29 +213,29 @@ asyncio.run(main())
 """
 
 
-async def an_engine_outlives_its_daemon_and_is_found_again(driver: Driver, folder: Path) -> None:
+async def an_engine_outlives_its_daemon_and_is_found_again(driver: ContainerDriver, folder: Path) -> None:
     argv = [sys.executable, "-c", STARTER, driver.kind, str(folder)]
     out = await asyncio.to_thread(subprocess.run, argv, capture_output=True, text=True, timeout=60)
     assert out.returncode == -signal.SIGKILL, out.stderr
     name, pid, start = out.stdout.split()
-    main = Ident(int(pid), int(start))
+    main = ProcessId(int(pid), int(start))
     container = await driver.find(name, main)
     assert container is not None and container.name == name and container.kind == driver.kind
     assert await driver.find(name + "x", main) is None
-    deaths: list[Watched] = []
+    deaths: list[WatchedProcess] = []
     tree = watch(container, deaths)
     await until_grown(tree, 2)
     (folder / "go").touch()
     await until(lambda: main in [w.ident for w in deaths], "its end is told")
     # systemd has it for certain, a pidfd from Linux 6.15 on
-    known = (await container.status()).text or Status.of(tree.watched[main].status).text
+    known = (await container.status()).text or ExitStatus.of(tree.watched[main].status).text
     assert known == "exit code 5" or (driver.kind != "systemd" and known == "")
     assert await kill.kill_tree(tree, 10.0), "what it left behind ends too"
     tree.close()
     await nothing_left(driver, container)
 
 
-async def what_an_earlier_daemon_recorded_is_ended(driver: Driver, folder: Path) -> None:
+async def what_an_earlier_daemon_recorded_is_ended(driver: ContainerDriver, folder: Path) -> None:
     stranger = sleeper()
     told = order(folder, [sys.executable, "-S", "-c", FAMILY])
     started = await driver.start(told)
@@ -254,22 +258,22 @@ async def what_an_earlier_daemon_recorded_is_ended(driver: Driver, folder: Path)
 ENGINE = "(exec -a sglang::scheduler_TP0 sleep 600) & (exec -a sglang::scheduler_TP1 sleep 600) & wait; :"
 
 
-async def sixty_four_started_at_once_miss_no_death(driver: Driver, folder: Path) -> None:
+async def sixty_four_started_at_once_miss_no_death(driver: ContainerDriver, folder: Path) -> None:
     doomed = range(0, 64, 4)
     scripts = ["exit 3" if i in doomed else ENGINE for i in range(64)]
     began = time.monotonic()
     containers = await asyncio.gather(*(driver.start(order(folder, ["/bin/bash", "-c", s])) for s in scripts))
     took = time.monotonic() - began
-    told: list[tuple[float, Watched]] = []
+    told: list[tuple[float, WatchedProcess]] = []
     trees = []
     for container in containers:
-        tree = Tree(container.main, lambda one: told.append((time.monotonic(), one)), container=container)
+        tree = ProcessTree(container.main, lambda one: told.append((time.monotonic(), one)), container=container)
         tree.serves = roles.serves
         tree.begin("main")
         trees.append(tree)
     engines = [tree for i, tree in enumerate(trees) if i not in doomed]
     watching = [asyncio.create_task(w) for tree in trees for w in (tree.keep_scanning(), tree.keep_asking())]
-    ranks: list[Watched] = []
+    ranks: list[WatchedProcess] = []
 
     def loaded() -> bool:
         ranks[:] = [w for tree in engines for w in tree.living if w.title.startswith("sglang")]
@@ -300,7 +304,19 @@ async def sixty_four_started_at_once_miss_no_death(driver: Driver, folder: Path)
     assert await driver.names() == []
 
 
+async def the_engine_runs_as_the_given_user(driver: ContainerDriver, folder: Path) -> None:
+    if os.geteuid() != 0:
+        return  # only root can change user
+    nobody = EngineUser("nobody", 65534, 65534, (65534, 44), Path("/"))
+    request = replace(order(folder, ["/bin/sh", "-c", "id -u; id -G"]), user=nobody, cwd=Path("/"))
+    container = await driver.start(request)
+    assert await ended(container) == "exit code 0"
+    assert request.log.read_text() == "65534\n65534 44\n"
+    await nothing_left(driver, container)
+
+
 CASES: list[Case] = [
+    the_engine_runs_as_the_given_user,
     arguments_and_environment_arrive_byte_for_byte,
     the_whole_family_is_found_and_killed_and_nobody_else,
     exit_codes_and_signals_are_known,
@@ -312,7 +328,7 @@ CASES: list[Case] = [
 ]
 
 
-async def driver(kind: str, folder: Path) -> Driver:
+async def driver(kind: str, folder: Path) -> ContainerDriver:
     """A driver of that kind, proved; raises ConfigError with the reason where it cannot be had."""
     return (await choose.choose(folder / "state", folder / "run", [cast("Kind", kind)])).driver
 
@@ -323,7 +339,7 @@ async def held(case: Case, kind: str, folder: Path) -> None:
     started: list[Container] = []
     start = own.start
 
-    async def noted(order: Order) -> Container:
+    async def noted(order: SpawnRequest) -> Container:
         started.append(await start(order))
         return started[-1]
 

@@ -1,11 +1,12 @@
-"""Removes what holds the launches of a daemon that was killed, with everything in it."""
+"""Kills and removes the cgroups that a killed daemon left behind."""
 
 from __future__ import annotations
 
 import time
 from pathlib import Path
 
-from infctl_daemon.proc import cgroupfs, choose
+from infctl_daemon.proc import cgroupfs
+from infctl_daemon.proc import drivers as choose
 
 
 def remove_cgroups(state_dir: Path) -> None:

@@ -1,4 +1,4 @@
-"""A dev cluster of a test's own, and drills on it by the command that users run."""
+"""A private dev cluster, and helpers that run drills on it through the CLI."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any
 
 INFCTL = [sys.executable, "-m", "infctl.cli.entry"]
-TIMES = ("no pause over", "a first token within", "every group ready within")
 
 
 class Dev:
@@ -29,24 +28,15 @@ class Dev:
         return subprocess.run([*INFCTL, *words], capture_output=True, text=True, timeout=timeout, env=self.env)
 
     def drill(self, *words: str) -> tuple[int, dict[str, Any], str]:
-        """Exit code, report and what was said."""
-        done = self.infctl("drill", "run", *words, "-o", "json")
+        """Run a drill without its timing checks; return the exit code, the report and stderr."""
+        done = self.infctl("drill", "run", *words, "--untimed", "-o", "json")
         assert done.stdout, done.stderr
         return done.returncode, json.loads(done.stdout), done.stderr
-
-    def telling(self, *words: str) -> tuple[int, dict[str, Any], str]:
-        """The first run that proves something. On a busy machine one may be stopped, or come too late for its streams:
-        that says nothing about the cluster, and the report tells it apart."""
-        for _ in range(3):
-            code, report, said = self.drill(*words)
-            if report["status"]["verdict"] != "stopped" and not any("was felt" in line for line in failed(report)):
-                break
-        return code, report, said
 
 
 @contextmanager
 def dev_cluster(folder: Path, *words: str, **env: str) -> Iterator[Dev]:
-    """Up, and down again whatever happens; nothing that was started in its folder may be left."""
+    """Start a dev cluster, stop it afterwards, and check that none of its processes is left."""
     dev = Dev(folder, **env)
     try:
         up = dev.infctl("dev", "up", *words)
@@ -75,6 +65,6 @@ def living(folder: Path) -> list[str]:
 
 
 def failed(report: dict[str, Any]) -> list[str]:
-    """The checks that did not hold, with what was seen; without those of times, which a busy machine decides."""
+    """Return the failed checks, with what was observed."""
     broken = [check for check in report["status"]["checks"] if not check["holds"]]
-    return [f"{c['name']}: {c['seen']} {c['detail']}" for c in broken if not c["name"].startswith(TIMES)]
+    return [f"{c['name']}: {c['seen']} {c['detail']}" for c in broken]

@@ -1,4 +1,4 @@
-"""A real etcd for tests: every program found on this machine, in a directory of its own, with handles to hurt it."""
+"""Real etcd servers for tests, in every version found on this machine, which can be killed and frozen."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from infctl.adapters.etcd_server import EmbeddedEtcd, RunningEtcd, start_ticks
 from infctl.config.context import cache_home
 from infctl.domain.errors import StartFailed, StoreFull, StoreUnavailable
 from infctl.ports.store import Alive, Events, Interrupted, Relist, WatchEvent, WatchItem
-from tests.support.witness import PATIENCE
+from tests.support.stream_client import PATIENCE
 
 T = TypeVar("T")
 

@@ -1,4 +1,4 @@
-"""A member that answers on command: real gRPC over a unix socket, no etcd behind it."""
+"""A scripted etcd member: real gRPC over a Unix socket, without a database."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Puts processes into state D for real: a frozen cgroup of version 1 holds them in the kernel, signals or not."""
+"""Puts processes into state D with the cgroup v1 freezer, so that even SIGKILL does not end them."""
 
 from __future__ import annotations
 

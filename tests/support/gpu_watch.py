@@ -1,4 +1,4 @@
-"""The GPU watch of a node without the rest of its daemon: the real sources over stand-in GPUs, in this process."""
+"""Runs a node's GPU monitoring in the test process, on fake GPUs and without the rest of the daemon."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from infctl.domain.gpu_state import GpuView, views
+from infctl.domain.gpu.status import GpuView, views
 from infctl.store.gpu_records import GpuResetPolicy, Policy
-from infctl_daemon.node.gpu_sources import Sources
-from infctl_daemon.node.gpu_uses import Use
-from infctl_daemon.node.gpu_watch import GpuWatch
-from infctl_daemon.node.world import World
+from infctl_daemon.node.cluster.snapshot import ClusterSnapshot
+from infctl_daemon.node.gpu.assignments import GpuAssignment
+from infctl_daemon.node.gpu.sources import GpuSources
+from infctl_daemon.node.gpu.watch import GpuWatch
 from infctl_daemon.runtime.log import get
 from tests.support.gpus import FakeGpus
 from tests.support.noded import until
@@ -27,15 +27,16 @@ class Watched:
 
     def __init__(self, folder: Path, gpus: FakeGpus, **more: Any) -> None:
         self.gpus = gpus
-        self.world = World()
+        self.world = ClusterSnapshot()
         self.events: list[tuple[str, str, str]] = []
-        self.used: tuple[Use, ...] = ()
+        self.used: tuple[GpuAssignment, ...] = ()
         context: Any = SimpleNamespace(
             node="n1", state_dir=folder, log=get("test"), world=self.world, gpu_doubts={},
-            events=SimpleNamespace(say=self._say),
+            events=SimpleNamespace(say=self._say), containers=SimpleNamespace(user=None),
         )  # fmt: skip
+        self.context = context
         log = gpus.kernel.path
-        sources = Sources(folder / "gpu", context.log, kernel_log=log, library=str(library()), period=1.0)
+        sources = GpuSources(folder / "gpu", context.log, kernel_log=log, library=str(library()), period=1.0)
         self.watch = GpuWatch(context, sources, {}, {}, lambda: None, lambda finding: None, **more)
         self.watch.uses = lambda: self.used  # type: ignore[method-assign]
         self.watch.resets._uses = self.watch._admission._uses = self.watch.uses

@@ -1,4 +1,4 @@
-"""GPUs that are not there: a stand-in NVML and a kernel log that a test writes, for real daemons."""
+"""Fake GPUs for real daemons: a stub NVML library and a kernel log that the test writes."""
 
 from __future__ import annotations
 

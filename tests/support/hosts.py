@@ -1,19 +1,11 @@
-"""Several hosts on this machine: a network namespace each, joined by a router in one more, with handles to cut them.
+"""Simulates hosts as network namespaces behind a router namespace, with partitions and power loss.
 
-Each host has loopback and one address, `10.x.y.N`, and reaches every other one. The test itself is outside and reaches
-none of them but through `Host.run`, `Host.connect` and `Hosts.reach`, which looks from a host of its own, `observer`.
+Each host has loopback and one address, `10.x.y.N`. The test process is outside and gets in only through `Host.run`,
+`Host.connect` and `Hosts.reach`, which connects from an extra host, `observer`.
 
-Why a router and no bridge: a rule of it drops what two hosts send each other, both ways in one step, and it needs only
-`ip`. Measured (Linux 6.18) against an established connection and a new one:
-
-    rule `blackhole` in the router                 silence, new connections too: no answer at all
-    rule `unreachable` in the router               silence; a new connection fails at once (network unreachable)
-    rule `prohibit` in the router                  silence, both; its ICMP is no error to connect()
-    `blackhole`, `unreachable` routes on the hosts silence; a new connection fails at once (EINVAL, no route)
-    a link down                                    silence; a new connection fails at once (EHOSTUNREACH, ENETUNREACH)
-
-None of them resets what is established. TCP goes on by itself after a heal, when its next retransmission is due: within
-the time that the cut took, or sooner.
+A router needs only `ip`, and its rules drop the traffic between two hosts. With `blackhole` a new connection times out,
+with `unreachable` it fails at once. Neither resets an established connection: it goes silent, and after the partition
+heals it continues at the next retransmission.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
-"""A cluster over several hosts: etcd on one of its own, a node daemon on each of the others, a gateway on one of these.
+"""A cluster in network namespaces: etcd on its own host, a node daemon on each other host, and one gateway.
 
-Everything runs in network namespaces (`hosts.py`) and is ended with them. The test looks from the observer, a host that
-no cut between the others concerns: `store` is etcd seen from there, `outside` turns a URL into one that the test's own
-process can ask.
+The test connects through the observer host, which partitions between the other hosts do not affect.
 """
 
 from __future__ import annotations
@@ -24,9 +22,9 @@ from infctl.domain.errors import StoreError
 from infctl.store.records import EndpointRecord
 from tests.support.containers import remove_cgroups
 from tests.support.etcd import BINARIES
-from tests.support.hosted import HostNoded
-from tests.support.hosted import Hosts as HostsCluster
 from tests.support.hosts import Hosts, hosts, reap
+from tests.support.loopback_hosts import HostNoded
+from tests.support.loopback_hosts import Hosts as HostsCluster
 from tests.support.noded import model, until
 
 BIN = Path(sys.executable).parent

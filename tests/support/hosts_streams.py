@@ -1,4 +1,4 @@
-"""Streams through the gateway of a cluster over several hosts, as their client sees them from the observer."""
+"""Runs streams through the gateway of a cluster in network namespaces."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from tests.support.hosts_cluster import TOKEN, HostedCluster
 from tests.support.noded import until
 from tests.support.readapi import ask
-from tests.support.witness import Seen, body, watch
+from tests.support.stream_client import Seen, body, watch
 
 SLOW = ["--sim-load-seconds", "0.1", "--sim-decode-seconds", "0.03"]
 

@@ -1,11 +1,11 @@
-"""The sample lines of kernel logs (tests/data/xid_lines.txt), each with its right parse."""
+"""The sample kernel log lines of tests/data/xid_lines.txt, each with its expected parse."""
 
 from __future__ import annotations
 
 import re
 from pathlib import Path
 
-from infctl.domain.kernel_line import KernelLine, LineKind, Severity
+from infctl.domain.gpu.kernel.line import KernelLine, LineKind, Severity
 
 PATH = Path(__file__).parents[1] / "data" / "xid_lines.txt"
 _FIELDS = {"gi": "gi", "ci": "ci", "by": "caused_by", "link": "link", "inj": "injected", "sub": "subcode",

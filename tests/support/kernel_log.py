@@ -1,4 +1,4 @@
-"""A kernel log that a test writes, and a small parser: what is under test is the reader."""
+"""Kernel log records and a minimal parser, for tests of the log reader."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from infctl.domain.gpu_events import GpuEvent, LineSeen, ReaderChanged, RecordsLost
-from infctl.domain.kernel_line import KernelLine, LineKind
+from infctl.domain.gpu.events import GpuEvent, LineSeen, ReaderChanged, RecordsLost
+from infctl.domain.gpu.kernel.line import KernelLine, LineKind
 
 _XID = re.compile(r"NVRM: Xid \(([0-9a-f:]+)\): (\d+)(?:, pid=(\d+))?(?:, (.*))?")
 _VERDICT = re.compile(r"from 0x(\d) to 0x(\d)")

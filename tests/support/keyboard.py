@@ -1,4 +1,4 @@
-"""A shell on a terminal of its own, and what becomes of a line in it when TAB is pressed."""
+"""A shell on its own terminal, for testing TAB completion."""
 
 from __future__ import annotations
 

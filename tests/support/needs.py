@@ -1,4 +1,4 @@
-"""What a test needs of the machine: without it the test is skipped with the reason, and in CI that is a failure."""
+"""Skip a test when the machine lacks something that it needs. In CI, fail it instead."""
 
 from __future__ import annotations
 

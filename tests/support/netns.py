@@ -1,7 +1,6 @@
-"""Network namespaces of tests, by name: made, entered by a thread, emptied, removed, and swept after a killed run.
+"""Creates, enters and removes the network namespaces of tests. The machine's own network is never changed.
 
-Kept true: a name says which process made it (pid and start time), so that a sweep removes what dead owners left and
-touches nothing else. Nothing is ever changed in the network of the machine itself.
+A namespace's name contains the pid and start time of its creator, so a sweep removes only those of dead processes.
 """
 
 from __future__ import annotations
@@ -21,7 +20,8 @@ from pathlib import Path
 from typing import TypeVar
 
 from infctl.adapters.pidfd import pidfd_open, pidfd_send_signal
-from infctl_daemon.proc import cgroupfs, choose, procfs
+from infctl_daemon.proc import cgroupfs, procfs
+from infctl_daemon.proc import drivers as choose
 
 T = TypeVar("T")
 
@@ -89,7 +89,7 @@ def within(namespace: str, work: Callable[[], T]) -> T:
     return done[0]
 
 
-def processes(namespace: str) -> list[procfs.Ident]:
+def processes(namespace: str) -> list[procfs.ProcessId]:
     """Every process whose network this is; zombies are no more."""
     with contextlib.suppress(FileNotFoundError):
         there = os.stat(NAMES / namespace)
@@ -111,7 +111,7 @@ def kill(namespace: str) -> None:
     end = time.monotonic() + 10
     groups: set[Path] = set()
     shared: set[str] = set()
-    stopped: set[procfs.Ident] = set()
+    stopped: set[procfs.ProcessId] = set()
     while left := processes(namespace):
         assert time.monotonic() < end, f"{namespace}: {[procfs.title(i.pid) for i in left]} do not die"
         groups.update(filter(None, map(_engine_cgroup, left)))
@@ -129,7 +129,7 @@ def kill(namespace: str) -> None:
         (SHM / name).unlink(missing_ok=True)
 
 
-def _signal(ident: procfs.Ident, number: int) -> None:
+def _signal(ident: procfs.ProcessId, number: int) -> None:
     with contextlib.suppress(ProcessLookupError):
         pidfd = pidfd_open(ident.pid)
         try:
@@ -139,7 +139,7 @@ def _signal(ident: procfs.Ident, number: int) -> None:
             os.close(pidfd)
 
 
-def _engine_cgroup(ident: procfs.Ident) -> Path | None:
+def _engine_cgroup(ident: procfs.ProcessId) -> Path | None:
     """The cgroup that a daemon made for the process."""
     parent = choose.cgroup_parent()
     with contextlib.suppress(OSError):
@@ -161,7 +161,7 @@ def sweep() -> list[str]:
     swept = []
     for path in sorted(NAMES.glob("infctl-t*")):
         named = _OURS.fullmatch(path.name)
-        if named and not procfs.is_alive(procfs.Ident(int(named["pid"]), int(named["start"]))):
+        if named and not procfs.is_alive(procfs.ProcessId(int(named["pid"]), int(named["start"]))):
             remove(path.name)
             swept.append(path.name)
     return swept

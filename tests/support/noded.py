@@ -1,8 +1,9 @@
-"""A real node daemon over a real etcd, with the simulated engine: started for one test, nothing left behind."""
+"""Starts a real node daemon and etcd for one test, with simulated engines, and cleans up afterwards."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import os
 import signal
@@ -10,7 +11,6 @@ import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -22,19 +22,19 @@ from infctl.store.codec import decode, encode
 from infctl.store.keys import Keys
 from infctl.store.records import EndpointRecord, FaultNotice, GroupSpec, GroupStatus, Health, PoolSpec, Restart
 from infctl_daemon.proc import procfs
-from infctl_daemon.proc.state_file import GroupState, Process, StateFile
-from tests.support.code import ENGINE_ENV
+from infctl_daemon.proc.state_file import GroupState, RecordedProcess, StateFile
 from tests.support.containers import remove_cgroups
+from tests.support.engine_env import ENGINE_ENV
 from tests.support.etcd import BINARIES, LiveEtcd, live_etcd, store_on
-from tests.support.left_behind import Footprint, footprint, nothing_left, sweep
-from tests.support.witness import PATIENCE
+from tests.support.leftovers import Footprint, footprint, nothing_left, sweep
+from tests.support.stream_client import PATIENCE
 
 T = TypeVar("T")
 
 QUICK = Restart(first_delay=0.2, max_delay=0.5, attempts=20, load_deadline=30.0, canary_deadline=20.0)
 START_S = 60.0  # a daemon, an engine and a canary, each of which starts a python, beside whatever else runs here
 LIMITS = {"loadsPollSeconds": 0.4, "stallSeconds": 1.2, "probeSeconds": 0.3, "leaseTtlSeconds": 3}
-CALM = {"stallSeconds": 10.0, "leaseTtlSeconds": 60}  # where neither is the subject: a busy machine is no fault
+CALM = {"stallSeconds": 10.0, "probeSeconds": 5.0, "leaseTtlSeconds": 60}  # a busy machine is no fault
 
 
 async def until(what: Callable[[], Awaitable[T | None]], seconds: float = 25.0, why: str = "") -> T:
@@ -46,7 +46,18 @@ async def until(what: Callable[[], Awaitable[T | None]], seconds: float = 25.0, 
         if got:
             return got
         assert time.monotonic() < end, f"not within {seconds:g} s: {why or what}"
-        await asyncio.sleep(0.03)
+        await asyncio.sleep(0.05)
+
+
+async def killed(pid: int) -> None:
+    """Send SIGKILL and wait for the exit: on a busy machine a killed process looks alive for a while."""
+    ident = procfs.stat(pid).ident
+    os.kill(pid, signal.SIGKILL)
+
+    async def gone() -> bool:
+        return not procfs.is_alive(ident)
+
+    await until(gone, why=f"process {pid} exits")
 
 
 def model(folder: Path) -> Path:
@@ -77,7 +88,7 @@ class Noded:
         self.read_api: dict[str, Any] = {"listen": "127.0.0.1:0"}
         self.flags: list[str] = []
         self.inside: list[str] = []  # words before the command, by which it runs elsewhere
-        self._seen: set[Process] = set()
+        self._seen: set[RecordedProcess] = set()
 
     def start(self, *, stop_groups: bool = True, crash_at: str = "") -> None:
         self.folder.mkdir(parents=True, exist_ok=True)
@@ -119,7 +130,7 @@ class Noded:
             return processes[0].pid
         return next(p.pid for p in processes if p.title.endswith(title))
 
-    def alive(self) -> list[Process]:
+    def alive(self) -> list[RecordedProcess]:
         """Processes of any launch seen by the test that still run."""
         return [p for p in self._seen if procfs.is_alive(p.ident)]
 
@@ -137,7 +148,8 @@ class Noded:
         for group in self.state.groups():
             self.known(group)
         for process in self.alive():
-            os.kill(process.pid, signal.SIGKILL)
+            with contextlib.suppress(ProcessLookupError):  # ranks exit by themselves once the main process is gone
+                os.kill(process.pid, signal.SIGKILL)
         remove_cgroups(self.folder / "state")
         sweep(self.folder / "state")
 
@@ -221,7 +233,7 @@ class Cluster:
         return await until(look, seconds, f"status {phase} {reason} of {group}")
 
 
-@asynccontextmanager
+@contextlib.asynccontextmanager
 async def node_cluster(
     folder: Path, *, start: bool = True, lease: float = 10.0, limits: dict[str, float] | None = None
 ) -> AsyncIterator[Cluster]:

@@ -1,6 +1,6 @@
-"""A stand-in for the NVML library, compiled once for each set of left-out symbols, and the scenario that it plays.
+"""A stub NVML library, compiled once for each set of omitted symbols.
 
-The library's answers are in a text file, written anew in one step: what is true of the GPUs can change while it runs.
+The library reads its results from a scenario file, which a test can replace while the library is in use.
 """
 
 from __future__ import annotations
@@ -11,11 +11,42 @@ import shutil
 import subprocess
 import tempfile
 from pathlib import Path
+from typing import Any
 
+from infctl_daemon.gpu.nvml.probes import FIELDS, word
 from tests.support.needs import need
 
 SOURCE = Path(__file__).parent / "nvml_stub" / "nvml_stub.c"
 NAME = "libnvidia-ml.so.1"
+_CODES = {word(code): code for code in range(1000)}
+_FIRST_INSTANCE = 64  # the stand-in's GPUs from here on serve as MIG instances
+# a report's field: the stand-in's word for it, and the calls that fail if it is missing (without `nvmlDevice`)
+_REPLAYED = {
+    "uuid": ("uuid", "GetUUID"),
+    "name": ("name", "GetName"),
+    "memory_total": ("total", "GetMemoryInfo GetMemoryInfo_v2"),
+    "memory_used": ("used", "GetMemoryInfo GetMemoryInfo_v2"),
+    "owners": ("", "GetComputeRunningProcesses_v3"),
+    "ecc_mode": ("ecc_mode", "GetEccMode"),
+    "rows_failed": ("", "GetRemappedRows"),
+    "nvlinks": ("links", "GetNvLinkState"),
+    "nvlinks_up": ("up", ""),
+    "pcie_width": ("width", "GetCurrPcieLinkWidth"),
+    "pcie_width_max": ("width_max", "GetMaxPcieLinkWidth"),
+    "temperature": ("temperature", "GetTemperature GetTemperatureV"),
+    "temperature_slowdown": ("slowdown", "GetTemperatureThreshold"),
+    "power": ("power", "GetPowerUsage"),
+    "power_limit": ("power_limit", "GetEnforcedPowerLimit"),
+    "clock_reasons": ("clocks", "GetCurrentClocksEventReasons"),
+    "fabric_state": ("state", "GetGpuFabricInfo GetGpuFabricInfoV"),
+    "fabric_status": ("status", ""),
+    "fabric_health": ("mask", ""),
+    "fabric_summary": ("summary", ""),
+    "persistence": ("persistence", "GetPersistenceMode"),
+    "mig": ("mig", "GetMigMode"),
+    "numa": ("numa", "GetNumaNodeId"),
+    "inforom": ("", "ValidateInforom"),
+}
 
 
 @functools.cache
@@ -44,6 +75,8 @@ class Scenario:
         self._words: dict[str, str] = {"count": str(count)}
         self._gpus: dict[tuple[int, str], str] = {}
         self._events: list[str] = []
+        self._more: list[str] = []
+        self._instances = _FIRST_INSTANCE
         self._write()
 
     @property
@@ -71,6 +104,47 @@ class Scenario:
         self._gpus |= {(index, key): str(value) for key, value in facts.items()}
         self._write()
 
+    def field(self, index: int, number: int, value: int = 0, code: int = 0) -> None:
+        self._more.append(f"gpu {index} field {number} {code} {value}")
+        self._write()
+
+    def instance(self, index: int, uuid: str, **facts: str | int) -> int:
+        """Add a MIG instance to a GPU, and return the index by which `gpu` changes it."""
+        at, self._instances = self._instances, self._instances + 1
+        self._more.append(f"gpu {index} instance {at}")
+        self.gpu(index, mig=1)
+        self.gpu(at, **{"uuid": uuid, "used": 0, **facts})
+        return at
+
+    def replay(self, report: dict[str, Any]) -> None:
+        """Answer as the driver did in a report of `infctl node doctor --report`."""
+        nvml = report["raw"]["nvml"]
+        for gpu in nvml["gpus"]:
+            self._replay(gpu["index"], gpu)
+            for part in gpu["mig_instances"] or ():
+                missing = {name: "NO_PERMISSION" for name, value in part.items() if value is None}
+                self._replay(self.instance(gpu["index"], part["uuid"]), part | {"missing": missing})
+        self.say(count=len(nvml["gpus"]), driver=nvml["driver"], library=nvml["library"], init=nvml["error"])
+
+    def _replay(self, index: int, gpu: dict[str, Any]) -> None:
+        codes = {name: _CODES.get(why, 999) for name, why in gpu["missing"].items()}
+        lines = [f"pci {gpu['pci']}.0"] if gpu.get("pci") else [f"ret {gpu.get('error', 0)}"]
+        for name, (key, calls) in _REPLAYED.items():
+            code = codes.get(name) or (gpu.get("error") if name not in ("uuid", "name") else 0)
+            if code:
+                lines += [f"fail nvmlDevice{call} {code}" for call in calls.split()]
+            elif key and (value := gpu.get(name)) is not None:
+                lines.append(f"{key} {value if isinstance(value, str) else int(value)}")
+        for owner in gpu.get("owners") or ():
+            lines.append(f"owner {owner['pid']} {2**64 - 1 if owner['memory'] is None else owner['memory']}")
+        rows = (int(gpu.get(f"rows_{name}") or 0) for name in ("corrected", "uncorrected", "pending", "failed"))
+        lines += [f"rows {' '.join(map(str, rows))}", f"inforom {14 if gpu.get('inforom') is False else 0}"]
+        for probe in FIELDS:
+            first, *others = (one for one in probe.ids if isinstance(one, int))
+            code = codes.get(probe.field, 0)
+            lines += [f"field {first} {code} {int(gpu.get(probe.field) or 0)}", *(f"field {n} 3 0" for n in others)]
+        self._more += [f"gpu {index} {line}" for line in lines]
+
     def event(self, index: int, kind: int, data: int, times: int = 1) -> None:
         self._events.append(f"event {index} {kind} {data} {times}")
         self._write()
@@ -79,5 +153,5 @@ class Scenario:
         lines = [f"{word} {value}" for word, value in self._words.items()]
         lines += [f"gpu {index} {key} {value}" for (index, key), value in self._gpus.items()]
         fresh = self.path.with_suffix(".new")
-        fresh.write_text("\n".join([*lines, *self._events, ""]))
+        fresh.write_text("\n".join([*lines, *self._more, *self._events, ""]))
         os.replace(fresh, self.path)

@@ -1,4 +1,4 @@
-"""A running NVML monitor over the stand-in library, and what it has told so far."""
+"""Runs the NVML monitor on the stub library and collects its events."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from typing import Any, TypeVar
 
 import structlog
 
-from infctl.domain.gpu_events import DeviceEvent, DriverSilent, GpuEvent, MonitorChanged, SampleTaken
-from infctl.domain.gpu_sample import GpuSample, NodeSample
-from infctl_daemon.gpu.nvml_monitor import NvmlMonitor
+from infctl.domain.gpu.events import DeviceEvent, DriverSilent, GpuEvent, MonitorChanged, SampleTaken
+from infctl.domain.gpu.sample import GpuSample, NodeSample
+from infctl_daemon.gpu.nvml.monitor import NvmlMonitor
 from tests.support.nvml import Scenario, library
 
 T = TypeVar("T")

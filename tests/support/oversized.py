@@ -1,4 +1,4 @@
-"""Requests that do not fit a context of 128k tokens, each with its route and its error code; for a test and a bench."""
+"""Requests that exceed a context of 128k tokens, with their routes and error codes. Also used by a benchmark."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Prometheus's own checker, from PATH or from the cache that `make promtool` fills."""
+"""Find Prometheus's promtool on PATH or in the cache that `make promtool` fills."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A TCP proxy that can be cut: the network between one client and a member, with a handle."""
+"""A TCP proxy whose connections can be cut, blackholed and restored."""
 
 from __future__ import annotations
 
@@ -7,14 +7,15 @@ import contextlib
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+from infctl.config.host_address import in_url
 from tests.support.net import free_ports
 
 
 class Proxy:
     """Forwards to `target` (host:port) until `cut()`, which refuses and resets, or `swallow()`, which says nothing."""
 
-    def __init__(self, target: str) -> None:
-        self.target = target
+    def __init__(self, target: str, host: str = "127.0.0.1") -> None:
+        self.target, self.host = target, host
         self._server: asyncio.Server | None = None
         self._writers: set[asyncio.StreamWriter] = set()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -28,14 +29,14 @@ class Proxy:
 
     @property
     def endpoint(self) -> str:
-        return f"127.0.0.1:{self.port}"
+        return f"{in_url(self.host)}:{self.port}"
 
     async def heal(self) -> None:
         self._left = None
         self.was_cut.clear()
         if not self.port:
             (self.port,) = free_ports(1)  # one that nobody is given while the line is cut
-        self._server = await asyncio.start_server(self._accept, "127.0.0.1", self.port)
+        self._server = await asyncio.start_server(self._accept, self.host, self.port)
 
     def cut(self) -> None:
         if self._server:

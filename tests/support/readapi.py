@@ -13,19 +13,19 @@ from typing import Any
 
 import aiohttp
 
-from infctl.config.read_api import ReadApi
-from infctl.domain.group import Group, Phase
+from infctl.config.security.read_api import ReadApi
+from infctl.domain.group.machine import Group, Phase
 from infctl.ports.store import Store
 from infctl.ports.tls import TlsFiles
 from infctl.store.codec import decode
 from infctl.store.keys import Keys
 from infctl.store.records import NodeLease
-from infctl_daemon.node.api import ReadApiServer
-from infctl_daemon.node.api_facts import Facts
-from infctl_daemon.node.endings import digest
-from infctl_daemon.proc.ended import Ended, write
+from infctl_daemon.node.api.node_status import NodeReporter
+from infctl_daemon.node.api.server import ReadApiServer
+from infctl_daemon.node.launch.exit_record import digest
+from infctl_daemon.proc.exit_records import ExitRecord, write
 from infctl_daemon.runtime import log
-from tests.support.witness import PATIENCE
+from tests.support.stream_client import PATIENCE
 
 
 async def address(store: Store, keys: Keys, node: str = "n1", seconds: float = 15.0) -> str:
@@ -90,7 +90,7 @@ class Daemon:
         context: Any = SimpleNamespace(node="n1", state_dir=folder, world=SimpleNamespace(specs={}))
         record = NodeLease(node="n1", boot_id="b", incarnation="i")
         loops: Any = {"a": loop}
-        self.facts = Facts(context, loops, {}, lambda: record, lambda: "held", lambda: self.listed)
+        self.facts = NodeReporter(context, loops, {}, lambda: record, lambda: "held", lambda: self.listed)
         self.server = ReadApiServer(api, self.facts, log.get("test"), self._reached, *engines)
 
     def _reached(self, url: str, for_gateways: str) -> None:
@@ -116,7 +116,7 @@ async def serving(
 def ended(daemon: Daemon) -> None:
     write(
         daemon.folder,
-        Ended(
+        ExitRecord(
             group="a",
             launch=OLD,
             reason="hang",

@@ -1,8 +1,8 @@
-"""A real systemd, booted as PID 1 of namespaces of its own: what units, cgroups and the watchdog do is then seen.
+"""Boots a real systemd as PID 1 of its own namespaces, for tests of units, cgroups and the watchdog.
 
-It runs in a cgroup of its own, so that its end is sure: the kernel kills what is in there, whatever became of it. The
-network is this machine's, so an etcd of the test is reached at the same address from both sides. Project and Python are
-inside where they are outside, read only; `/srv/shared` inside is `shared` outside.
+It runs in its own cgroup, so the kernel can kill all of it. Unless it is given a network namespace, it shares the
+machine's, so a test's etcd has the same address inside. The project and Python are mounted read-only at their usual
+paths, and `shared` at /srv/shared.
 """
 
 from __future__ import annotations
@@ -59,7 +59,8 @@ def read_only_folders() -> list[Path]:
 class RealSystemd:
     """`run` and `show` ask it; `pids` are those of this machine, for signals from outside."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, network: Path | None = None) -> None:
+        self._network = ["nsenter", f"--net={network}"] if network else []
         self.folder = folder
         self.shared = folder / "shared"
         self.log = folder / "systemd.log"
@@ -77,7 +78,7 @@ class RealSystemd:
         self.cgroup.mkdir()
         join = f'echo $$ >"{self.cgroup}/cgroup.procs" && exec "$@"'
         # should this process be killed, unshare dies with it, then PID 1 of the namespace, then everything in there
-        argv = ["sh", "-c", join, "sh", "setpriv", "--pdeathsig", "KILL"]
+        argv = ["sh", "-c", join, "sh", *self._network, "setpriv", "--pdeathsig", "KILL"]
         argv += ["unshare", "--fork", "--kill-child", "--pid", "--mount", "--uts", "--ipc", "--cgroup"]
         argv += [str(BOOT), str(ROOT), str(self.folder / "work"), str(self.shared), *map(str, read_only_folders())]
         with open(self.log, "ab") as log:
@@ -122,6 +123,7 @@ class RealSystemd:
     def command(self, *argv: str) -> list[str]:
         """The words that run `argv` inside, for a Popen of one's own."""
         inside = ["nsenter", "--target", str(self._pid), "--mount", "--pid", "--uts", "--ipc", "--cgroup", "--root"]
+        inside += self._network[1:]
         return [*inside, "--wd=/", "env", "-i", f"PATH={Path(sys.prefix) / 'bin'}:/usr/sbin:/usr/bin:/sbin:/bin",
                 f"PYTHONPATH={PROJECT}:{PROJECT}/daemon", "PYTHONDONTWRITEBYTECODE=1", *argv]  # fmt: skip
 
@@ -195,9 +197,9 @@ class RealSystemd:
 
 
 @contextlib.contextmanager
-def real_systemd(folder: Path) -> Iterator[RealSystemd]:
+def real_systemd(folder: Path, network: Path | None = None) -> Iterator[RealSystemd]:
     """A booted systemd; `folder` must not exist or be empty."""
-    booted = RealSystemd(folder)
+    booted = RealSystemd(folder, network)
     try:
         booted.boot()
         yield booted

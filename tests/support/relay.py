@@ -1,8 +1,4 @@
-"""Lets the test's own process reach addresses that only a namespace reaches: loopback ports that are forwarded there.
-
-Its thread has entered the namespace; the listening sockets stay outside. What the far side says is passed on, its end
-and its resets too. A connection that is swallowed on its way looks open here: who asks has a deadline of his own.
-"""
+"""Forwards loopback ports into a network namespace, so that the test process can reach addresses there."""
 
 from __future__ import annotations
 

@@ -1,10 +1,9 @@
-"""Runs the gateway with one promise broken: a check that cannot fail proves nothing, so demo and drills must fail here.
+"""Runs the gateway with one guarantee broken on purpose, to show that the demo and the drills can fail.
 
     python tests/support/sabotage.py KIND <arguments of infctl-gateway>
 
-`late-frames` and `repeated-frames` break nothing. They only hand the stream what a slow network or an engine might: a
-frame of the attempt before, or one of the live attempt once more. They are the controls of `epoch-check-off` and
-`position-check-off`, which let these frames through.
+`late-frames` and `repeated-frames` break nothing: they only feed the stream a frame of the previous attempt, or one of
+the live attempt again. They are the controls for `epoch-check-off` and `position-check-off`, which let those through.
 """
 
 from __future__ import annotations
@@ -14,10 +13,12 @@ import sys
 from dataclasses import replace
 from typing import Any
 
-from infctl.domain import replay, request
-from infctl.domain import request_events as ev
-from infctl_daemon.gateway import core, stream
+from infctl.domain.request import events as ev
+from infctl.domain.request import machine as request
+from infctl.domain.request import replay
 from infctl_daemon.gateway.main import main
+from infctl_daemon.gateway.scheduler import dispatcher
+from infctl_daemon.gateway.streams import stream
 
 LATE_BY = (0.2, 0.4, 0.6)
 
@@ -26,16 +27,15 @@ def late_frames() -> None:
     """After each migration the old attempt speaks up again, with a token that is not in the model's mind."""
     original = stream.Stream._dispatch
 
-    def dispatch(self: stream.Stream, order: ev.Dispatch) -> None:
-        old = (replace(order.epoch, attempt=order.epoch.attempt - 1), order.exclude[-1] if order.exclude else "")
-        original(self, order)
-        if order.recovering:
+    def dispatch(self: stream.Stream, effect: ev.Dispatch) -> None:
+        old = (replace(effect.epoch, attempt=effect.epoch.attempt - 1), effect.exclude[-1] if effect.exclude else "")
+        original(self, effect)
+        if effect.recovering:
             for delay in LATE_BY:
                 asyncio.get_running_loop().call_later(delay, speak, self, *old)
 
     def speak(self: stream.Stream, epoch: Any, launch: str) -> None:
-        self._frame_ids = [5]
-        self.feed(ev.TokensArrived(epoch, launch, len(self.tokens), 1))
+        self.feed(ev.TokensArrived(epoch, launch, len(self.tokens), 1), [5])
 
     stream.Stream._dispatch = dispatch  # type: ignore[method-assign]
 
@@ -55,16 +55,15 @@ def repeated_frames() -> None:
     """After each migration the live attempt says its last token a second time."""
     original = stream.Stream._dispatch
 
-    def dispatch(self: stream.Stream, order: ev.Dispatch) -> None:
-        original(self, order)
-        if order.recovering:
+    def dispatch(self: stream.Stream, effect: ev.Dispatch) -> None:
+        original(self, effect)
+        if effect.recovering:
             for delay in LATE_BY:
                 asyncio.get_running_loop().call_later(delay, speak, self)
 
     def speak(self: stream.Stream) -> None:
         if self.tokens and self.state.phase is request.Phase.DECODING:
-            self._frame_ids = self.tokens[-1:]
-            self.feed(ev.TokensArrived(self.state.epoch, self.state.launch, len(self.tokens) - 1, 1))
+            self.feed(ev.TokensArrived(self.state.epoch, self.state.launch, len(self.tokens) - 1, 1), self.tokens[-1:])
 
     stream.Stream._dispatch = dispatch  # type: ignore[method-assign]
 
@@ -82,33 +81,33 @@ def position_check_off() -> None:
 
 def replay_cut_off_by_one() -> None:
     """The replacement is asked to go on from one token too early, and is believed all the same."""
-    original = core.Core.dispatch
+    original = dispatcher.Dispatcher.dispatch
 
-    def dispatch(self: core.Core, of: stream.Stream, epoch: Any, exclude: Any, *, recovering: bool, retry: bool) -> Any:
-        if not recovering:
-            return original(self, of, epoch, exclude, recovering=recovering, retry=retry)
+    def dispatch(self: dispatcher.Dispatcher, of: stream.Stream, effect: ev.Dispatch) -> Any:
+        if not effect.recovering:
+            return original(self, of, effect)
         whole = of.tokens
         of.tokens = whole[:-1]
         try:
-            answer = original(self, of, epoch, exclude, recovering=recovering, retry=retry)
+            answer = original(self, of, effect)
         finally:
             of.tokens = whole
-        if isinstance(answer, stream.Attempt):
+        if isinstance(answer, dispatcher.Attempt):
             answer.base = len(whole)
         return answer
 
-    core.Core.dispatch = dispatch  # type: ignore[method-assign]
+    dispatcher.Dispatcher.dispatch = dispatch  # type: ignore[method-assign]
 
 
 def limits_not_adjusted() -> None:
     """The replacement gets the limits of the whole request, not of what is left."""
-    original = core.plan_replay
+    original = dispatcher.plan_replay
 
     def plan(sampling: replay.Sampling, **rest: Any) -> Any:
         made = original(sampling, **rest)
         return replace(made, max_new=sampling.max_new) if isinstance(made, replay.Continue) else made
 
-    core.plan_replay = plan
+    dispatcher.plan_replay = plan
 
 
 KINDS = {

@@ -8,8 +8,8 @@ from __future__ import annotations
 import sys
 from dataclasses import replace
 
-from infctl.domain import drain
-from infctl.domain import drain_events as ev
+from infctl.domain.operations import drain
+from infctl.domain.operations import drain_events as ev
 from infctl_daemon.node.main import main
 
 

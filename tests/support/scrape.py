@@ -1,4 +1,4 @@
-"""What a process tells Prometheus, as that reads it."""
+"""Scrape and parse a process's Prometheus metrics."""
 
 from __future__ import annotations
 
@@ -6,24 +6,26 @@ import aiohttp
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
 
-class Told(dict[tuple[str, ...], float]):
+class Samples(dict[tuple[str, ...], float]):
     """Values by the name of a sample and its labels; `families` are all that there are, also without a value."""
 
     families: frozenset[str]
 
-    def since(self, before: Told) -> Told:
+    def since(self, before: Samples) -> Samples:
         """How much each one has grown, where it has."""
-        return Told({key: value - before.get(key, 0.0) for key, value in self.items() if value != before.get(key, 0.0)})
+        return Samples(
+            {key: value - before.get(key, 0.0) for key, value in self.items() if value != before.get(key, 0.0)}
+        )
 
 
-async def scrape(url: str) -> Told:
+async def scrape(url: str) -> Samples:
     async with (
         aiohttp.ClientSession() as http,
         http.get(f"{url}/metrics", headers={"accept": "application/openmetrics-text"}) as answer,
     ):
         assert answer.status == 200 and answer.headers["content-type"].startswith("application/openmetrics-text")
         families = list(text_string_to_metric_families(await answer.text()))
-    told = Told(
+    told = Samples(
         {(sample.name, *sample.labels.values()): sample.value for family in families for sample in family.samples}
     )
     told.families = frozenset(family.name for family in families)

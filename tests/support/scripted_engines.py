@@ -24,7 +24,7 @@ from infctl.store.records import EndpointRecord, FaultNotice, Secret
 from infctl_daemon.engine.sim.model import render_chat, write_model
 from tests.support.cluster import BIN, Cluster
 from tests.support.etcd import BINARIES, LiveEtcd
-from tests.support.witness import until
+from tests.support.stream_client import until
 
 WORD = " lease"  # every token of every answer
 
@@ -56,6 +56,8 @@ class Engine:
         self.rendering.set()
         self.pause_after = 0
         self.full = False
+        self.receipts = True  # it confirms a replay as the engine plugin does
+        self.refuses = False
         self.downloads = 0
         self.refused_downloads = 0  # the first ones
         app = web.Application(client_max_size=2**26)
@@ -83,12 +85,17 @@ class Engine:
             reason = {"type": "abort", "status_code": 503, "message": "The request queue is full."}
             await response.write(_frame(body, [], reason))
             return response
+        if self.refuses:
+            await response.write(_frame(body, [], {"type": "abort", "status_code": 400, "message": "No."}))
+            return response
+        carried = body["sampling_params"].get("custom_params", {}).get("infctl_k")
+        receipt = {"infctl_ack": [carried]} if carried and self.receipts else {}
         wanted = body["sampling_params"]["max_new_tokens"]
         count, token = min(wanted, 20), self.tokenizer.encode(WORD).ids
         for done in range(1, count + 1):
             if done > self.pause_after:
                 await self.flowing.wait()
-            await response.write(_frame(body, token * done, {"type": "length"} if done == count else None))
+            await response.write(_frame(body, token * done, {"type": "length"} if done == count else None, **receipt))
         await response.write(b"data: [DONE]\n\n")
         return response
 
@@ -107,8 +114,8 @@ class Engine:
         return web.Response(body=self.file if allowed and self.downloads > self.refused_downloads else b"{}")
 
 
-def _frame(body: dict[str, Any], ids: list[int], reason: dict[str, Any] | None) -> bytes:
-    meta = {"id": body["rid"], "finish_reason": reason, "prompt_tokens": 1, "completion_tokens": len(ids)}
+def _frame(body: dict[str, Any], ids: list[int], reason: dict[str, Any] | None, **more: Any) -> bytes:
+    meta = {"id": body["rid"], "finish_reason": reason, "prompt_tokens": 1, "completion_tokens": len(ids), **more}
     frame = {"text": WORD * len(ids), "output_ids": ids, "meta_info": meta}
     return b"data: %b\n\n" % json.dumps(frame, separators=(",", ":")).encode()
 

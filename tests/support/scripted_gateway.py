@@ -1,4 +1,4 @@
-"""A gateway as a client of it sees one: a stream known beforehand, cut and refused where the test says so."""
+"""A fake gateway that serves a predefined stream, and cuts or rejects it where the test says."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""The node daemon with a hook that the real one has not: SIGUSR2 blocks its main loop for ever, and nothing else.
-
-The process lives, its threads run, its sockets are open: only the watchdog can tell.
-"""
+"""The node daemon with a test hook: SIGUSR2 blocks its event loop forever, which only the watchdog can detect."""
 
 from __future__ import annotations
 

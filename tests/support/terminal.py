@@ -1,4 +1,4 @@
-"""A command on a terminal of its own: what it shows, what one types, and how it ends."""
+"""Run a command on its own terminal, type into it, and read its output and exit code."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import subprocess
 import time
 from collections.abc import Sequence
 
-from tests.support.command import HEARS_INTERRUPTS
+from tests.support.command import DEFAULT_SIGINT
 
 
 class Terminal:
@@ -20,7 +20,7 @@ class Terminal:
     def __init__(self, argv: Sequence[str], env: dict[str, str]) -> None:
         self._ours, theirs = pty.openpty()
         self._process = subprocess.Popen(
-            [*HEARS_INTERRUPTS, *argv],
+            [*DEFAULT_SIGINT, *argv],
             stdin=theirs,
             stdout=subprocess.PIPE,
             stderr=theirs,

@@ -1,7 +1,6 @@
-"""Open-loop traffic from raw sockets: new requests at a steady rate, whatever became of those before.
+"""Open-loop traffic at a steady rate, from raw sockets because an HTTP library would cost too much CPU.
 
-Cheap on purpose (no HTTP library): on two cores the clients must not be what is measured. A request counts as served
-only when its stream is whole: status 200, the last position is the number of tokens asked for, then `[DONE]`.
+A request counts as served only if it gets status 200, all requested tokens and `[DONE]`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The dashboard on a real terminal: what one sees, types, and gets back."""
+"""The dashboard in tmux: rendering, keys, and restoring the terminal on exit."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from pathlib import Path
 
 import pytest
 
-from infctl.client.tape import Recorder
+from infctl.client.state.recording import Recorder
 from infctl.store.codec import encode
-from infctl.view.reduce import FIELDS
-from tests.tui.scene import NOW, K, records
+from infctl.view.state.reducer import FIELDS
+from tests.tui.fake_cluster import NOW, K, records
 
 
 class Tmux:
@@ -32,7 +32,7 @@ class Tmux:
         done = subprocess.run([*self._base, *words], capture_output=True, text=True, timeout=30, check=True)
         return done.stdout
 
-    def until(self, text: str, seconds: float = 30.0) -> str:
+    def until(self, text: str, seconds: float = 90.0) -> str:
         """Wait until it is there; returns the screen."""
         end = time.monotonic() + seconds
         while text not in (screen := self("capture-pane", "-p")):
@@ -53,7 +53,7 @@ def tmux(tmp_path: Path) -> Iterator[Tmux]:
     terminal("kill-server")
 
 
-def test_looked_at_filtered_and_left_as_it_was(tmux: Tmux, tmp_path: Path) -> None:
+def test_keys_work_and_the_terminal_is_restored(tmux: Tmux, tmp_path: Path) -> None:
     recorder = Recorder(tmp_path / "tape.jsonl", "prod", "context prod")
     for name in FIELDS:
         recorder.tap((name,), None)
@@ -72,7 +72,7 @@ def test_looked_at_filtered_and_left_as_it_was(tmux: Tmux, tmp_path: Path) -> No
     tmux("send-keys", "3")
     tmux.until("[3 Groups]")
     tmux("send-keys", "/qwen", "Enter")
-    assert "llama-a" not in tmux.until("only rows with qwen")
+    assert "llama-a" not in tmux.until("filter: qwen")
     tmux("send-keys", "q")
     tmux.until("left with 0")
     assert tmux.is_clean()

@@ -1,9 +1,16 @@
-"""Examples of Hypothesis have no time limit of their own: beside other work each may take long."""
+"""Hypothesis draws the same examples on every run, unless INFCTL_HYPOTHESIS is `search`."""
 
 from __future__ import annotations
 
+import os
+
 from hypothesis import settings
 
-if settings.default is not None and settings.default.deadline is not None:  # the property tests have said it already
-    settings.register_profile("unit", deadline=None)
+from tests.support.fixed_examples import FIXED, ignore_source_constants
+
+searches = os.environ.get("INFCTL_HYPOTHESIS") == "search"
+settings.register_profile("unit", FIXED, max_examples=1000 if searches else 100, derandomize=not searches)
+if settings.default.max_examples == 100:  # else the property tests have loaded their profile
     settings.load_profile("unit")
+if not searches:
+    ignore_source_constants()

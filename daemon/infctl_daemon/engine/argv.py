@@ -1,8 +1,8 @@
-"""Builds the command line, environment and key file of one launch, for the real engine and for the simulated one.
+"""Builds the command line, environment and key file of a launch, for SGLang or the simulator.
 
-Kept true: keys are only in the 0600 file that `--config` names, never in arguments or environment (both are world
-readable or inherited); flags that we set cannot be set a second time and flags that break recovery are refused with the
-reason, before anything is started (`domain.engine_flags` is the table of both); an engine sees its group's GPUs only.
+Invariants: keys appear only in the 0600 file that `--config` names, because arguments are world-readable and the
+environment is inherited; flags that infctl sets, or that break recovery, are rejected before anything starts; an engine
+sees only its group's GPUs.
 """
 
 from __future__ import annotations
@@ -14,26 +14,25 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import pairwise
 from pathlib import Path
 
 import yaml
 
-from infctl.config.host_address import LOOPBACK
-from infctl.domain.engine_flags import flag_name, refused, rewritten
+from infctl.config.host_address import LOOPBACK, in_url
+from infctl.domain.engine.flags import refused, rewritten, value_of
 from infctl.domain.errors import ConfigError
 from infctl.domain.model import Role
-from infctl.domain.tool_formats import current_name
+from infctl.domain.parsing.tool_formats import current_name
 from infctl.store.records import GroupSpec
 from infctl_daemon.engine.version import Version
 
-MARK = "INFCTL_LAUNCH"  # in the environment of what a launch starts: its processes can be told from all others
-# where in a group's range of 300 ports: SGLang itself derives base + 13 and base + 233 and the dozen after it
+MARK = "INFCTL_LAUNCH"  # environment variable that identifies a launch's processes
+# offsets in a group's range of 300 ports; SGLang itself uses base + 13, and base + 233 and the dozen after it
 BOOTSTRAP_OFFSET = 140
 RENDEZVOUS_OFFSET = 260
 RENDEZVOUS_PORTS = 40
 PORT_STEP = 300
-# SGLang derives ports up to 13 above the address at which several hosts meet (0.5.23): they must be within, too
+# SGLang uses up to 13 ports above a multi-host rendezvous port (0.5.23); they must stay in the range
 RENDEZVOUS_PORTS_OF_HOSTS = PORT_STEP - RENDEZVOUS_OFFSET - 13 - 1
 RANDOM_SEED = 42
 
@@ -44,8 +43,8 @@ _MODULE = {"sglang": "sglang.launch_server", "sim": "infctl_daemon.engine.sim"}
 
 
 @dataclass(frozen=True, slots=True)
-class Command:
-    """What is started: `env` holds only what comes on top of the inherited names."""
+class EngineCommand:
+    """`env` holds only the variables added to the inherited ones."""
 
     argv: tuple[str, ...]
     env: Mapping[str, str]
@@ -66,15 +65,18 @@ def _defaults(spec: GroupSpec, version: Version) -> list[str]:
     ]
     if _timeout(spec) > _TORCH_TIMEOUT:
         wanted.append(("--dist-timeout", str(_timeout(spec))))
-    given = {flag_name(a) for a in spec.engine_args}
-    if version >= (1, 0, 1) and given.isdisjoint({"--allow-local-media-files", "--allowed-local-media-paths"}):
+
+    def given(flag: str) -> bool:
+        return value_of(spec.engine_args, flag) is not None
+
+    if version >= (1, 0, 1) and not given("--allow-local-media-files") and not given("--allowed-local-media-paths"):
         wanted.append(("--no-allow-local-media-files",))
     if spec.engine == "sglang":
         # our own polls would be most of its log
         wanted.append(("--uvicorn-access-log-exclude-prefixes", "/v1/loads", "/ready", "/model_info"))
     if spec.context_length:
         wanted.append(("--context-length", str(spec.context_length)))
-    return [word for words in wanted if words[0] not in given for word in words]
+    return [word for words in wanted if not given(words[0]) for word in words]
 
 
 def _engine_args(spec: GroupSpec, warn: Callable[[str], None]) -> list[str]:
@@ -105,28 +107,29 @@ def _pair_timeouts(spec: GroupSpec) -> dict[str, str]:
 
 
 def _parallel(spec: GroupSpec, rendezvous: int, host: int, leader: str) -> list[str]:
-    """Sizes, where the ranks meet, and which part of them this host starts."""
+    """Return the flags for parallel sizes, the rendezvous and this host's node rank."""
     words = ["--tp-size", str(spec.tp)]
     for flag, size in (("--pp-size", spec.pp), ("--dp-size", spec.dp), ("--ep-size", spec.ep)):
         if size > 1:
             words += [flag, str(size)]
     hosts = len(spec.placement)
     if hosts > 1:
-        words += ["--nnodes", str(hosts), "--node-rank", str(host), "--dist-init-addr", f"{leader}:{rendezvous}"]
+        words += ["--nnodes", str(hosts), "--node-rank", str(host)]
+        words += ["--dist-init-addr", f"{in_url(leader)}:{rendezvous}"]
     elif spec.ranks > 1 and spec.dp == 1:
-        # replicas need a port each: SGLang binds one after the other, and a given port twice (0.5.23)
+        # not with DP: SGLang would bind the given port once for each replica (0.5.23)
         words += ["--nccl-port", str(rendezvous)]
     return words
 
 
 def _caps(spec: GroupSpec, rendezvous: int) -> list[str]:
-    """The caps of the group: each replica has its own, so each gets its share (SGLang 0.5.23)."""
+    """Return the request limits. They apply per replica, so each gets its share (SGLang 0.5.23)."""
     words = ["--max-running-requests", str(max(1, spec.max_running // spec.dp))]
     if spec.role == Role.UNIFIED:
-        # each request stands in the queue for a moment: with 0 it would refuse them all (SGLang 0.5.23)
+        # every request passes through the queue, so 0 would reject them all (SGLang 0.5.23)
         for_gateways = max(1, spec.max_queued // spec.dp)
-        return [*words, "--max-queued-requests", str(for_gateways + 1)]  # and the canary, which no gateway counts
-    # the cap on the queue is ignored in these modes (SGLang 0.5.23), so it is not pretended
+        return [*words, "--max-queued-requests", str(for_gateways + 1)]  # plus the canary, which no gateway counts
+    # the queue limit is ignored in these modes (SGLang 0.5.23), so it is not passed
     words += ["--disaggregation-mode", spec.role]
     if spec.role == Role.PREFILL:
         words += ["--disaggregation-bootstrap-port", str(bootstrap_port(rendezvous))]
@@ -134,21 +137,27 @@ def _caps(spec: GroupSpec, rendezvous: int) -> list[str]:
 
 
 def visible_gpus(spec: GroupSpec, host: int = 0) -> dict[str, str]:
-    """What lets an engine see its own GPUs only, the first rank's first; empty where none are named."""
+    """Return the variables that restrict an engine to its named GPUs, in rank order."""
     gpus = spec.placement[host].gpus
     if not gpus:
         return {}
-    # without the order CUDA counts the fastest GPU as 0, and nvidia-smi the first on the bus
+    # by default CUDA numbers GPUs by speed, but nvidia-smi by bus order
     return {"CUDA_DEVICE_ORDER": "PCI_BUS_ID", "CUDA_VISIBLE_DEVICES": ",".join(gpus)}
 
 
 def uses_gpus(spec: GroupSpec, host: int = 0) -> bool:
-    """Whether the engine uses GPUs of that host: those that are named, or, of the real one, those that it sees."""
+    """Check whether the engine uses CUDA devices on that host: named ones, or the first visible ones for SGLang."""
+    device = (value_of(spec.engine_args, "--device") or "cuda").partition(":")[0]
     if spec.placement[host].gpus:
-        return True
-    words = spec.engine_args
-    cpu = "--device=cpu" in words or ("--device", "cpu") in pairwise(words)
-    return spec.engine != "sim" and not cpu
+        return device in ("cuda", "cpu")
+    return spec.engine != "sim" and device == "cuda"
+
+
+def group_env(spec: GroupSpec) -> dict[str, str]:
+    """Return the group's own variables, for its engine and its GPU checks."""
+    path = spec.env.get("PATH") or os.environ.get("PATH") or os.defpath
+    # SGLang compiles kernels with a bare `ninja`, which pip installs beside the interpreter
+    return {**spec.env, "PATH": f"{Path(spec.python or sys.executable).absolute().parent}{os.pathsep}{path}"}
 
 
 def build(
@@ -166,10 +175,11 @@ def build(
     tls: Sequence[str] = (),
     version: Version = (),
     warn: Callable[[str], None] = lambda message: None,
-) -> Command:
-    """The command of one launch on the `host`-th of its hosts, which is at `address`; `leader` is the address of the
-    first where there are several; `tls` are the flags for it; `version` is SGLang's. Calls `warn` for an argument
-    that it overrides. Raises ConfigError for arguments that are refused or an engine that is unknown.
+) -> EngineCommand:
+    """Build the command for the launch's `host`-th host, which listens on `address`.
+
+    `leader` is the first host's address, `tls` the TLS flags and `version` SGLang's version. Calls `warn` for an
+    overridden argument. Raises ConfigError for rejected arguments or an unknown engine.
     """
     problems = [why for _, why in refused(spec.engine_args)]
     if spec.engine not in _MODULE:
@@ -177,7 +187,7 @@ def build(
     if ":" in served_model:
         problems.append(f"model name {served_model!r}: the engine reads ':' as base:adapter")
     if len(spec.placement) > 1 and not leader:
-        problems.append("several hosts need the address of the first")
+        problems.append("a multi-host launch needs the first host's address")
     if problems:
         raise ConfigError("; ".join(problems))
     python = spec.python or sys.executable
@@ -191,12 +201,9 @@ def build(
     argv += _defaults(spec, version)
     argv += ["--config", str(config)]
     argv += _engine_args(spec, warn)
-    path = spec.env.get("PATH") or os.environ.get("PATH") or os.defpath
     env = {
         **_pair_timeouts(spec),
-        **spec.env,
-        # SGLang compiles kernels with a bare `ninja`, which pip installs beside the interpreter
-        "PATH": f"{Path(python).absolute().parent}{os.pathsep}{path}",
+        **group_env(spec),
         **visible_gpus(spec, host),
         # with either at its default a dying engine holds its sockets open for 5 to 100 s
         "SGLANG_PYSPY_DUMP_BEFORE_CRASH": "0",
@@ -204,21 +211,19 @@ def build(
         "PYTHONUNBUFFERED": "1",
         MARK: launch,
     }
-    return Command(tuple(argv), env)
+    return EngineCommand(tuple(argv), env)
 
 
 def key_file(api_key: str) -> bytes:
-    """The content of the `--config` file. One key for both: with another admin key an abort would need that one."""
+    """Return the content of the `--config` file. The admin key is the same key, so that gateways can abort."""
     return yaml.safe_dump({"api-key": api_key, "admin-api-key": api_key}).encode()
 
 
 def bootstrap_port(rendezvous: int) -> int:
-    """Where decode workers find a prefill worker. As new as the rendezvous, so that one that still knows the last
-    launch does not reach this one."""
+    """Return a prefill worker's bootstrap port. It changes with each launch, so stale peers cannot connect."""
     return rendezvous - RENDEZVOUS_OFFSET + BOOTSTRAP_OFFSET
 
 
 def rendezvous_port(base: int, count: int, hosts: int = 1) -> int:
-    """Another port at each launch, so that the last one's sockets in TIME_WAIT are nobody's problem, and no process
-    of an earlier launch can join this one (R2)."""
+    """Return a different port for each launch, to avoid TIME_WAIT and keep earlier launches from joining (R2)."""
     return base + RENDEZVOUS_OFFSET + count % (RENDEZVOUS_PORTS if hosts == 1 else RENDEZVOUS_PORTS_OF_HOSTS)

@@ -1,11 +1,11 @@
-"""One real generation, compared with the pool's known answer.
+"""The model canary: runs one real generation and compares it with the pool's known answer.
 
-Kept true: an endpoint is published only after an engine gave the answer on which the pool's groups agree (R2), or the
-first answer of all, which is provisional until a second group gives it (`domain.answers`). A group that serves on a
-provisional answer looks again whether it was outvoted, and a store that does not answer changes nothing (R5).
+An endpoint is published only after its engine gives the answer that the pool's groups agree on (R2). The first answer
+is provisional until a second group confirms it, and a group serving on a provisional answer rechecks whether it was
+outvoted. A store outage changes nothing (R5).
 
-A prefill worker gives one token, and agrees on it with others of its role. A decode worker alone has no cache to go on
-from: it must speak, and what it says is not judged.
+A prefill worker generates one token, which is compared within its role. A decode worker has no KV cache on its own, so
+it only has to respond.
 """
 
 from __future__ import annotations
@@ -16,38 +16,37 @@ import os
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from infctl.domain.answers import Answers, Verdict, Voice
 from infctl.domain.errors import InfctlError, Rejected, StoreError
+from infctl.domain.group.canary_quorum import Quorum, Vote, VoteResult
 from infctl.domain.model import Role
 from infctl.ports.store import Store
 from infctl.store.keys import Keys
 from infctl.store.records import PoolSpec
 from infctl.store.stamp import now_text
 from infctl_daemon.engine import identity, known_answer
-from infctl_daemon.engine.identity import Identity
-from infctl_daemon.engine.known_answer import Question
-from infctl_daemon.engine.probe import Engine
+from infctl_daemon.engine.client import EngineClient
+from infctl_daemon.engine.identity import ModelIdentity
+from infctl_daemon.engine.known_answer import CanaryRequest
 
-LOOK_TIMEOUT = 1.0
+LOOKUP_TIMEOUT = 1.0
 
-# as `node.events.EventWriter.say`
+# emits an event, like `EventWriter.say`
 Say = Callable[..., None]
 
 
 @dataclass(frozen=True, slots=True)
-class Wrong:
-    """The canary ran and what it says is bad."""
+class WrongAnswer:
+    """The canary ran and failed."""
 
     why: str
 
 
 @dataclass(slots=True)
 class Canary:
-    """The check of one launch. `check` fills `expected`, with which later answers are compared. While that is
-    provisional (`confirmed` is False), the store is asked too."""
+    """One launch's canary. `check` sets `expected`, against which later answers are compared."""
 
-    engine: Engine
-    model: Identity
+    engine: EngineClient
+    model: ModelIdentity
     pool: PoolSpec
     node: str
     input_ids: list[int] | None = None
@@ -66,7 +65,7 @@ class Canary:
         return self.input_ids
 
     async def _generate(self, timeout: float) -> tuple[int, ...]:
-        # the name shares no beginning with any stream's: the engine aborts by prefix
+        # must not share a prefix with any stream's id: the engine aborts by prefix
         rid = f"canary-{os.urandom(8).hex()}"
         answer = await self.engine.generate(await self._prompt(), self.tokens, rid, timeout)
         if answer.weight_version and answer.weight_version != self.model.revision:
@@ -76,52 +75,54 @@ class Canary:
 
     @property
     def tokens(self) -> int:
-        """How many it is asked for."""
+        """The number of tokens to generate."""
         return 1 if self.role is Role.PREFILL else self.pool.canary_tokens
 
     @property
-    def _question(self) -> Question:
+    def _question(self) -> CanaryRequest:
         model = self.model
-        return Question(model.published, tuple(self.input_ids or ()), self.tokens, model.legacy, model.legacy_exact)
+        return CanaryRequest(
+            model.published, tuple(self.input_ids or ()), self.tokens, model.legacy, model.legacy_exact
+        )
 
     def _operators(self) -> tuple[int, ...]:
-        """The answer in the pool's specification, where it is about our revision."""
+        """Return the answer in the pool's specification, if it applies to this revision."""
         fits = self.model.is_named(self.pool.canary_revision)
         return tuple(self.pool.canary_answer[: self.tokens]) if fits else ()
 
-    async def check(self, store: Store, keys: Keys, timeout: float) -> Wrong | None:
-        """None when the answer is the pool's. Raises StoreError when the store cannot say, NotReady on no answer."""
+    async def check(self, store: Store, keys: Keys, timeout: float) -> WrongAnswer | None:
+        """Return None if the answer matches the pool's. Raises StoreError, or NotReady if the engine is silent."""
         try:
             ids = await self._generate(timeout)
         except Rejected as error:
-            return Wrong(error.message)
+            return WrongAnswer(error.message)
         if len(ids) != self.tokens:
-            return Wrong(f"answered {len(ids)} tokens, {self.tokens} were asked for")
+            return WrongAnswer(f"generated {len(ids)} tokens instead of {self.tokens}")
         if self.role is Role.DECODE:
             return None
         key = keys.pool_answer(self.pool.name, self.role)
-        voice = Voice(self.group or self.node, ids, now_text())
+        voice = Vote(self.group or self.node, ids, now_text())
         verdict = await known_answer.tell(store, key, self._question, voice, self._operators(), f"node/{self.node}")
         self._announce(verdict, voice)
         if not verdict.right:
-            return Wrong(self._differs(ids, verdict.answers.ids, verdict.answers.source))
+            return WrongAnswer(self._differs(ids, verdict.answers.ids, verdict.answers.source))
         self._known = (store, key)
         self._adopt(verdict.answers)
         return None
 
     def resume(self, expected: tuple[int, ...], store: Store, keys: Keys) -> None:
-        """What an earlier life of the daemon had found right; whether it was confirmed is looked up when it matters."""
+        """Restore the expected answer of an adopted launch. Its confirmation is looked up later."""
         self.expected = expected
         self._known = (store, keys.pool_answer(self.pool.name, self.role))
 
-    def _adopt(self, answers: Answers) -> None:
+    def _adopt(self, answers: Quorum) -> None:
         self.expected, self.confirmed, self.source = answers.ids, answers.confirmed, answers.source
 
     def _differs(self, ids: tuple[int, ...], known: tuple[int, ...], source: str) -> str:
         who = f"group/{self.group} " if self.group else ""
         return f"{who}answered {list(ids)}, the pool's known answer is {list(known)}, {source}"
 
-    def _announce(self, verdict: Verdict, voice: Voice) -> None:
+    def _announce(self, verdict: VoteResult, voice: Vote) -> None:
         kind = known_answer.event_of(verdict.heard)
         if not kind or self.say is None:
             return
@@ -133,37 +134,38 @@ class Canary:
             message += f"; refused: {', '.join(f'group/{v.group}' for v in known.refused)}"
         self.say(kind, f"pool/{self.pool.name}", message=message, group=voice.group, revision=self.model.published)
 
-    async def carry_over(self, model: Identity) -> None:
+    async def carry_over(self, model: ModelIdentity) -> None:
         """Take the completed identity of a launch that an older daemon started, and file the launch's answer under
         its content revision, where new launches look. If that fails, their own answers start a new record."""
         self.model = model
         if self._known is None or not self.expected:
             return
         store, key = self._known
-        voice = Voice(self.group or self.node, self.expected, now_text())
+        voice = Vote(self.group or self.node, self.expected, now_text())
         with contextlib.suppress(InfctlError):
             await self._prompt()
             await known_answer.tell(store, key, self._question, voice, self._operators(), f"node/{self.node}")
 
-    async def _look_again(self) -> None:
-        """Adopt the pool's answer if it has been confirmed since; until then ours stands."""
+    async def _refresh(self) -> None:
+        """Switch to the pool's answer if it has been confirmed since."""
         if self._known is None:
             return
         store, key = self._known
         with contextlib.suppress(StoreError):
-            known = await known_answer.look(store, key, self._question, LOOK_TIMEOUT)
+            known = await known_answer.look(store, key, self._question, LOOKUP_TIMEOUT)
             if known is not None and known.confirmed:
                 self._adopt(known)
 
     async def answer(self, timeout: float) -> tuple[int, ...]:
-        """What a running engine says now, to be compared with `expected`. Raises NotReady when nothing comes back, and
-        Rejected: with reason `Shed` it is full, with `WrongRevision` other weights answered.
+        """Generate an answer to compare with `expected`.
+
+        Raises NotReady, or Rejected with reason `Shed` (the engine is full) or `WrongRevision` (other weights).
         """
         ids = await self._generate(timeout)
         if self.expected and not self.confirmed:
-            await self._look_again()
+            await self._refresh()
         return ids
 
     def differs(self, ids: tuple[int, ...]) -> str:
-        """For people: what was said, what is known, and who says so."""
+        """Describe how `ids` differs from the known answer."""
         return self._differs(ids, self.expected, self.source)

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import msgspec
 
-from infctl.domain.hub import weight_files
+from infctl.domain.engine.hub import weight_files
 
 WHOLE_UP_TO = 2**30  # bytes of weights that are hashed whole
 WINDOW = 4096  # bytes of one sample

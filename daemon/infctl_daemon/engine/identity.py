@@ -36,7 +36,7 @@ print(json.dumps([ids, tokenizer.get_vocab_size()]))
 
 
 @dataclass(frozen=True, slots=True)
-class Identity:
+class ModelIdentity:
     """What an endpoint record says about its model. Lengths are in tokens.
 
     `revision` is the weight version that the engine was started with and reports: the content revision, the
@@ -120,7 +120,7 @@ def identify(
     load_format: str = "",
     need_legacy: bool = False,
     pins: Sequence[str] = (),
-) -> Identity:
+) -> ModelIdentity:
     """Read a model's identity. Blocking. Raises StartFailed.
 
     `stated` is the specification's revision: a hexadecimal one must begin one of the two digests, any other text is a
@@ -142,7 +142,7 @@ def identify(
     except OSError as error:
         raise StartFailed(f"model files cannot be read: {error}", reason="ModelMissing") from None
     config, generation = _json(model / "config.json"), _json(model / "generation_config.json")
-    found = Identity(
+    found = ModelIdentity(
         revision=label or content,
         tokenizer=str(tokens),
         tokenizer_digest=digest,
@@ -160,7 +160,7 @@ def identify(
     return found
 
 
-def with_content(model: Identity, folder: Path, stated: str, started: float, load_format: str) -> Identity:
+def with_content(model: ModelIdentity, folder: Path, stated: str, started: float, load_format: str) -> ModelIdentity:
     """Add the content revision to the identity of a launch that an older daemon started at `started`, provided that
     the files have not changed since. Blocking."""
     content = digests.content_at(folder, started, load_format)

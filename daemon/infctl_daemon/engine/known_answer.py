@@ -1,7 +1,7 @@
-"""The pool's known answer in the store. Each group's answer is counted once, by compare-and-swap.
+"""Stores the pool's known canary answer. Each group's vote is counted once, by compare-and-swap.
 
 Every revision has its own answer, so a model and its fine-tune can share a pool. A new prompt or length starts over.
-Fields that this version does not know survive.
+Unknown fields are preserved.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from infctl.domain.answers import Answers, Heard, Verdict, Voice, hear
 from infctl.domain.errors import EngineError
+from infctl.domain.group.canary_quorum import Quorum, Vote, VoteEffect, VoteResult, hear
 from infctl.ports.store import Compare, Get, Put, Store
 from infctl.store.codec import BadRecord, Stored, decode_stored, encode
 from infctl.store.records import KnownAnswer
@@ -19,31 +19,31 @@ from infctl.store.records import Voice as VoiceRecord
 from infctl.store.stamp import now_text
 
 _TRIES = 8
-MOST_REVISIONS = 8
+MAX_REVISIONS = 8
 
 
 @dataclass(frozen=True, slots=True)
-class Question:
-    """What an answer belongs to."""
+class CanaryRequest:
+    """The inputs that an answer belongs to."""
 
     revision: str
     input_ids: tuple[int, ...]
     tokens: int
-    legacy: str = ""  # see `identity.Identity`
+    legacy: str = ""  # see `identity.ModelIdentity`
     legacy_exact: bool = False
 
 
-def from_record(record: KnownAnswer) -> Answers:
-    return Answers(
+def from_record(record: KnownAnswer) -> Quorum:
+    return Quorum(
         tuple(record.output_ids),
         record.confirmed,
         record.by_operator,
-        tuple(Voice(v.group, tuple(v.output_ids), v.at) for v in record.voices),
-        tuple(Voice(v.group, tuple(v.output_ids), v.at) for v in record.refused),
+        tuple(Vote(v.group, tuple(v.output_ids), v.at) for v in record.voices),
+        tuple(Vote(v.group, tuple(v.output_ids), v.at) for v in record.refused),
     )
 
 
-def to_record(answers: Answers, question: Question, by: str, at: str) -> KnownAnswer:
+def to_record(answers: Quorum, question: CanaryRequest, by: str, at: str) -> KnownAnswer:
     return KnownAnswer(
         revision=question.revision,
         input_ids=list(question.input_ids),
@@ -64,18 +64,20 @@ def _entries(record: KnownAnswer | None) -> list[KnownAnswer]:
     return [replace(record, revisions=[]), *(one for one in record.revisions if one.revision != record.revision)]
 
 
-def _find(entries: list[KnownAnswer], revision: str, question: Question) -> KnownAnswer | None:
+def _find(entries: list[KnownAnswer], revision: str, question: CanaryRequest) -> KnownAnswer | None:
     asked = (revision, question.input_ids, question.tokens)
     return next((one for one in entries if (one.revision, tuple(one.input_ids), len(one.output_ids)) == asked), None)
 
 
-def _inherited(entries: list[KnownAnswer], question: Question, voice: Voice) -> KnownAnswer | None:
+def _inherited(entries: list[KnownAnswer], question: CanaryRequest, voice: Vote) -> KnownAnswer | None:
     """Find the answer stored under the model's legacy revision, unless it may be that of another fine-tune."""
     legacy = _find(entries, question.legacy, question) if question.legacy else None
     return legacy if legacy and (question.legacy_exact or tuple(legacy.output_ids) == voice.ids) else None
 
 
-async def tell(store: Store, key: str, question: Question, voice: Voice, operator: tuple[int, ...], by: str) -> Verdict:
+async def tell(
+    store: Store, key: str, question: CanaryRequest, voice: Vote, operator: tuple[int, ...], by: str
+) -> VoteResult:
     """Count a group's answer and store what that changed. Raises StoreError."""
     kv = await store.get(key)
     for _ in range(_TRIES):
@@ -89,21 +91,21 @@ async def tell(store: Store, key: str, question: Question, voice: Voice, operato
             return verdict
         by_then, at = by, now_text()
         if before and tuple(before.output_ids) == verdict.answers.ids:
-            by_then, at = before.recorded_by, before.recorded_at  # the answer is not a new one
+            by_then, at = before.recorded_by, before.recorded_at  # the answer is unchanged
         entry = to_record(verdict.answers, question, by_then, at)
         others = [one for one in entries if one.revision != question.revision]
-        record = replace(entry, revisions=[entry, *others][:MOST_REVISIONS])
+        record = replace(entry, revisions=[entry, *others][:MAX_REVISIONS])
         value = stored.encode(record) if stored is not None else encode(record)
         compare = Compare.unchanged(key, kv.mod_revision if kv else 0)
         result = await store.txn([compare], [Put(key, value)], [Get(key)])
         if result.succeeded:
             return verdict
         kv = result.gets[0][0] if result.gets and result.gets[0] else None
-    raise EngineError("the pool's known answer changes all the time")
+    raise EngineError("too many concurrent changes to the pool's known answer")
 
 
-async def look(store: Store, key: str, question: Question, timeout: float) -> Answers | None:
-    """Return what is known about this question now. Raises StoreError."""
+async def look(store: Store, key: str, question: CanaryRequest, timeout: float) -> Quorum | None:
+    """Return the stored answer to this request. Raises StoreError."""
     kv = await store.get(key, timeout=timeout)
     stored = _stored(kv.value, kv.mod_revision) if kv is not None else None
     found = _find(_entries(stored.record if stored else None), question.revision, question)
@@ -117,6 +119,6 @@ def _stored(value: bytes, revision: int) -> Stored[KnownAnswer] | None:
         return None
 
 
-def event_of(heard: Heard) -> str:
-    """The kind of the event that tells of it; "" where there is nothing to tell."""
-    return "" if heard is Heard.NOTHING else f"answer.{heard}"
+def event_of(heard: VoteEffect) -> str:
+    """Return the event kind for this outcome, or ""."""
+    return "" if heard is VoteEffect.NOTHING else f"answer.{heard}"

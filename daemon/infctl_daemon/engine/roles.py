@@ -1,8 +1,7 @@
-"""Which processes of an engine serve: the main one, and those that name themselves (`sglang::…`, `sim::…`).
+"""Identifies an engine's serving processes by title (`sglang::…`, `sim::…`).
 
-The death of any of these ends the launch (R2). Others (resource tracker, compilers, version probes) come and go while
-an engine loads; their end means nothing. A rank's own children (torch starts compilers) wear the rank's name between
-fork and exec: what was started by a rank is no rank.
+The exit of the main process or of any serving process ends the launch (R2). Helpers such as compilers come and go. A
+rank's children carry its title between fork and exec, so they never count as serving.
 """
 
 from __future__ import annotations
@@ -14,10 +13,10 @@ _RANKS = ("sglang::scheduler", "sim::scheduler")
 
 
 def serves(title: str, parent: str = "") -> bool:
-    """Does the end of a process of this title, started by one of the title `parent`, end the launch?"""
+    """Check whether a process with this title and parent title is a serving process."""
     return title.startswith(_PREFIXES) and not parent.startswith(_RANKS)
 
 
 def ranks(titles: Iterable[str]) -> int:
-    """How many of these are ranks (schedulers)."""
+    """Count the ranks (schedulers) among these titles."""
     return sum(t.startswith(_RANKS) for t in titles)

@@ -1,8 +1,8 @@
-"""TLS of this host's engines: the files that they read, and how their daemon knows them.
+"""Provides TLS files to this host's engines, and the context that verifies them.
 
-Kept true: engines get copies, which are rewritten in place: SGLang watches files and loses one that another takes the
-place of (0.5.23). A certificate that gateways would refuse reaches no engine, and replaces none that is good. One whose
-time runs out ends nothing: open connections go on, and the daemon still hears its engines.
+Engines get copies that are rewritten in place, because SGLang stops watching a file that is replaced (0.5.23). A
+certificate that gateways would reject never reaches an engine. An expired one stops nothing: open connections continue,
+and the daemon still reaches its engines.
 """
 
 from __future__ import annotations
@@ -13,24 +13,24 @@ import ssl
 import threading
 from pathlib import Path
 
-from infctl.config.tls_trial import try_files
+from infctl.config.security.tls_check import try_files
 from infctl.domain.errors import ConfigError
 from infctl.ports.tls import TlsFiles
-from infctl_daemon.runtime.client_tls import LOOK_EVERY, ClientTls
-from infctl_daemon.runtime.file_mark import file_mark
-from infctl_daemon.runtime.log import Logger, told
+from infctl_daemon.runtime.client_tls import POLL_INTERVAL, ClientTls
+from infctl_daemon.runtime.file_stamp import file_stamp
+from infctl_daemon.runtime.log import Logger, error_fields
 
 _NO_CHECK_TIME = 0x200000  # X509_V_FLAG_NO_CHECK_TIME, which Python does not name
 
 
 def try_engine_files(files: TlsFiles | None, address: str) -> None:
-    """Raises ConfigError for a certificate that whoever asks at `address` would refuse."""
+    """Raise ConfigError if a client connecting to `address` would reject the certificate."""
     if files is not None:
         try_files(files, address, "engineTls")
 
 
 class EngineTls:
-    """`files` are those of `engineTls`: certificate, key and the CA of both; `folder` is for the copies. `run` it."""
+    """`files` come from `engineTls`; the copies go into `folder`. `run` keeps them up to date."""
 
     def __init__(self, files: TlsFiles, address: str, folder: Path, log: Logger) -> None:
         """Raises ConfigError."""
@@ -38,28 +38,28 @@ class EngineTls:
         self._address = address
         self._log = log
         self._given = TlsFiles(folder / "ca.pem", folder / "cert.pem", folder / "key.pem")
-        self._writes = threading.Lock()  # `run` gives beside an engine that starts
-        self._client = ClientTls(TlsFiles(ca=files.ca), log, "our engines")
+        self._writes = threading.Lock()  # `run` and a starting launch may both write
+        self._client = ClientTls(TlsFiles(ca=files.ca), log, "engines")
         self.context = self._client.context
         if self._given.ca is not None and self._given.ca.exists():
-            self.context.load_verify_locations(self._given.ca)  # engines of an earlier life may still show its work
+            self.context.load_verify_locations(self._given.ca)  # adopted engines may still use the old CA
         self.context.verify_flags = ssl.VerifyFlags(self.context.verify_flags | _NO_CHECK_TIME)
 
     @property
     def flags(self) -> tuple[str, ...]:
-        """SGLang's."""
+        """SGLang's TLS flags."""
         ca, cert, key = map(str, self._given.paths)
         return ("--ssl-certfile", cert, "--ssl-keyfile", key, "--ssl-ca-certs", ca, "--enable-ssl-refresh")
 
     def give(self) -> None:
-        """Let engines have what is configured now. Raises ConfigError when gateways would refuse it."""
+        """Copy the configured files for the engines. Raises ConfigError if gateways would reject them."""
         with self._writes:
             try_engine_files(self._files, self._address)
             for ours, theirs in zip(self._files.paths, self._given.paths, strict=True):
                 _write_in_place(theirs, ours.read_bytes())
 
     def make_ready(self) -> None:
-        """For an engine that is to start, with the last good certificate at least. Raises ConfigError."""
+        """Ensure that a new engine has a valid certificate, if only the previous one. Raises ConfigError."""
         try:
             self.give()
         except (ConfigError, OSError) as error:
@@ -71,24 +71,24 @@ class EngineTls:
                 raise ConfigError(str(error), reason="InvalidCertificate") from None
 
     async def run(self) -> None:
-        """Until it is cancelled."""
+        """Copy changed files until cancelled."""
         marks = None
         while True:
-            now = [file_mark(path) for path in self._files.paths]
+            now = [file_stamp(path) for path in self._files.paths]
             if now != marks:
                 marks = now
                 self._client.refresh()
                 try:
                     await asyncio.to_thread(self.give)
                 except ConfigError as error:
-                    self._log.error("the certificate for engines cannot be used: the last one counts on", **told(error))
+                    self._log.error("invalid engine certificate; keeping the previous one", **error_fields(error))
                 except OSError as error:
-                    self._log.error("the certificate for engines cannot be handed on", why=str(error))
-            await asyncio.sleep(LOOK_EVERY)
+                    self._log.error("cannot copy the engine certificate", why=str(error))
+            await asyncio.sleep(POLL_INTERVAL)
 
 
-def anybody() -> ssl.SSLContext:
-    """For questions that tell nothing: whoever answers is believed to be there."""
+def unverified_context() -> ssl.SSLContext:
+    """Return a context without verification, for probes that send no secrets."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE

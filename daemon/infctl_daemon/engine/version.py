@@ -10,6 +10,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import Any
 
 from infctl.domain.errors import StartFailed
 from infctl.store.records import GroupSpec
@@ -33,7 +34,7 @@ print(found.version, found.locate_file("sglang-" + found.version + ".dist-info")
 _cache: dict[tuple[str, str], tuple[str, Path]] = {}
 
 
-async def check(spec: GroupSpec, env: Mapping[str, str], warn: Callable[[str], None]) -> Version:
+async def check(spec: GroupSpec, env: Mapping[str, str], warn: Callable[[str], None], **popen: Any) -> Version:
     """Return the version of SGLang that `spec` would start in `env`: () for the simulator, or if it is unknown.
 
     Call `warn` for a version that is unknown or untested. Raise StartFailed if SGLang is missing or too old.
@@ -41,7 +42,7 @@ async def check(spec: GroupSpec, env: Mapping[str, str], warn: Callable[[str], N
     if spec.engine != "sglang":
         return ()
     python = spec.python or sys.executable
-    text = await asyncio.to_thread(_installed, python, env)
+    text = await asyncio.to_thread(_installed, python, env, popen)
     number = re.match(r"\d+(\.\d+){1,2}", text)
     version = tuple(map(int, number[0].split("."))) if number else ()
     if not any(version):  # a build from a checkout without tags calls itself 0.0.0
@@ -54,14 +55,14 @@ async def check(spec: GroupSpec, env: Mapping[str, str], warn: Callable[[str], N
     return version
 
 
-def _installed(python: str, env: Mapping[str, str]) -> str:
+def _installed(python: str, env: Mapping[str, str], popen: Mapping[str, Any]) -> str:
     """Return the version in the package's metadata, or "" if the interpreter does not give one."""
     key = python, env.get("PYTHONPATH", "")
     if key in _cache and _cache[key][1].exists():
         return _cache[key][0]
     with contextlib.suppress(OSError, subprocess.TimeoutExpired):
         done = subprocess.run(
-            [python, "-c", _QUERY], env=env, stdin=subprocess.DEVNULL, capture_output=True, timeout=_DEADLINE
+            [python, "-c", _QUERY], env=env, stdin=subprocess.DEVNULL, capture_output=True, timeout=_DEADLINE, **popen
         )
         if done.returncode == _MISSING:
             raise StartFailed(f"SGLang is not installed in {python}; set spec.python to an interpreter that has it")

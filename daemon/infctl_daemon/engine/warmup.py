@@ -16,7 +16,7 @@ from typing import Any
 from infctl.domain.errors import NotReady, Rejected
 from infctl.domain.model import Role
 from infctl.store.records import GroupSpec
-from infctl_daemon.engine.probe import Engine
+from infctl_daemon.engine.client import EngineClient
 
 PROMPT = list(range(20, 28))  # ordinary ids in any vocabulary, and no prefix of the canary's prompt
 # (requests at once, tokens each). torch.compile has one variant for a batch of one and another for all larger ones.
@@ -24,7 +24,7 @@ ROUNDS = ((1, 2), (3, 4))
 
 
 @dataclass(frozen=True, slots=True)
-class Step:
+class WarmupStep:
     """One code path. `sampling` goes into the request's sampling parameters, `fields` into its top level."""
 
     name: str
@@ -36,13 +36,13 @@ _FILTERS = {"temperature": 0.7, "top_k": 20, "top_p": 0.9}
 _PENALTIES = {"repetition_penalty": 1.05, "frequency_penalty": 0.1, "presence_penalty": 0.1, "min_new_tokens": 1}
 # The steps most likely to crash an engine come last. There is no min_p: it ends an engine in deterministic mode.
 STEPS = (
-    Step("penalties", _PENALTIES),
-    Step("sampling", {"temperature": 0.7}),
-    Step("top-k and top-p", _FILTERS),
-    Step("logprobs", {}, {"return_logprob": True, "top_logprobs_num": 2}),
-    Step("grammar", {"regex": "[a-z]{400}", "ignore_eos": False}),
-    Step("seeded sampling", {"temperature": 0.7, "sampling_seed": 1}),
-    Step("seeded top-k and top-p", {**_FILTERS, "sampling_seed": 1}),
+    WarmupStep("penalties", _PENALTIES),
+    WarmupStep("sampling", {"temperature": 0.7}),
+    WarmupStep("top-k and top-p", _FILTERS),
+    WarmupStep("logprobs", {}, {"return_logprob": True, "top_logprobs_num": 2}),
+    WarmupStep("grammar", {"regex": "[a-z]{400}", "ignore_eos": False}),
+    WarmupStep("seeded sampling", {"temperature": 0.7, "sampling_seed": 1}),
+    WarmupStep("seeded top-k and top-p", {**_FILTERS, "sampling_seed": 1}),
 )
 
 
@@ -54,7 +54,7 @@ class Warmup:
         self._safe = len(STEPS)  # how many steps to run
         self._fallback: int | None = None  # the next value of `_safe`, unless this launch answers its canary
 
-    def plan(self, spec: GroupSpec) -> tuple[Step, ...]:
+    def plan(self, spec: GroupSpec) -> tuple[WarmupStep, ...]:
         """Begin a launch and return the steps that it skips because an earlier launch failed."""
         if spec != self._spec:
             self._spec, self._safe = spec, len(STEPS)
@@ -63,11 +63,11 @@ class Warmup:
         self._fallback = None
         return STEPS[self._safe :]
 
-    def acquit(self) -> None:
+    def mark_safe(self) -> None:
         """Record that warm-up did this launch no harm: it answered its canary, or it is stopped on purpose."""
         self._fallback = None
 
-    async def run(self, engine: Engine, spec: GroupSpec, seconds: float, report: Callable[[str], None]) -> str:
+    async def run(self, engine: EngineClient, spec: GroupSpec, seconds: float, report: Callable[[str], None]) -> str:
         """Run the planned steps on every replica for at most `seconds`. Return why it stopped early, or ""."""
         prefix = f"warmup-{os.urandom(8).hex()}"  # the engine aborts by prefix
         steps, failed = STEPS[: self._safe], False
@@ -90,7 +90,9 @@ class Warmup:
         return ""
 
 
-async def _run_step(engine: Engine, spec: GroupSpec, step: Step, replicas: int, rid: str, timeout: float) -> bool:
+async def _run_step(
+    engine: EngineClient, spec: GroupSpec, step: WarmupStep, replicas: int, rid: str, timeout: float
+) -> bool:
     """Send one step alone, then as a batch. Return whether the engine answered every request. Raises NotReady."""
     # A prefill worker returns one token however many are asked for, and does not decode.
     prefill = spec.role == Role.PREFILL

@@ -1,15 +1,21 @@
-"""Errors as clients see them (docs/design.md): one shape, a stable type, and whether trying again can help."""
+"""Client errors (docs/clients/errors.md): one format, a stable type, and whether a retry can help."""
 
 from __future__ import annotations
 
+import re
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
+import structlog
+from aiohttp import web
 
-from infctl.domain.request_events import RETRYABLE, ErrorType
+from infctl.domain.request.events import RETRYABLE, ErrorType
 
-MOST_WORDS = 400  # characters of an engine's message that a client is shown
-A_BUG = "the gateway failed; its log says how"
+log = structlog.get_logger()
+MAX_MESSAGE_LENGTH = 400  # characters of an engine's message shown to a client
+INTERNAL_ERROR = "internal gateway error; see the gateway's log"
+_INLINE_DATA = re.compile(r"(?<=;base64,)\S+")
 _object = msgspec.json.Decoder(dict[str, Any])
 STATUS = {
     ErrorType.INVALID_REQUEST: 400,
@@ -27,8 +33,9 @@ STATUS = {
 
 
 class ClientError(Exception):
-    """A request that cannot be served, with what its client is told. `param` names the field at fault, `headers` are
-    those of the answer that it would have been; `retry_after`: whole seconds until a new try is worth it, 0: unknown.
+    """An error for a client. `param` names the field at fault; `retry_after` is in seconds (0: unknown).
+
+    `headers` are those that a successful response would have had.
     """
 
     def __init__(
@@ -55,6 +62,10 @@ class ClientError(Exception):
         return error_body(self.error, self.message, code=self.code, param=self.param)
 
 
+ErrorShape = Callable[[ClientError], dict[str, Any]]
+ERROR_SHAPES = web.AppKey("error_shapes", dict[str, ErrorShape])  # by path prefix, for APIs with their own format
+
+
 def error_body(error: ErrorType, message: str, *, code: str | None = None, param: str | None = None) -> dict[str, Any]:
     return {
         "error": {
@@ -67,21 +78,67 @@ def error_body(error: ErrorType, message: str, *, code: str | None = None, param
     }
 
 
-def engine_words(said: bytes) -> str:
-    """Why an engine refused a request, fit for a client: one line, and nothing of the engine's files and source."""
+def engine_message(raw: bytes) -> str:
+    """Extract a one-line message from an engine's error body, without paths or source code."""
     try:
-        body = _object.decode(said)
+        body = _object.decode(raw)
     except (msgspec.MsgspecError, ValueError, RecursionError):
-        return first_line(said.decode("utf-8", "replace"))
+        return first_line(raw.decode("utf-8", "replace"))
     error = body.get("error")
     message = error.get("message") if isinstance(error, dict) else body.get("message") or error
     return first_line(str(message or "no reason given"))
 
 
 def first_line(text: str) -> str:
-    """The first paragraph of an engine's message on one line; what follows it is a place in its source."""
-    return " ".join(text.partition("\n\n")[0].split())[:MOST_WORDS]
+    """Return the first paragraph as one line; the rest of an engine's message points into its source.
+
+    Quoted media is left out, because the line is also logged.
+    """
+    return _INLINE_DATA.sub("...", " ".join(text.partition("\n\n")[0].split())[:MAX_MESSAGE_LENGTH])
 
 
 def invalid(message: str, param: str | None = None, *, code: str | None = None) -> ClientError:
     return ClientError(ErrorType.INVALID_REQUEST, message, param=param, code=code)
+
+
+def json_response(body: Any, status: int = 200, headers: dict[str, str] | None = None) -> web.Response:
+    return web.Response(body=msgspec.json.encode(body), status=status, headers=headers, content_type="application/json")
+
+
+def error_response(request: web.Request, error: ClientError) -> web.Response:
+    headers = dict(error.headers)
+    if error.retry_after:
+        headers["retry-after"] = str(error.retry_after)
+    if error.error is ErrorType.UNAUTHORIZED:
+        headers["www-authenticate"] = "Bearer"
+    if error.error in (ErrorType.POISON, ErrorType.DEADLINE):
+        headers["x-should-retry"] = "false"  # OpenAI's and Anthropic's clients would retry any 5xx
+    for prefix, shape in request.app.get(ERROR_SHAPES, {}).items():
+        if request.path.startswith(prefix):
+            return json_response(shape(error), error.status, headers)
+    return json_response(error.body, error.status, headers)
+
+
+@web.middleware
+async def typed_errors(request: web.Request, handler: Callable[[web.Request], Any]) -> web.StreamResponse:
+    """Convert exceptions into responses in the error format of the request's API."""
+    try:
+        response: web.StreamResponse = await handler(request)
+        return response
+    except ClientError as error:
+        return error_response(request, error)
+    except web.RequestPayloadError:
+        return error_response(
+            request, invalid("the body does not match the encoding declared in its headers", code="malformed_http")
+        )
+    except web.HTTPException as error:
+        if error.status < 400:
+            raise
+        refusal = ClientError(ErrorType.INVALID_REQUEST, error.reason, status=error.status)
+        refusal.headers = {"allow": error.headers["Allow"]} if error.status == 405 else {}
+        return error_response(request, refusal)
+    except (ConnectionError, TimeoutError):
+        raise
+    except Exception:
+        log.exception("request.failed", path=request.path)
+        return error_response(request, ClientError(ErrorType.INTERNAL, INTERNAL_ERROR))

@@ -1,0 +1,1 @@
+"""GPU monitoring and diagnostics: kernel log, NVML, canaries and incident bundles."""

@@ -1,4 +1,4 @@
-"""What goes into the bundle of an incident: its parts as text, each bounded and redacted."""
+"""Builds the files of an incident bundle, each bounded in size and redacted."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from typing import Any
 
 import msgspec
 
-from infctl.domain.gpu_finding import Finding
-from infctl.domain.gpu_sample import GpuSample, NodeSample
+from infctl.domain.gpu.findings.model import Finding
+from infctl.domain.gpu.sample import GpuSample, NodeSample
 from infctl.domain.ids import NAME
 from infctl.domain.redaction import Redactor
 from infctl.store.gpu_records import GpuRecord
 
-FIRST = "incident.json"  # the first of the bundle, so that a list need not unpack the rest
+FIRST = "incident.json"  # comes first, so that listing need not unpack the rest
 KERNEL_BYTES, LOG_BYTES, LOGS_BYTES, PART_BYTES = 1 << 20, 2 << 20, 6 << 20, 1 << 20
-MOST_GROUPS, MOST_PROCESSES, MOST_OWNERS = 64, 512, 64
+MAX_GROUPS, MAX_PROCESSES, MAX_OWNERS = 64, 512, 64
 _LINKS = ("nvlinks", "nvlinks_up", "nvlink_errors", "fabric_state", "fabric_status", "fabric_health")
 
 
 @dataclass(frozen=True, slots=True)
-class Process:
-    """A process as /proc had it: `state` is its letter there, `where` the kernel function it sleeps in, if known."""
+class ProcessSnapshot:
+    """A process's state letter from /proc and, if known, the kernel function that it waits in."""
 
     pid: int
     state: str
@@ -34,10 +34,10 @@ class Process:
 
 @dataclass(frozen=True, slots=True)
 class Incident:
-    """A finding and what was seen around it. `logs` are the engine output files of the groups on the GPU.
+    """A finding and its context. `logs` are the engine logs of the groups on the GPU.
 
-    `kernel_lines` are those that concern GPUs, oldest first. `secrets` are taken out wherever they stand. `prompts`:
-    an operator asked for engine lines as they are. `saved_at` is RFC 3339 UTC.
+    `kernel_lines` are oldest first. `secrets` are redacted everywhere. `prompts` keeps prompts in engine output, at an
+    operator's request. `saved_at` is RFC 3339 UTC.
     """
 
     finding: Finding
@@ -50,13 +50,13 @@ class Incident:
     before: NodeSample | None = None
     after: NodeSample | None = None
     logs: Mapping[str, Path] = field(default_factory=dict)
-    processes: Sequence[Process] = ()
+    processes: Sequence[ProcessSnapshot] = ()
     secrets: tuple[str, ...] = ()
     prompts: bool = False
 
 
 def files_of(incident: Incident) -> list[tuple[str, bytes]]:
-    """Names and contents, `incident.json` first. Reads engine output; one that cannot be read says so in its place."""
+    """Return the bundle's names and contents, `incident.json` first. An unreadable log is replaced by a note."""
     redactor = Redactor(incident.secrets)
     parts = [
         ("kernel.log", redactor.text(_last(incident.kernel_lines, KERNEL_BYTES)).encode()),
@@ -64,7 +64,7 @@ def files_of(incident: Incident) -> list[tuple[str, bytes]]:
         ("nvlink.json", _json({"before": _links(incident.before), "after": _links(incident.after)})),
         ("processes.txt", redactor.text(_processes(incident.processes)).encode()[:PART_BYTES]),
     ]
-    logs = [(group, path) for group, path in sorted(incident.logs.items()) if NAME.fullmatch(group)][:MOST_GROUPS]
+    logs = [(group, path) for group, path in sorted(incident.logs.items()) if NAME.fullmatch(group)][:MAX_GROUPS]
     share = min(LOG_BYTES, LOGS_BYTES // max(1, len(logs)))
     for group, path in logs:
         text = redactor.engine_log(_tail(path, share), prompts=incident.prompts)
@@ -75,7 +75,7 @@ def files_of(incident: Incident) -> list[tuple[str, bytes]]:
 def _facts(incident: Incident, redactor: Redactor, parts: Sequence[tuple[str, bytes]]) -> dict[str, Any]:
     finding: dict[str, Any] = msgspec.to_builtins(incident.finding)
     finding["class"] = finding.pop("fault_class")
-    finding["pids"] = finding["pids"][:MOST_OWNERS]
+    finding["pids"] = finding["pids"][:MAX_OWNERS]
     return {
         "id": incident.finding.id,
         "node": incident.node,
@@ -84,14 +84,14 @@ def _facts(incident: Incident, redactor: Redactor, parts: Sequence[tuple[str, by
         "gpu": _redacted(msgspec.to_builtins(incident.gpu), redactor) if incident.gpu else {},
         "driver": incident.driver,
         "boot_id": incident.finding.boot_id,
-        "groups": [g for g in sorted(incident.logs) if NAME.fullmatch(g)][:MOST_GROUPS],
-        "launches": list(incident.launches[:MOST_GROUPS]),
+        "groups": [g for g in sorted(incident.logs) if NAME.fullmatch(g)][:MAX_GROUPS],
+        "launches": list(incident.launches[:MAX_GROUPS]),
         "files": {name: len(content) for name, content in parts},
     }
 
 
 def _redacted(value: Any, redactor: Redactor) -> Any:
-    """Every text in plain data: what a line said stands in several places, and so does an operator's reason."""
+    """Redact every string in plain data; log text and operator input appear in several fields."""
     if isinstance(value, str):
         return redactor.text(value[:1024])
     if isinstance(value, dict):
@@ -109,7 +109,7 @@ def _sample(sample: NodeSample | None) -> dict[str, Any] | None:
         return None
     plain = asdict(sample)
     for gpu in plain["gpus"]:
-        gpu["owners"] = gpu["owners"] and gpu["owners"][:MOST_OWNERS]
+        gpu["owners"] = gpu["owners"] and gpu["owners"][:MAX_OWNERS]
     return plain
 
 
@@ -121,13 +121,13 @@ def _links_of(gpu: GpuSample) -> dict[str, Any]:
     return {"index": gpu.index, "pci": gpu.pci, **{name: getattr(gpu, name) for name in _LINKS}}
 
 
-def _processes(processes: Sequence[Process]) -> str:
-    rows = [f"{p.pid:>8} {p.state:<2} {p.where or '-':<24} {p.title[:512]}" for p in processes[:MOST_PROCESSES]]
+def _processes(processes: Sequence[ProcessSnapshot]) -> str:
+    rows = [f"{p.pid:>8} {p.state:<2} {p.where or '-':<24} {p.title[:512]}" for p in processes[:MAX_PROCESSES]]
     return "\n".join([f"{'PID':>8} {'S':<2} {'WAITS IN':<24} TITLE", *rows, ""])
 
 
 def _last(lines: Sequence[str], most: int) -> str:
-    """The last lines that fit into `most` bytes."""
+    """Return the last lines that fit into `most` bytes."""
     kept: list[str] = []
     for line in reversed(lines):
         text = line.rstrip("\n")[:2048]
@@ -139,7 +139,7 @@ def _last(lines: Sequence[str], most: int) -> str:
 
 
 def _tail(path: Path, most: int) -> str:
-    """The last whole lines of a file, at most so many bytes."""
+    """Return the last whole lines of a file, up to `most` bytes."""
     try:
         with open(path, "rb") as file:
             size = file.seek(0, os.SEEK_END)

@@ -1,8 +1,9 @@
-"""Canaries below the model: a checked matrix product on each GPU (level 2), a checked all-reduce over them (level 3).
+"""GPU canaries: a verified matrix product on each GPU (level 2) and a verified all-reduce across them (level 3).
 
-Each runs in a process that can be thrown away, by the engine's own interpreter, never beside a worker. Three answers:
-what cannot be tried (no torch, no interpreter, no memory, GPUs in use) is unknown; once a check has begun to use the
-device, everything but its own "ok" is bad: silence, a crash, a wrong number, output that is no verdict.
+Each runs in a disposable process, with the engine's interpreter, environment and user, and never beside a worker. A
+check that cannot run (no torch, an old driver, no memory) is unknown, and so is any exception that does not name a
+device error. A wrong result is bad, as are a timeout, a crash and invalid output once it has touched the device. The
+deadline starts when torch is imported.
 """
 
 from __future__ import annotations
@@ -11,41 +12,51 @@ import asyncio
 import json
 import math
 import os
+import re
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from infctl.domain.gpu_sample import Answer
-from infctl_daemon.gpu import throwaway
-from infctl_daemon.gpu.throwaway import Ended
-from infctl_daemon.proc.procfs import Ident
+from infctl.domain.gpu.sample import CheckResult
+from infctl_daemon.gpu import subprocess_runner
+from infctl_daemon.gpu.subprocess_runner import RunResult
+from infctl_daemon.proc.engine_user import EngineUser
+from infctl_daemon.proc.procfs import ProcessId
 from infctl_daemon.proc.spawn import exit_text, scrubbed_env
 
 CHECKS = Path(__file__).parent / "checks"
-AT_ONCE = 8  # level 2: one process for each GPU, so that one that hangs names its GPU
-_SPARE = 15  # seconds after our own deadline at which a check ends itself, should we be gone
-_WEIGHT = {Answer.OK: 0, Answer.UNKNOWN: 1, Answer.BAD: 2}
+AT_ONCE = 8  # level 2 uses one process per GPU, so that a hang identifies its GPU
+_SPARE = 15  # seconds past our deadline at which a check exits by itself, in case the daemon is gone
+IMPORT_S = 300.0  # for importing torch, which is slow on a cold network file system
+# CUDA's messages for errors that the known-good kernels of a check meet only on faulty hardware
+_DEVICE_ERROR = re.compile(
+    r"uncorrectable|ECC error|NVLink error|launch failure|launch timed out|illegal memory access|illegal instruction"
+    r"|misaligned address|hardware (?:stack )?error|CUBLAS_STATUS_EXECUTION_FAILED",
+    re.IGNORECASE,
+)
+_WEIGHT = {CheckResult.OK: 0, CheckResult.UNKNOWN: 1, CheckResult.BAD: 2}
 
 
 @dataclass(frozen=True, slots=True)
 class CanaryResult:
-    """`gpus` are those asked about, `bad` those that a bad answer can be pinned on (level 3: all of them).
+    """`gpus` were checked, and `bad` are those to blame (at level 3, all). `devices` are the names the check saw.
 
-    `stuck` tells of processes that SIGKILL did not end, `left` names them: nothing may be started on these GPUs while
-    they live. `devices` are the names that the check saw.
+    `left` are processes that survived SIGKILL and `stuck` describes them; nothing may start on these GPUs meanwhile.
     """
 
     level: int
-    answer: Answer
+    answer: CheckResult
     why: str = ""
     took_ms: float = 0.0
     gpus: tuple[str, ...] = ()
     bad: tuple[str, ...] = ()
     devices: tuple[str, ...] = ()
     stuck: str = ""
-    left: tuple[Ident, ...] = ()
+    left: tuple[ProcessId, ...] = ()
+    needs_torch: bool = False  # the check did not get past loading a torch with CUDA
+    ambiguous: bool = False  # bad, but only by a hang or crash that a wrong set-up causes too
 
 
 async def run_level2(
@@ -56,11 +67,14 @@ async def run_level2(
     busy: str = "",
     device: str = "cuda",
     env: Mapping[str, str] | None = None,
+    user: EngineUser | None = None,
+    setup: float = IMPORT_S,
     script: Path = CHECKS / "gemm.py",
 ) -> CanaryResult:
-    """A matrix product on each of `gpus` (UUIDs or indexes; none: all that are visible) within `deadline` seconds.
+    """Run a matrix product on each of `gpus` (UUIDs or indexes; default: all) within `deadline` seconds.
 
-    `busy` says what runs there: then nothing is started. `env` comes on top of what an engine inherits.
+    If `busy` names a user of the GPUs, nothing is started. `env` extends the environment that engines inherit.
+    Importing torch may take `setup` seconds more.
     """
     if busy:
         return _refused(2, gpus, busy)
@@ -69,14 +83,11 @@ async def run_level2(
 
     async def one(part: tuple[str, ...]) -> CanaryResult:
         async with turn:
-            rest = deadline - (time.monotonic() - began)
-            if rest <= 0:
-                return CanaryResult(2, Answer.UNKNOWN, "its turn did not come in time", gpus=part)
-            return await _check(2, [python, str(script), "--device", device], part, rest, env)
+            return await _check(2, [python, str(script), "--device", device], part, deadline, setup, env, user)
 
     found = await asyncio.gather(*(one((gpu,)) for gpu in gpus)) if gpus else [await one(())]
     worst = max(found, key=lambda result: _WEIGHT[result.answer])
-    told = [result for result in found if result.answer is not Answer.OK]
+    told = [result for result in found if result.answer is not CheckResult.OK]
     return CanaryResult(
         2,
         worst.answer,
@@ -87,6 +98,8 @@ async def run_level2(
         tuple(name for result in found for name in result.devices),
         "; ".join(result.stuck for result in found if result.stuck),
         tuple(ident for result in found for ident in result.left),
+        any(result.needs_torch for result in found),
+        worst.ambiguous and all(result.ambiguous for result in found if result.bad),
     )
 
 
@@ -99,47 +112,64 @@ async def run_level3(
     device: str = "cuda",
     ranks: int = 0,
     env: Mapping[str, str] | None = None,
+    user: EngineUser | None = None,
+    setup: float = IMPORT_S,
     script: Path = CHECKS / "allreduce.py",
 ) -> CanaryResult:
-    """An all-reduce over `gpus` (none: all that are visible), a rank each, within `deadline` seconds.
+    """Run an all-reduce over `gpus` (default: all), one rank each, within `deadline` seconds.
 
-    `ranks`: how many where there are no GPUs to count (`device` "cpu").
+    `ranks` gives the number of ranks when `device` is "cpu".
     """
     if busy:
         return _refused(3, gpus, busy)
     argv = [python, str(script), "--device", device, "--ranks", str(ranks or len(gpus))]
-    return await _check(3, argv, gpus, deadline, env)
+    return await _check(3, argv, gpus, deadline, setup, env, user)
 
 
 def _refused(level: int, gpus: tuple[str, ...], busy: str) -> CanaryResult:
-    return CanaryResult(level, Answer.UNKNOWN, f"not tried: {busy}", gpus=gpus)
+    return CanaryResult(level, CheckResult.UNKNOWN, f"skipped: {busy}", gpus=gpus)
 
 
 async def _check(
-    level: int, argv: list[str], gpus: tuple[str, ...], deadline: float, extra: Mapping[str, str] | None
+    level: int,
+    argv: list[str],
+    gpus: tuple[str, ...],
+    deadline: float,
+    setup: float,
+    extra: Mapping[str, str] | None,
+    user: EngineUser | None,
 ) -> CanaryResult:
     began = time.monotonic()
     own = {"CUDA_DEVICE_ORDER": "PCI_BUS_ID", "CUDA_VISIBLE_DEVICES": ",".join(gpus)} if gpus else {}
-    env = scrubbed_env(os.environ, {**(extra or {}), **own, "PYTHONUNBUFFERED": "1"})
-    argv = [*argv, "--deadline", str(math.ceil(deadline) + _SPARE)]
+    env = scrubbed_env(os.environ, {**(user.env() if user else {}), **(extra or {}), **own, "PYTHONUNBUFFERED": "1"})
+    argv = [*argv, "--deadline", str(math.ceil(setup + deadline) + _SPARE)]
     try:
-        ended = await throwaway.run(argv, env, deadline)
+        ended = await subprocess_runner.run(argv, env, deadline, setup=setup, begun=_imported, user=user)
     except OSError as error:
         why = f"{argv[0]} cannot be run: {error.strerror or error}"
-        return CanaryResult(level, Answer.UNKNOWN, why, gpus=gpus)
+        return CanaryResult(level, CheckResult.UNKNOWN, why, gpus=gpus)
     took = round((time.monotonic() - began) * 1000.0, 1)
-    answer, why, devices = judge(ended, deadline)
-    if ended.left and answer is not Answer.BAD:
-        answer, why = Answer.BAD, f"its processes do not end: {ended.stuck or 'no evidence'}"
-    bad = gpus if answer is Answer.BAD else ()
-    return CanaryResult(level, answer, why, took, gpus, bad, devices, ended.stuck, ended.left)
+    verdict, phase = _parse(ended.out)
+    answer, why, devices = _judge(ended, verdict, phase, deadline if _imported(ended.out) else setup)
+    if ended.left and answer is not CheckResult.BAD:
+        answer, why = CheckResult.BAD, f"its processes survived SIGKILL: {ended.stuck or 'no evidence'}"
+    bad = gpus if answer is CheckResult.BAD else ()
+    # NCCL also hangs where the host forbids peer-to-peer access, and mismatched libraries crash as CUDA starts
+    silent = verdict.get("crashed", not verdict) and (level == 3 or phase == "context")
+    ambiguous = answer is CheckResult.BAD and bool(silent) and not ended.left
+    needs_torch = phase == "torch"
+    return CanaryResult(level, answer, why, took, gpus, bad, devices, ended.stuck, ended.left, needs_torch, ambiguous)
 
 
-def judge(ended: Ended, deadline: float) -> tuple[Answer, str, tuple[str, ...]]:
-    """(answer, why, names of devices) from how a check ended and what it printed."""
+def _imported(out: bytes) -> bool:
+    return _parse(out)[1] not in ("", "torch")
+
+
+def _parse(out: bytes) -> tuple[dict[str, Any], str]:
+    """Return the verdict that a check printed, and the last phase that it reached."""
     verdict: dict[str, Any] = {}
     phase = ""
-    for line in ended.out.decode(errors="replace").splitlines():
+    for line in out.decode(errors="replace").splitlines():
         try:
             words = json.loads(line)
         except (ValueError, RecursionError):
@@ -149,22 +179,30 @@ def judge(ended: Ended, deadline: float) -> tuple[Answer, str, tuple[str, ...]]:
         phase = str(words.get("phase", phase))[:40]
         if "ok" in words:
             verdict = words
+    return verdict, phase
+
+
+def _judge(
+    ended: RunResult, verdict: dict[str, Any], phase: str, deadline: float
+) -> tuple[CheckResult, str, tuple[str, ...]]:
+    """Return a check's result, the reason for it and the names of its devices."""
+    begun = phase not in ("", "torch")
     named = verdict.get("devices")
     devices = tuple(str(name)[:80] for name in named[:64]) if isinstance(named, list) else ()
-    why = " ".join(str(verdict.get("why") or "").split())[:400]
+    whole = " ".join(str(verdict.get("why") or "").split())
+    why = whole if len(whole) <= 400 else f"{whole[:200]} … {whole[-197:]}"
     if ended.late:
-        # before it touched a device it is a slow disk that is late, not a GPU
-        begun = phase not in ("", "torch")
+        # a timeout before it touched a device points to a slow disk, not the GPU
         where = f" (last seen: {phase})" if phase else ""
-        return (Answer.BAD if begun else Answer.UNKNOWN), f"no answer within {deadline:.1f} s{where}", devices
+        return (CheckResult.BAD if begun else CheckResult.UNKNOWN), f"no result within {deadline:.1f} s{where}", devices
     if verdict.get("ok") is True and ended.code == 0:
-        return Answer.OK, "", devices
+        return CheckResult.OK, "", devices
     if verdict.get("ok") is False:
-        return Answer.BAD, why or "the check failed", devices
+        return CheckResult.BAD, why or "the check failed", devices
     if "ok" in verdict and verdict["ok"] is None:
-        return Answer.UNKNOWN, why or "the check could not be made", devices
-    how = exit_text(ended.code) if ended.code is not None else "not ended"
+        faulty = begun and _DEVICE_ERROR.search(whole)
+        return CheckResult.BAD if faulty else CheckResult.UNKNOWN, why or "the check could not run", devices
+    how = exit_text(ended.code) if ended.code is not None else "still running"
     last = ended.err.decode(errors="replace").strip().splitlines()[-1:]
     said = f": {' '.join(last[0].split())[:200]}" if last else ""
-    begun = phase not in ("", "torch")
-    return (Answer.BAD if begun else Answer.UNKNOWN), f"ended without a verdict, {how}{said}", devices
+    return (CheckResult.BAD if begun else CheckResult.UNKNOWN), f"exited without a verdict, {how}{said}", devices

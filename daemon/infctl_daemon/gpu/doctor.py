@@ -1,7 +1,7 @@
-"""`python -m infctl_daemon.gpu.doctor`: everything that can be told of this host's GPUs, once, without a daemon.
+"""`python -m infctl_daemon.gpu.doctor`: checks this host's GPUs once, without a daemon or a cluster.
 
-It asks no cluster and changes nothing. Every part has a deadline of its own making, and a part that fails is an answer
-("unknown"), never the end of the report. Exit code 1 where something is bad, 0 otherwise.
+It changes nothing. Each check has its own deadline, and one that cannot run reports "unknown". The exit code is 1 if
+any check is bad, else 0.
 """
 
 from __future__ import annotations
@@ -9,35 +9,44 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import importlib.metadata
 import json
+import os
+import platform
 import shlex
 import signal
 import socket
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
+from infctl.adapters.saved_kernel_log import SavedKernelLog
 from infctl.config.xid_catalogue import load
-from infctl.domain.gpu_sample import Answer, NodeSample
-from infctl.domain.kernel_parse import parse
-from infctl_daemon.gpu import doctor_host, doctor_log
+from infctl.domain.errors import UsageError
+from infctl.domain.gpu import devices
+from infctl.domain.gpu.kernel.parse import concerns_gpu, parse
+from infctl.domain.gpu.sample import CheckResult, NodeSample
+from infctl.domain.gpu.start_check import occupied
+from infctl_daemon.gpu import doctor_host, doctor_log, pci
 from infctl_daemon.gpu.canary import CanaryResult, run_level2, run_level3
-from infctl_daemon.gpu.doctor_checks import BAD, OK, UNKNOWN, Check, gpu_checks, library_checks
-from infctl_daemon.gpu.doctor_host import Facts, Roots
-from infctl_daemon.gpu.doctor_sample import CHILD, Silent, take_sample
+from infctl_daemon.gpu.doctor_checks import BAD, OK, UNKNOWN, DoctorCheck, gpu_checks, library_checks
+from infctl_daemon.gpu.doctor_host import HostFacts, HostRoots
+from infctl_daemon.gpu.doctor_sample import CHILD, NoSample, take_sample
 
 DEADLINE, CANARY_DEADLINE = 30.0, 120.0
+REPORTED_LINES = 500
 STATE_DIR = Path("/var/lib/infctl/node")
 
 Say = Callable[[str], None]
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
-    """`canary`: 0, 2 or 3 (then level 2 first), with the interpreter `python`. Deadlines in seconds."""
+class DoctorOptions:
+    """`canary` is the highest level to run (0, 2 or 3), with the interpreter `python`. Deadlines are in seconds."""
 
     deadline: float = DEADLINE
     kernel_log: Path = doctor_log.KMSG
@@ -46,129 +55,185 @@ class Options:
     python: str = sys.executable
     canary_deadline: float = CANARY_DEADLINE
     state_dir: Path = STATE_DIR
-    roots: Roots = field(default_factory=Roots)
+    roots: HostRoots = field(default_factory=HostRoots)
     child: Sequence[str] = CHILD
+    env: Mapping[str, str] = field(default_factory=dict)  # more variables for the canaries
 
 
-async def examine(options: Options, say: Say) -> list[Check]:
-    """Every check, those of the host first; `say` gets a word about each part that may take long."""
+async def examine(options: DoctorOptions, say: Say, raw: dict[str, Any]) -> list[DoctorCheck]:
+    """Run every check, those of the host first. `say` reports each slow step; `raw` receives the readings."""
     facts = await asyncio.to_thread(doctor_host.collect, options.roots)
     rest = doctor_host.limit_checks(options.state_dir)
+    others = pci.other_accelerators(options.roots.sys / "bus/pci/devices")
+    raw.update(host=_host(facts, others), nvml=None, kernel_log=[], canaries=[])
+    if others:
+        why = f"NVML does not see {', '.join(others[:8])}; groups there serve without GPU health"
+        rest.insert(0, DoctorCheck("other-accelerators", UNKNOWN, why))
     if not (facts.bus.gpus or facts.bus.switches or facts.driver or facts.nodes or options.library):
-        passed = f"; {len(facts.bus.passed)} are given to virtual machines" if facts.bus.passed else ""
-        return [Check("driver", UNKNOWN, f"no NVIDIA GPU on this host{passed}"), *rest]
-    say(f"asking the driver, at most {options.deadline:.0f} s")
+        passed = f"; {len(facts.bus.passed)} passed through to virtual machines" if facts.bus.passed else ""
+        return [DoctorCheck("driver", UNKNOWN, f"no NVIDIA GPU on this host{passed}"), *rest]
+    say(f"querying the driver (up to {options.deadline:.0f} s)")
     answer = await take_sample(options.deadline, options.library, options.child)
     sample = answer if isinstance(answer, NodeSample) else None
+    raw["nvml"] = asdict(sample) if sample else None
     found = [doctor_host.driver_check(facts)]
     found += library_checks(answer, facts.driver) if isinstance(answer, NodeSample) else [_silent(answer)]
     if sample is not None and sample.error == 0:
         found.append(doctor_host.count_check(facts, sample))
     found += [*doctor_host.manager_check(facts, sample), *doctor_host.holder_checks(facts)]
     say("reading the kernel log")
-    found += await asyncio.to_thread(_log, options, sample)
+    found += await asyncio.to_thread(_log, options, sample, raw["kernel_log"])
     found += rest
     for gpu in sample.gpus if sample else ():
         found += gpu_checks(gpu, facts.pids)
     if options.canary:
-        found += await _canaries(options, sample, facts, say)
+        found += await _canaries(options, sample, facts, say, raw["canaries"])
     return found
 
 
-def _silent(silent: Silent) -> Check:
-    stuck = f" ({silent.stuck})" if silent.stuck else ""
-    hint = "the driver hangs: look at the kernel log; a reboot of the node is likely needed" if silent.hung else ""
-    return Check("nvml", BAD if silent.hung else UNKNOWN, f"{silent.why}{stuck}", hint)
-
-
-def _log(options: Options, sample: NodeSample | None) -> list[Check]:
+def _host(facts: HostFacts, others: list[str]) -> dict[str, Any]:
     try:
-        lines = doctor_log.kernel_lines(options.kernel_log, time.monotonic() + options.deadline)
-        tallies = doctor_log.tally(lines, parse)
+        binding = importlib.metadata.version("nvidia-ml-py")
+    except importlib.metadata.PackageNotFoundError:
+        binding = None
+    return {
+        "kernel": platform.release(),
+        "machine": platform.machine(),
+        "binding": binding,
+        "module": facts.driver,
+        "device_files": facts.nodes,
+        "fabric_manager": facts.manager,
+        "cuda_visible_devices": os.environ.get("CUDA_VISIBLE_DEVICES"),
+        **{f"pci_{kind}": found for kind, found in (asdict(facts.bus) | {"others": others}).items()},
+    }
+
+
+def _silent(silent: NoSample) -> DoctorCheck:
+    stuck = f" ({silent.stuck})" if silent.stuck else ""
+    hint = "the driver is hung; check the kernel log, and expect to reboot the node" if silent.hung else ""
+    return DoctorCheck("nvml", BAD if silent.hung else UNKNOWN, f"{silent.why}{stuck}", hint)
+
+
+def _log(options: DoctorOptions, sample: NodeSample | None, raw: list[str]) -> list[DoctorCheck]:
+    last: deque[str] = deque(maxlen=REPORTED_LINES)
+
+    def kept(lines: Iterable[str]) -> Iterator[str]:
+        for line in lines:
+            if concerns_gpu(line.encode()):
+                last.append(line[:1024])
+                yield line
+
+    path, doubt = options.kernel_log, ""
+    try:
+        if path.is_file():
+            with path.open("rb") as file:
+                saved = SavedKernelLog(file, str(path))
+                tallies, doubt = doctor_log.tally(kept(saved), parse), saved.doubt
+        else:
+            tallies = doctor_log.tally(kept(doctor_log.kernel_lines(path, time.monotonic() + options.deadline)), parse)
     except OSError as error:
-        return [doctor_log.unreadable(options.kernel_log, error)]
-    return doctor_log.log_checks(tallies, sample, load().of_line)
+        return [doctor_log.unreadable(path, error)]
+    except UsageError as error:
+        return [DoctorCheck("kernel-log", UNKNOWN, error.message, error.hint or "")]
+    finally:
+        raw.extend(last)
+    found = doctor_log.log_checks(tallies, sample, load().of_line) if tallies or not doubt else []
+    return [*found, DoctorCheck("kernel-log", UNKNOWN, f"{path}: {doubt}")] if doubt else found
 
 
-async def _canaries(options: Options, sample: NodeSample | None, facts: Facts, say: Say) -> list[Check]:
-    """Levels 2 and 3 on all GPUs, only where nothing runs on any of them."""
+async def _canaries(
+    options: DoctorOptions, sample: NodeSample | None, facts: HostFacts, say: Say, raw: list[dict[str, Any]]
+) -> list[DoctorCheck]:
+    """Run the canaries on all GPUs, if all of them are idle."""
     name = f"canary-{options.canary}"
     if sample is None or sample.error or not sample.gpus:
-        return [Check(name, UNKNOWN, "not tried: NVML does not say whether the GPUs are free")]
+        return [DoctorCheck(name, UNKNOWN, "skipped: NVML cannot tell whether the GPUs are free")]
     busy = _busy(sample)
-    gpus = tuple(gpu.uuid for gpu in sample.gpus if gpu.uuid and not gpu.error)
+    addresses = {devices.of_gpu(gpu).name: gpu.pci for gpu in sample.gpus if gpu.uuid and not gpu.error}
+    gpus = tuple(addresses)
     if facts.holders:
-        busy = busy or "a process hangs in the driver"
+        busy = busy or "a process is stuck in the driver"
     if len(gpus) != len(sample.gpus):
-        busy = busy or "not every GPU answers"
+        busy = busy or "some GPUs do not respond"
     found = []
     for level in range(2, options.canary + 1):
-        say(f"canary of level {level} on {len(gpus)} GPUs, at most {options.canary_deadline:.0f} s")
+        if level == 3 and any(gpu.mig for gpu in sample.gpus):
+            busy = "NCCL cannot connect MIG instances"
+        say(f"running the level {level} canary on {len(gpus)} GPUs (up to {options.canary_deadline:.0f} s)")
         run = run_level2 if level == 2 else run_level3
-        result = await run(options.python, gpus, options.canary_deadline, busy=busy)
-        found += _canary_checks(result, {gpu.uuid: gpu.pci for gpu in sample.gpus})
+        seconds = options.canary_deadline
+        result = await run(options.python, gpus, seconds, busy=busy, env=options.env, setup=seconds)
+        raw.append(asdict(result))
+        found += _canary_checks(result, addresses)
         if result.left:
-            busy = "an earlier canary hangs there"
+            busy = "an earlier canary is stuck"
     return found
 
 
 def _busy(sample: NodeSample) -> str:
-    for gpu in sample.gpus:
-        if gpu.owners is None:
-            return f"NVML does not say who uses {gpu.pci}"
-        if gpu.owners:
-            return f"{gpu.pci} is in use by pid {gpu.owners[0].pid}"
+    for device in devices.every(sample.gpus):
+        owners = (device.mig or device.gpu).owners
+        if owners is None:
+            return f"NVML does not report the processes on {device.gpu.pci}"
+        if owners and occupied(device):
+            return f"{device.gpu.pci} is in use by pid {owners[0].pid}"
     return ""
 
 
-def _canary_checks(result: CanaryResult, pci: dict[str, str]) -> list[Check]:
+def _canary_checks(result: CanaryResult, pci: dict[str, str]) -> list[DoctorCheck]:
     name = f"canary-{result.level}"
-    if result.answer is Answer.OK:
+    if result.answer is CheckResult.OK:
         what = "products" if result.level == 2 else "sums"
-        return [Check(name, OK, f"all {what} are right on {len(result.gpus)} GPUs in {result.took_ms / 1000:.1f} s")]
+        return [
+            DoctorCheck(name, OK, f"all {what} correct on {len(result.gpus)} GPUs in {result.took_ms / 1000:.1f} s")
+        ]
     why = result.why + (f"; {result.stuck}" if result.stuck else "")
-    hint = "reset the GPU, then try again" if result.answer is Answer.BAD else ""
-    if "torch" in result.why and result.answer is Answer.UNKNOWN:
-        hint = "--python names an interpreter that has torch, like the engine's"
+    hint = "reset the GPU, then try again" if result.answer is CheckResult.BAD else ""
+    if result.ambiguous:
+        hint = "rule out the set-up first, for example with --env NCCL_P2P_DISABLE=1; then reset the GPU"
+    if result.needs_torch and result.answer is CheckResult.UNKNOWN:
+        hint = "set --python to an interpreter with torch, such as the engine's"
     gpus = [pci.get(gpu, "") for gpu in result.bad] if result.level == 2 else []
-    return [Check(name, result.answer, why, hint, gpu) for gpu in gpus or [""]]
+    return [DoctorCheck(name, result.answer, why, hint, gpu) for gpu in gpus or [""]]
 
 
-def report(checks: list[Check], took_ms: float) -> dict[str, Any]:
-    """What is printed with --json."""
+def report(checks: list[DoctorCheck], took_ms: float, raw: dict[str, Any]) -> dict[str, Any]:
+    """Build the --json report."""
     worst = next((answer for answer in (BAD, UNKNOWN) if any(c.answer is answer for c in checks)), OK)
     return {
         "host": socket.gethostname(),
         "answer": str(worst),
         "took_ms": round(took_ms, 1),
         "checks": [{**asdict(check), "answer": str(check.answer)} for check in checks],
+        "raw": raw,
     }
 
 
-async def _run(options: Options, say: Say) -> list[Check]:
+async def _run(options: DoctorOptions, say: Say, raw: dict[str, Any]) -> list[DoctorCheck]:
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
-    return await examine(options, say)
+    return await examine(options, say, raw)
 
 
-def _options(argv: Sequence[str] | None) -> tuple[Options, bool]:
-    parser = argparse.ArgumentParser(prog="infctl_daemon.gpu.doctor", description="report on this host's GPUs, once")
-    parser.add_argument("--json", action="store_true", help="one JSON object on standard output")
-    parser.add_argument("--deadline", type=float, default=DEADLINE, help="seconds for the driver's answer")
+def _options(argv: Sequence[str] | None) -> tuple[DoctorOptions, bool]:
+    parser = argparse.ArgumentParser(prog="infctl_daemon.gpu.doctor", description="Check this host's GPUs.")
+    parser.add_argument("--json", action="store_true", help="print the report as JSON")
+    parser.add_argument("--deadline", type=float, default=DEADLINE, help="seconds to wait for the driver")
     parser.add_argument("--kernel-log", type=Path, default=doctor_log.KMSG)
-    parser.add_argument("--nvml-library", default="", help="another libnvidia-ml.so.1")
+    parser.add_argument("--nvml-library", default="", help="path of libnvidia-ml.so.1")
     parser.add_argument("--canary", type=int, choices=(0, 2, 3), default=0)
-    parser.add_argument("--canary-deadline", type=float, default=CANARY_DEADLINE, help="seconds, for each level")
-    parser.add_argument("--python", default=sys.executable, help="an interpreter that has torch, for the canaries")
+    parser.add_argument("--canary-deadline", type=float, default=CANARY_DEADLINE, help="seconds for each level")
+    parser.add_argument("--python", default=sys.executable, help="interpreter with torch, for the canaries")
+    parser.add_argument("--env", action="append", default=[], metavar="NAME=VALUE", help="for the canaries")
     parser.add_argument("--state-dir", type=Path, default=STATE_DIR)
-    # a host of one's own making, for tests: a folder with proc, sys and dev in it; a command in place of the child
+    # for tests: a directory with fake proc, sys and dev, and a replacement for the NVML child
     parser.add_argument("--root", type=Path, default=Path("/"), help=argparse.SUPPRESS)
     parser.add_argument("--child", type=shlex.split, default=CHILD, help=argparse.SUPPRESS)
     given = parser.parse_args(argv)
-    roots = Roots(given.root / "proc", given.root / "sys", given.root / "dev")
+    roots = HostRoots(given.root / "proc", given.root / "sys", given.root / "dev")
     return (
-        Options(
+        DoctorOptions(
             max(0.1, given.deadline),
             given.kernel_log,
             given.nvml_library,
@@ -178,6 +243,7 @@ def _options(argv: Sequence[str] | None) -> tuple[Options, bool]:
             given.state_dir,
             roots,
             given.child,
+            dict(pair.partition("=")[::2] for pair in given.env),
         ),
         given.json,
     )
@@ -187,17 +253,18 @@ def main(argv: Sequence[str] | None = None) -> int:
     options, as_json = _options(argv)
 
     def say(words: str) -> None:
-        # whoever started us may show it, or has gone
+        # the parent may have closed the pipe
         with contextlib.suppress(BrokenPipeError):
             sys.stderr.write(f"{words}\n")
             sys.stderr.flush()
 
     began = time.monotonic()
+    raw: dict[str, Any] = {}
     try:
-        checks = asyncio.run(_run(options, say))
+        checks = asyncio.run(_run(options, say, raw))
     except asyncio.CancelledError:
         return 143
-    made = report(checks, (time.monotonic() - began) * 1000.0)
+    made = report(checks, (time.monotonic() - began) * 1000.0, raw)
     if as_json:
         sys.stdout.write(json.dumps(made) + "\n")
     else:

@@ -1,8 +1,7 @@
-"""Bundles of incidents: one tar.gz for each finding under `incidents/` of the state folder.
+"""Stores incident bundles, one tar.gz per finding, under `incidents/` in the state directory. All calls block.
 
-Kept true: a bundle is there whole or not at all (written aside, fsync, rename); one is at most 10 MiB, at most 50 and
-256 MiB are kept, the oldest go first; an id never leads out of the folder; a file that is no bundle is skipped.
-Everything here is for threads: it reads and writes files.
+Invariants: a bundle is written atomically and is at most 10 MiB; at most 50 bundles and 256 MiB are kept, dropping the
+oldest; an id cannot escape the directory; other files are skipped.
 """
 
 from __future__ import annotations
@@ -21,14 +20,14 @@ import msgspec
 from infctl.domain.errors import InfctlError, NotFound
 from infctl_daemon.gpu.bundle_files import FIRST, Incident, files_of
 
-MOST_BYTES, MOST_BUNDLES, MOST_TOTAL = 10 << 20, 50, 256 << 20
-_MOST_FACTS = 1 << 20
+MAX_BYTES, MAX_BUNDLES, MAX_TOTAL = 10 << 20, 50, 256 << 20
+_MAX_FACTS = 1 << 20
 _ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:+-]{0,126}")
 _END, _ASIDE = ".tar.gz", ".new"
 
 
 class BundleTooBig(InfctlError):
-    """What was gathered does not fit into a bundle."""
+    """The incident exceeds the bundle size limit."""
 
     reason = "BundleTooBig"
 
@@ -38,11 +37,11 @@ def folder(state_dir: Path) -> Path:
 
 
 def save(state_dir: Path, incident: Incident) -> Path:
-    """Write the bundle of a finding, in place of an earlier one of it. Raises OSError, NotFound, BundleTooBig."""
+    """Write or replace a finding's bundle. Raises OSError, NotFound or BundleTooBig."""
     path = _path(state_dir, incident.finding.id)
     data = _packed(files_of(incident), incident.finding.last_at)
-    if len(data) > MOST_BYTES:
-        raise BundleTooBig(f"the bundle of {incident.finding.id} has {len(data)} bytes, {MOST_BYTES} are the most")
+    if len(data) > MAX_BYTES:
+        raise BundleTooBig(f"the bundle of {incident.finding.id} has {len(data)} bytes; the limit is {MAX_BYTES}")
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     aside = path.with_name(f"{path.name}.{os.getpid()}{_ASIDE}")
     try:
@@ -62,7 +61,7 @@ def save(state_dir: Path, incident: Incident) -> Path:
 
 
 def load_index(state_dir: Path) -> list[dict[str, Any]]:
-    """What each bundle says of itself, newest first, with its size as `bytes`."""
+    """Return each bundle's metadata, newest first, with its size as `bytes`."""
     found = []
     for path, stat in _bundles(folder(state_dir)):
         facts = _facts(path)
@@ -72,7 +71,7 @@ def load_index(state_dir: Path) -> list[dict[str, Any]]:
 
 
 def load_one(state_dir: Path, incident: str) -> dict[str, Any]:
-    """What one bundle says of itself. Raises NotFound."""
+    """Return one bundle's metadata. Raises NotFound."""
     path = _path(state_dir, incident)
     facts = _facts(path)
     if facts is None or facts.get("id") != incident:
@@ -83,7 +82,7 @@ def load_one(state_dir: Path, incident: str) -> dict[str, Any]:
 
 
 def open_bundle(state_dir: Path, incident: str) -> BinaryIO:
-    """The tar.gz, open for reading: it stays readable when it is replaced meanwhile. Raises NotFound."""
+    """Open the tar.gz; it stays readable if it is replaced. Raises NotFound."""
     try:
         return _opened(_path(state_dir, incident))
     except OSError:
@@ -95,14 +94,14 @@ def _opened(path: Path) -> BinaryIO:
 
 
 def _path(state_dir: Path, incident: str) -> Path:
-    """Raises NotFound for what can be no id."""
+    """Return the bundle's path. Raises NotFound for an invalid id."""
     if not _ID.fullmatch(incident):
         raise _unknown(incident)
     return folder(state_dir) / f"{incident}{_END}"
 
 
 def _unknown(incident: str) -> NotFound:
-    return NotFound(f"no incident {incident[:80]!r} is kept here", hint="infctl incident ls")
+    return NotFound(f"incident {incident[:80]!r} not found on this node", hint="infctl incident ls")
 
 
 def _packed(files: list[tuple[str, bytes]], at: float) -> bytes:
@@ -120,15 +119,15 @@ def _facts(path: Path) -> dict[str, Any] | None:
         with _opened(path) as file, tarfile.open(fileobj=file, mode="r|gz") as tar:
             member = tar.next()
             content = tar.extractfile(member) if member and member.name == FIRST else None
-            if content is None or member is None or member.size > _MOST_FACTS:
+            if content is None or member is None or member.size > _MAX_FACTS:
                 return None
-            return msgspec.json.decode(content.read(_MOST_FACTS), type=dict[str, Any])
+            return msgspec.json.decode(content.read(_MAX_FACTS), type=dict[str, Any])
     except (OSError, EOFError, ValueError, tarfile.TarError, zlib.error, msgspec.MsgspecError):
         return None
 
 
 def _bundles(where: Path) -> list[tuple[Path, os.stat_result]]:
-    """Every bundle, newest first."""
+    """List the bundles, newest first."""
     found = []
     with contextlib.suppress(OSError), os.scandir(where) as entries:
         for entry in entries:
@@ -140,12 +139,12 @@ def _bundles(where: Path) -> list[tuple[Path, os.stat_result]]:
 
 
 def _prune(where: Path, keep: Path) -> None:
-    """Let the oldest go; also what a life of the daemon that ended in the middle of a write left aside."""
+    """Delete the oldest bundles, and temporary files left by a previous run."""
     total = 0
     bundles = sorted(_bundles(where), key=lambda one: one[0] != keep)
     for n, (path, stat) in enumerate(bundles):
         total += stat.st_size
-        if path != keep and (n >= MOST_BUNDLES or total > MOST_TOTAL):
+        if path != keep and (n >= MAX_BUNDLES or total > MAX_TOTAL):
             with contextlib.suppress(OSError):
                 path.unlink()
     for left in where.glob(f"*{_ASIDE}"):

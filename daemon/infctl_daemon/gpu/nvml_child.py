@@ -1,8 +1,8 @@
-"""The process that talks to NVML, so that a driver that hangs or crashes takes nobody else with it.
+"""The child process that calls NVML, which isolates the daemon from driver hangs and crashes.
 
-`python -m infctl_daemon.gpu.nvml_child [--library PATH] [--interval SECONDS]`: lines of `nvml_wire` on standard output,
-commands on standard input, whose end is ours at once, even in the middle of a call. There is one init in a life: after
-an error that only a new init can cure the process ends and says so.
+`python -m infctl_daemon.gpu.nvml_child [--library PATH] [--interval SECONDS]` writes `nvml.protocol` lines to stdout
+and reads commands from stdin. It exits as soon as stdin closes, even during a call. NVML is initialized once; after an
+error that needs a new init, the child reports it and exits.
 """
 
 from __future__ import annotations
@@ -16,29 +16,29 @@ import time
 from dataclasses import dataclass, field
 from typing import Any, NoReturn
 
-from infctl_daemon.gpu.nvml_events import EventThread
-from infctl_daemon.gpu.nvml_host import Host
-from infctl_daemon.gpu.nvml_probes import Refused, call
-from infctl_daemon.gpu.nvml_wire import (
+from infctl_daemon.gpu.nvml.events import EventThread
+from infctl_daemon.gpu.nvml.probes import NvmlCallError, call
+from infctl_daemon.gpu.nvml.protocol import (
     MAX_COMMAND,
-    AskNow,
     EventsLine,
     InitLine,
-    KeepQuiet,
     Line,
+    QuietCommand,
+    SampleCommand,
     SampleLine,
     command,
     encode,
 )
+from infctl_daemon.gpu.nvml.sampler import HostSampler
 
 INTERVAL = 5.0
 _NO_LIBRARY = 12
 EXIT_PARENT_GONE, EXIT_INIT, EXIT_NEW_PROCESS = 0, 3, 4
-_MOST_WAITING = 256  # commands
+_MAX_WAITING = 256  # commands
 
 
-class Out:
-    """The parent's pipe, for two threads: whole lines only."""
+class LineWriter:
+    """Writes whole lines to the parent's pipe. Thread-safe."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
@@ -55,8 +55,8 @@ class Out:
 
 
 @dataclass(slots=True)
-class Inbox:
-    """Commands that came and were not looked at yet; a thread of its own reads them."""
+class CommandQueue:
+    """Pending commands, read by a separate thread."""
 
     asks: int = 0
     named: set[str] = field(default_factory=set)
@@ -65,7 +65,7 @@ class Inbox:
     _changed: threading.Condition = field(default_factory=threading.Condition)
 
     def read(self, fd: int) -> NoReturn:
-        """Until the parent is gone, and then the process is."""
+        """Read commands until EOF, then exit the process."""
         rest = b""
         while part := os.read(fd, MAX_COMMAND):
             *lines, rest = (rest + part).split(b"\n")
@@ -77,15 +77,15 @@ class Inbox:
     def take(self, line: bytes) -> None:
         with self._changed:
             match command(line):
-                case AskNow(pcis):
+                case SampleCommand(pcis):
                     self.asks += 1
-                    self.named.update(pcis[: _MOST_WAITING - len(self.named)])
+                    self.named.update(pcis[: _MAX_WAITING - len(self.named)])
                     self._changed.notify()
-                case KeepQuiet(pci, seconds) if len(self.quiet) < _MOST_WAITING:
+                case QuietCommand(pci, seconds) if len(self.quiet) < _MAX_WAITING:
                     self.quiet[pci] = seconds
 
     def wait(self, seconds: float) -> tuple[int, set[str], dict[str, float]]:
-        """Until somebody asks, or `seconds` are over: how many have asked so far, and what to do."""
+        """Wait up to `seconds` for a sample request. Return the request count, the named GPUs and the quiet periods."""
         with self._changed:
             self._changed.wait_for(lambda: self.asks > self._seen, max(seconds, 0.0))
             self._seen = self.asks
@@ -94,31 +94,31 @@ class Inbox:
 
 
 def start_nvml(library: str) -> Any:
-    """The binding, initialised. Raises Refused with the code and what is to be said of it."""
+    """Import and initialize pynvml. Raises NvmlCallError."""
     try:
         nv = importlib.import_module("pynvml")
     except ImportError as error:
-        raise _failed(_NO_LIBRARY, f"the Python package nvidia-ml-py is not here: {error}") from None
+        raise _failed(_NO_LIBRARY, f"the Python package nvidia-ml-py is not installed: {error}") from None
     if library:
         try:
-            ctypes.CDLL(library)  # by its soname it is the one that the binding finds
+            ctypes.CDLL(library)  # pynvml then finds it by its soname
         except OSError as error:
             raise _failed(_NO_LIBRARY, str(error)) from None
     try:
         call(nv, nv.nvmlInit)
-    except Refused as refused:
+    except NvmlCallError as refused:
         raise _failed(refused.code, str(refused)) from None
     return nv
 
 
-def _failed(code: int, text: str) -> Refused:
-    refused = Refused(code or 999)
+def _failed(code: int, text: str) -> NvmlCallError:
+    refused = NvmlCallError(code or 999)
     refused.args = (text[:500],)
     return refused
 
 
-def watch(host: Host, inbox: Inbox, out: Out, interval: float) -> int:
-    """Look again and again; returns when only a new process can go on."""
+def watch(host: HostSampler, inbox: CommandQueue, out: LineWriter, interval: float) -> int:
+    """Sample repeatedly. Return when a new process is needed."""
     due, events, stalled = time.monotonic(), None, False
     while True:
         asks, named, quiet = inbox.wait(due - time.monotonic())
@@ -134,7 +134,7 @@ def watch(host: Host, inbox: Inbox, out: Out, interval: float) -> int:
             events.start()
         if events.stalled(time.monotonic()) != stalled:
             stalled = not stalled
-            out.tell(EventsLine(not stalled, "the wait for events does not come back" if stalled else ""))
+            out.tell(EventsLine(not stalled, "the NVML event wait is hung" if stalled else ""))
 
 
 def _options(argv: list[str]) -> tuple[str, float]:
@@ -144,20 +144,20 @@ def _options(argv: list[str]) -> tuple[str, float]:
 
 def main() -> int:
     library, interval = _options(sys.argv[1:])
-    out = Out(os.dup(1))
-    os.dup2(2, 1)  # what a library prints is not to be among our lines
-    inbox = Inbox()
+    out = LineWriter(os.dup(1))
+    os.dup2(2, 1)  # keep library output out of the protocol
+    inbox = CommandQueue()
     threading.Thread(target=inbox.read, args=(0,), name="commands", daemon=True).start()
     try:
         nv = start_nvml(library)
-    except Refused as refused:
+    except NvmlCallError as refused:
         out.tell(InitLine(refused.code, str(refused)))
         return EXIT_INIT
-    host = Host(nv)
+    host = HostSampler(nv)
     host.begin()
     out.tell(InitLine(0, "", host.driver, host.library))
     return watch(host, inbox, out, interval)
 
 
 if __name__ == "__main__":
-    os._exit(main())  # a thread that is stuck in the driver does not hold us up
+    os._exit(main())  # do not wait for a thread that is stuck in the driver

@@ -1,7 +1,6 @@
-"""Resets one GPU with the driver's own tool, in processes with deadlines.
+"""Resets one GPU with nvidia-smi, under deadlines.
 
-Kept true: a GPU in persistence mode, which the driver itself holds and does not reset, is let go for that time, and is
-in that mode again afterwards, whatever became of the reset.
+Persistence mode keeps a GPU open, so it is disabled for the reset and restored afterwards, whatever the result.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ import os
 import shutil
 from pathlib import Path
 
-from infctl_daemon.gpu import throwaway
+from infctl_daemon.gpu import subprocess_runner
 from infctl_daemon.proc.spawn import scrubbed_env
 
 TOOL = "nvidia-smi"
@@ -19,12 +18,12 @@ LONGEST = DEADLINE + 2 * MODE_DEADLINE
 
 
 def tool() -> str:
-    """The path of the tool; "" where it is not installed."""
+    """Return the path of nvidia-smi, or ""."""
     return shutil.which(TOOL) or ""
 
 
 def is_virtual(cpuinfo: Path = Path("/proc/cpuinfo")) -> bool:
-    """Whether this host is a virtual machine: its processors say so. What cannot be read counts as one."""
+    """Check the CPU flags for a hypervisor. If they are unreadable, assume a virtual machine."""
     try:
         with open(cpuinfo, encoding="ascii", errors="replace") as file:
             return any(line.startswith("flags") and " hypervisor" in line for line in file)
@@ -33,32 +32,32 @@ def is_virtual(cpuinfo: Path = Path("/proc/cpuinfo")) -> bool:
 
 
 async def reset(gpu: str, *, persistent: bool = False) -> str:
-    """Reset the GPU of this UUID or PCI address. Returns why that failed; "" when it is done.
+    """Reset the GPU with this UUID or PCI address. Return an error message, or "".
 
-    `persistent`: it is in persistence mode.
+    `persistent` means that it is in persistence mode.
     """
     if not persistent:
         return await _run(DEADLINE, "--gpu-reset", "-i", gpu)
     if why := await _run(MODE_DEADLINE, "-pm", "0", "-i", gpu):
-        return f"persistence mode stays on: {why}"
+        return f"cannot disable persistence mode: {why}"
     try:
         return await _run(DEADLINE, "--gpu-reset", "-i", gpu)
     finally:
-        await _run(MODE_DEADLINE, "-pm", "1", "-i", gpu)  # off, it only makes first uses slow: no failure of the reset
+        await _run(MODE_DEADLINE, "-pm", "1", "-i", gpu)  # a failure here only slows the first use
 
 
 async def _run(deadline: float, *words: str) -> str:
-    """Why the tool failed; "" when it did not."""
+    """Run nvidia-smi and return an error message, or ""."""
     program = tool()
     if not program:
-        return f"{TOOL} is not there"
+        return f"{TOOL} is not installed"
     try:
-        ended = await throwaway.run([program, *words], scrubbed_env(os.environ, {}), deadline)
+        ended = await subprocess_runner.run([program, *words], scrubbed_env(os.environ, {}), deadline)
     except OSError as error:
         return f"{TOOL} cannot be run: {error.strerror or error}"
     if ended.left:
-        return f"{TOOL} does not end: {ended.stuck}"
+        return f"{TOOL} survived SIGKILL: {ended.stuck}"
     if ended.code != 0:
         said = (ended.out + ended.err).decode(errors="replace").strip().splitlines()
-        return f"{TOOL} ended with {ended.code}: {said[-1][:200] if said else 'it says nothing'}"
+        return f"{TOOL} exited with {ended.code}: {said[-1][:200] if said else 'no output'}"
     return ""

@@ -1,7 +1,7 @@
-"""The node daemon put together: what is watched becomes events of the groups that this node owns.
+"""Wires up the node daemon and runs it until shutdown.
 
-Kept true: a group is driven by one loop from the first sight of it to the daemon's end; losing the store, or not
-having it yet, starts and stops nothing (R5); on the way out every group is stopped before the lease is given back.
+Invariants: each group has one loop for the rest of the daemon's run; an unreachable store starts and stops nothing
+(R5); on shutdown, groups are stopped before the lease is revoked.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ import psutil
 
 from infctl.adapters.etcd import EtcdStore
 from infctl.config.host_address import LOOPBACK
-from infctl.config.read_api import ReadApi
-from infctl.domain import group_events as ev
+from infctl.config.security.read_api import ReadApi
 from infctl.domain.causes import Cause
 from infctl.domain.errors import ConfigError
+from infctl.domain.group import events as ev
+from infctl.domain.group.restart import RestartPolicy
 from infctl.domain.model import Limits
-from infctl.domain.restart import RestartPolicy
 from infctl.ports.store import Store
 from infctl.ports.tls import TlsFiles
 from infctl.store.codec import encode
@@ -33,53 +33,58 @@ from infctl.store.records import (
     NodeStatus,
 )
 from infctl.store.stamp import now_text
-from infctl_daemon.engine.kept import KeptGets
+from infctl_daemon.engine.http_pool import HttpPool
 from infctl_daemon.engine.tls import EngineTls
-from infctl_daemon.node import gpu_parts, hosts
-from infctl_daemon.node.api import ReadApiServer
-from infctl_daemon.node.api_facts import Facts
-from infctl_daemon.node.claims import Claims
-from infctl_daemon.node.context import Context, HubSettings
-from infctl_daemon.node.events import EventWriter
-from infctl_daemon.node.gpu_parts import GpuSettings
-from infctl_daemon.node.group_loop import GroupLoop, policy, recorded_policy
-from infctl_daemon.node.intake import Intake
-from infctl_daemon.node.launch import digest
-from infctl_daemon.node.leases import SpareLease
-from infctl_daemon.node.members import Members
-from infctl_daemon.node.membership import Membership
-from infctl_daemon.node.numbers import node_numbers
-from infctl_daemon.node.observer import Observer
-from infctl_daemon.node.presence import Presence, every
-from infctl_daemon.node.rank_keys import RankKeys
-from infctl_daemon.node.status import StatusWriter
-from infctl_daemon.node.unsupported import unsupported
-from infctl_daemon.proc import choose
+from infctl_daemon.node.api.metrics_collector import node_metrics
+from infctl_daemon.node.api.node_status import NodeReporter
+from infctl_daemon.node.api.server import ReadApiServer
+from infctl_daemon.node.cluster.events import EventWriter
+from infctl_daemon.node.cluster.gateways import GatewayPoller, every
+from infctl_daemon.node.cluster.leases import SpareLease
+from infctl_daemon.node.cluster.membership import Membership
+from infctl_daemon.node.cluster.rank_keys import RankKeys
+from infctl_daemon.node.cluster.status import StatusWriter
+from infctl_daemon.node.cluster.transactions import GroupTransactions
+from infctl_daemon.node.cluster.watcher import StoreWatcher
+from infctl_daemon.node.context import HubSettings, NodeContext
+from infctl_daemon.node.gpu import setup
+from infctl_daemon.node.gpu.setup import GpuSettings
+from infctl_daemon.node.groups.cleanup import Cleanup
+from infctl_daemon.node.groups.group_loop import GroupLoop, policy, recorded_policy
+from infctl_daemon.node.groups.members import MemberRegistry
+from infctl_daemon.node.launch import hosts
+from infctl_daemon.node.launch.prepare import unsupported
+from infctl_daemon.node.launch.state import digest
+from infctl_daemon.node.watch_handler import WatchHandler
+from infctl_daemon.proc import drivers
 from infctl_daemon.proc.container import Kind
+from infctl_daemon.proc.engine_user import EngineUser
 from infctl_daemon.proc.state_file import StateFile
-from infctl_daemon.runtime.etcd_options import EtcdAt
+from infctl_daemon.runtime.etcd_options import EtcdTarget
 from infctl_daemon.runtime.log import Logger
 from infctl_daemon.runtime.recorder import Recorder
 
 STOP_DEADLINE = 40.0
-STORE_GRACE = 3.0  # how long the way out waits for a store that does not answer
+STORE_GRACE = 3.0  # how long shutdown waits for an unreachable store
 
 
 @dataclass(frozen=True, slots=True)
-class Settings:
+class NodeSettings:
     """Everything a daemon is started with."""
 
-    etcd: EtcdAt
+    etcd: EtcdTarget
     cluster: str
     node: str
     state_dir: Path
     run_dir: Path
-    address: str = LOOPBACK  # of our engines, for gateways and the other hosts of a group
-    advertise: str = ""  # gateways reach our engines there instead
-    engine_tls: TlsFiles | None = None  # what our engines show; None: plain HTTP
+    address: str = LOOPBACK  # where engines listen
+    advertise: str = ""  # the engines' address for gateways, if different
+    engine_tls: TlsFiles | None = None  # None: engines use plain HTTP
     limits: Limits = Limits()
-    container: Kind | None = None  # what holds the processes of a launch; None: the best that works here
-    stop_groups: bool = False  # on the way out; else they run on, for the next life of the daemon
+    container: Kind | None = None  # None: the best kind that works on this host
+    engine_user: EngineUser | None = None  # None: the daemon's own
+    cleanup: Cleanup = Cleanup()
+    stop_groups: bool = False  # on shutdown; otherwise the next daemon adopts them
     log_level: str = "info"
     read_api: ReadApi = ReadApi()
     gpu: GpuSettings = GpuSettings()
@@ -88,9 +93,9 @@ class Settings:
 
 
 class Agent:
-    """`run` until `stop` is set; `hurry` makes the way out short."""
+    """Runs until `stop` is set. Setting `hurry` cuts a graceful shutdown short."""
 
-    def __init__(self, settings: Settings, log: Logger, store: Store | None = None) -> None:
+    def __init__(self, settings: NodeSettings, log: Logger, store: Store | None = None) -> None:
         self._settings = settings
         self._log = log
         self._store = store or EtcdStore(settings.etcd.endpoints, tls=settings.etcd.tls)
@@ -107,11 +112,11 @@ class Agent:
         for folder in (s.state_dir, s.run_dir):
             folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         state, parts = StateFile(s.state_dir), StateFile(s.state_dir / "parts")
-        containers = await choose.choose(s.state_dir, s.run_dir, [s.container] if s.container else choose.KINDS)
-        self._log.info("processes of a launch are held by", container=containers.text)
+        containers = await drivers.choose(s.state_dir, s.run_dir, [s.container] if s.container else drivers.KINDS)
+        self._log.info("process container selected", container=containers.text)
         states = [file.read(group) for file in (state, parts) for group in file.groups()]
         driver = containers.driver
-        await choose.sweep(
+        await drivers.sweep(
             driver, {s.container for s in states} | {driver.name_of(s.launch) for s in states if s.launch}
         )
         self._membership = Membership(
@@ -121,13 +126,13 @@ class Agent:
         spare = SpareLease(store)
         engine_tls = EngineTls(s.engine_tls, s.address, s.run_dir / "tls", self._log) if s.engine_tls else None
         async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0, force_close=True)) as http:
-            self._context = Context(
+            self._context = NodeContext(
                 node=s.node,
                 address=s.address,
                 store=store,
                 keys=keys,
                 limits=self._limits,
-                claims=Claims(store, keys, s.node, spare),
+                claims=GroupTransactions(store, keys, s.node, spare),
                 events=EventWriter(store, keys, s.node),
                 status=StatusWriter(store),
                 rank_keys=RankKeys(store, keys, lambda: self._membership.lease),
@@ -135,11 +140,11 @@ class Agent:
                 state_dir=s.state_dir,
                 run_dir=s.run_dir,
                 http=http,
-                kept=KeptGets(),
+                kept=HttpPool(),
                 engine_tls=engine_tls,
                 recorder=Recorder(f"noded-{s.node}"),
                 log=self._log,
-                containers=containers,
+                containers=replace(containers, user=s.engine_user),
                 advertise=s.advertise,
                 hub=s.hub,
                 lease=lambda: self._membership.lease,
@@ -148,11 +153,11 @@ class Agent:
             for left in states:
                 if left.unfinished:
                     self._context.turns.found(left.group, left.launch)
-            self._members = Members(replace(self._context, state=parts))
-            self._gpus = gpu_parts.make(s.gpu, self._context, self._loops, self._members, self._say_node)
+            self._members = MemberRegistry(replace(self._context, state=parts))
+            self._gpus = setup.make(s.gpu, self._context, self._loops, self._members, self._publish_node_status)
             self._api = self._read_api()
-            self._intake = Intake(
-                self._context, self._loops, self._members, self._apply, self._say_node, self._policy_changed
+            self._intake = WatchHandler(
+                self._context, self._loops, self._members, self._apply, self._publish_node_status, self._policy_changed
             )
             try:
                 await self._api.open()
@@ -174,13 +179,13 @@ class Agent:
         context = self._context
         for group in context.state.groups():
             if (earlier := context.state.read(group)).unfinished:
-                self._loop(group, recorded_policy(earlier.spec))  # taken over, or ended, store or no store
+                self._loop(group, recorded_policy(earlier.spec))  # adopt or kill it, even without the store
         self._members.remember()
         keys = self._keys
         prefixes = (keys.nodes, keys.pools, keys.groups, keys.faults, keys.suspicions, keys.intents, keys.policy)
-        observer = Observer(self._store, prefixes, self._log, self._intake.changed)
+        observer = StoreWatcher(self._store, prefixes, self._log, self._intake.changed)
         self._start(spare.keep(), context.events.run(), context.status.run(), self._membership.run())
-        self._start(context.rank_keys.run())
+        self._start(context.rank_keys.run(), self._settings.cleanup.run(context.state_dir, self.synced, self._exists))
         if context.engine_tls is not None:
             self._start(context.engine_tls.run())
         if self._gpus is not None:
@@ -193,12 +198,12 @@ class Agent:
             stopping.cancel()
         for task in self._tasks:
             if task.done() and not task.cancelled() and (error := task.exception()) is not None:
-                self._log.error("a part of the daemon failed: leaving", part=task.get_name(), exc_info=error)
+                self._log.error("a daemon task failed; shutting down", part=task.get_name(), exc_info=error)
         await self._leave()
 
     @property
     def stop_groups(self) -> bool:
-        """What happens to the groups on the way out."""
+        """Whether groups are stopped on shutdown."""
         return self._settings.stop_groups
 
     @stop_groups.setter
@@ -206,12 +211,12 @@ class Agent:
         self._settings = replace(self._settings, stop_groups=wanted)
 
     def adopt_limits(self, limits: Limits) -> None:
-        """Timers for what begins from now on; the lease keeps its length. Raises ConfigError where they do not fit."""
+        """Apply new timers to future work. The lease TTL does not change. Raises ConfigError."""
         kept = replace(limits, lease_ttl=self._settings.limits.lease_ttl)
         if problems := kept.problems():
             raise ConfigError("; ".join(sentence for _, sentence in problems))
         self._limits = kept
-        if hasattr(self, "_context"):  # else they are there when it is made
+        if hasattr(self, "_context"):  # otherwise the context gets them when it is created
             self._context.limits = kept
 
     def _start(self, *works: Any) -> None:
@@ -225,16 +230,16 @@ class Agent:
             self._context.read_api = for_gateways
             member.reached_at(url)
 
-        facts = Facts(
+        facts = NodeReporter(
             self._context, self._loops, self._members.loops,
             lambda: member.record, lambda: member.holding, lambda: self.synced.is_set(),
         )  # fmt: skip
         facts.gpus = self._gpus
-        facts.numbers = lambda: node_numbers(self._context, self._loops, member)
+        facts.numbers = lambda: node_metrics(self._context, self._loops, member)
         s = self._settings
         return ReadApiServer(s.read_api, facts, self._log, reached, s.address, s.engine_tls)
 
-    async def _observe(self, observer: Observer) -> None:
+    async def _observe(self, observer: StoreWatcher) -> None:
         revision = await observer.list()
         self._context.world.listed = True
         self.synced.set()
@@ -243,14 +248,17 @@ class Agent:
             loop.publish_status()
         self._end_unwanted()
         self._members.begin()
-        self._say_node()
+        self._publish_node_status()
         self._intake.intents.begin()
         pause = every(self._settings.limits)
-        gateways = Presence(self._store, self._keys.gateways, self._log, self._intake.changed, pause)
+        gateways = GatewayPoller(self._store, self._keys.gateways, self._log, self._intake.changed, pause)
         await asyncio.gather(observer.follow(revision), gateways.run(self._intake.orphans.begin))
 
+    def _exists(self, group: str) -> bool:
+        return group in self._context.world.owners or self._keys.group_spec(group) in self._intake.unreadable
+
     def _end_unwanted(self) -> None:
-        """Groups that run from an earlier life and that the store does not give us any more."""
+        """Stop adopted groups that the store no longer assigns to this node."""
         keys, specs = self._keys, self._context.world.specs
         for group, loop in self._loops.items():
             if group not in specs and keys.group_spec(group) not in self._intake.unreadable:
@@ -263,7 +271,7 @@ class Agent:
             loop.begin()
             if self._membership.lease:
                 loop.post(ev.LeaseHeld(self._membership.lease))
-            self._say_node()
+            self._publish_node_status()
         return self._loops[group]
 
     def _lease_held(self, lease: int) -> None:
@@ -286,16 +294,16 @@ class Agent:
             return
         closed = [host.node for host in spec.placement if host.node in self._context.world.cordons]
         if closed and not loop.begun:
-            loop.hold(f"waits: node/{closed[0]} is cordoned")
+            loop.hold(f"waiting: node/{closed[0]} is cordoned")
             return
         if spec.pool not in self._context.world.pools:
-            loop.hold(f"waits for pool {spec.pool}, which does not exist")
+            loop.hold(f"waiting for pool {spec.pool}, which does not exist")
             return
         if why := unsupported(spec):
             loop.hold(why)
             return
         if not loop.begun and (why := hosts.not_ready(self._context, spec)):
-            loop.hold(why)  # the host's lease lets it go
+            loop.hold(why)  # released when that host registers
             return
         loop.held = ""
         loop.post(ev.SpecApplied(digest(spec)))
@@ -304,13 +312,14 @@ class Agent:
         if self._gpus is not None:
             self._gpus.policy_changed()
 
-    def _say_node(self) -> None:
+    def _publish_node_status(self) -> None:
         status = NodeStatus(
             node=self._settings.node,
             labels=self._settings.labels,
             cpus=os.cpu_count() or 0,
             memory_bytes=psutil.virtual_memory().total,
             groups=sorted(self._context.world.specs),
+            conditions=setup.conditions(self._settings.gpu, self._gpus),
         )
         if self._gpus is not None:
             gpus, findings = self._gpus.records()
@@ -320,21 +329,21 @@ class Agent:
         self._context.status.set(key, encode(stamped), compare=encode(status))
 
     async def _leave(self) -> None:
-        """Leave the groups running under the lease, for the next life; or stop them and give the lease back."""
+        """Shut down: leave the groups and the lease for the next daemon, or stop them and revoke it."""
         self.stop.set()
         await self._intake.orphans.close()
-        await self._intake.intents.close()  # what is open is taken up by the next life
+        await self._intake.intents.close()  # the next daemon resumes open intents
         left = [loop.name for loop in self._loops.values() if loop.processes_left]
         left += [part.name for part in self._members.loops.values() if part.processes_left]
         if self._settings.stop_groups:
             await self._stop_groups()
         elif left:
-            self._log.info("groups run on without us", groups=left, lease_s=self._settings.limits.lease_ttl)
+            self._log.info("leaving groups running", groups=left, lease_s=self._settings.limits.lease_ttl)
         await asyncio.gather(self._context.events.flush(1.0), self._context.status.flush(1.0))
         await self._membership.stop(revoke=self._settings.stop_groups)
 
     async def _stop_groups(self) -> None:
-        """Deadlines everywhere; a second signal cuts them."""
+        """Stop all groups within a deadline. A second signal kills them immediately."""
         for loop in self._loops.values():
             loop.post(ev.SpecDeleted(Cause.DAEMON_STOPPED))
         hurrying = asyncio.get_running_loop().create_task(self._hurry())

@@ -1,19 +1,19 @@
-"""`infctl-noded check-config [FILE]`: all that is wrong with a node's settings, or every value in use."""
+"""`infctl-noded check-config [FILE]`: reports every problem in the settings, or prints the effective values."""
 
 from __future__ import annotations
 
 import argparse
 
-from infctl.config.node import NodeConfig
+from infctl.config.daemons.node import NodeConfig
 from infctl.domain.ids import check_name
 from infctl_daemon.engine.tls import try_engine_files
-from infctl_daemon.node.api_options import read_api
+from infctl_daemon.node.api.options import read_api
 from infctl_daemon.node.options import chosen_address
 from infctl_daemon.runtime.etcd_options import find_etcd
-from infctl_daemon.runtime.settings import Checked, check_settings
+from infctl_daemon.runtime.settings import CheckedSettings, check_settings
 
 DEFAULT_FILE = "/etc/infctl/node.yaml"
-# key in the file: attribute of the arguments that wins over it
+# configuration key: the argument that overrides it
 FLAGS = {
     "cluster": "cluster",
     "node": "node",
@@ -26,8 +26,8 @@ FLAGS = {
 }
 
 
-def check(arguments: argparse.Namespace, file: str) -> Checked[NodeConfig]:
-    """The settings that a daemon started with these arguments would have."""
+def check(arguments: argparse.Namespace, file: str) -> CheckedSettings[NodeConfig]:
+    """Return the settings that a daemon started with these arguments would use."""
     return check_settings(
         NodeConfig,
         file,

@@ -1,7 +1,4 @@
-"""What the groups of one daemon share: the store and its writers, folders, ports, the lease and what was watched.
-
-Data and small questions only; every decision is elsewhere.
-"""
+"""State shared by all groups of a daemon: the store and its writers, directories, ports and the cluster snapshot."""
 
 from __future__ import annotations
 
@@ -16,18 +13,18 @@ import aiohttp
 from infctl.domain.model import Limits
 from infctl.ports.store import Store
 from infctl.store.keys import Keys
-from infctl_daemon.engine.kept import KeptGets
+from infctl_daemon.engine.http_pool import HttpPool
 from infctl_daemon.engine.tls import EngineTls
-from infctl_daemon.node.claims import Claims
-from infctl_daemon.node.events import EventWriter
-from infctl_daemon.node.gpu_port import Gpus, NoGpus
-from infctl_daemon.node.rank_keys import RankKeys
-from infctl_daemon.node.status import StatusWriter
-from infctl_daemon.node.tally import Tally
-from infctl_daemon.node.turns import Turns
-from infctl_daemon.node.world import World
-from infctl_daemon.proc.choose import Chosen
-from infctl_daemon.proc.ports import Reserved
+from infctl_daemon.node.cluster.events import EventWriter
+from infctl_daemon.node.cluster.rank_keys import RankKeys
+from infctl_daemon.node.cluster.snapshot import ClusterSnapshot
+from infctl_daemon.node.cluster.status import StatusWriter
+from infctl_daemon.node.cluster.transactions import GroupTransactions
+from infctl_daemon.node.counters import NodeCounters
+from infctl_daemon.node.gpu_port import GpuPort, NoGpus
+from infctl_daemon.node.launch_lock import LaunchLock
+from infctl_daemon.proc.drivers import DriverChoice
+from infctl_daemon.proc.ports import PortReservations
 from infctl_daemon.proc.session import SessionDriver
 from infctl_daemon.proc.state_file import StateFile
 from infctl_daemon.runtime.log import Logger
@@ -35,8 +32,8 @@ from infctl_daemon.runtime.recorder import Recorder
 
 
 @dataclass(frozen=True, slots=True)
-class GpuDoubt:
-    """What is held against a GPU of our part of a launch; `ends`: the launch is to end when its streams have."""
+class GpuSuspicion:
+    """A suspicion about a GPU of this node's member. `ends`: stop the launch once its streams finish."""
 
     why: str = ""
     ends: bool = False
@@ -52,53 +49,54 @@ class HubSettings:
 
 
 @dataclass(slots=True)
-class Context:
-    """Made once by the agent."""
+class NodeContext:
+    """Created once by the agent."""
 
     node: str
-    address: str  # our engines listen there
+    address: str  # where engines listen
     store: Store
     keys: Keys
     limits: Limits
-    claims: Claims
+    claims: GroupTransactions
     events: EventWriter
     status: StatusWriter
     rank_keys: RankKeys
     state: StateFile
     state_dir: Path
     run_dir: Path
-    http: aiohttp.ClientSession  # a new connection for each question
-    kept: KeptGets
-    engine_tls: EngineTls | None  # with which engines are started from now on
+    http: aiohttp.ClientSession  # opens a new connection for each request
+    kept: HttpPool
+    engine_tls: EngineTls | None  # for new launches
     recorder: Recorder
     log: Logger
     lease: Callable[[], int]
-    world: World = field(default_factory=World)
-    containers: Chosen = field(default_factory=lambda: Chosen(SessionDriver(), {}))
+    world: ClusterSnapshot = field(default_factory=ClusterSnapshot)
+    containers: DriverChoice = field(default_factory=lambda: DriverChoice(SessionDriver(), {}))
     ports: dict[str, int] = field(default_factory=dict)
-    reserved: Reserved = field(default_factory=Reserved)
-    turns: Turns = field(default_factory=Turns)
-    tally: Tally = field(default_factory=Tally)
+    reserved: PortReservations = field(default_factory=PortReservations)
+    turns: LaunchLock = field(default_factory=LaunchLock)
+    tally: NodeCounters = field(default_factory=NodeCounters)
     stalled: dict[str, bool] = field(default_factory=dict)
-    gpu_doubts: dict[str, GpuDoubt] = field(default_factory=dict)  # by launch
-    gpus: Gpus = field(default_factory=NoGpus)
+    gpu_doubts: dict[str, GpuSuspicion] = field(default_factory=dict)  # by launch
+    kv_events_failed: set[str] = field(default_factory=set)  # groups whose engines must go without KV events
+    gpus: GpuPort = field(default_factory=NoGpus)
     hub: HubSettings = HubSettings()
-    advertise: str = ""  # gateways reach our engines there; "": where they listen
-    read_api: str = ""  # the URL that gateways reach our read-only API by; "" while it does not listen
+    advertise: str = ""  # the engines' address for gateways; "" means `address`
+    read_api: str = ""  # the read API's URL for gateways; "" until it listens
     _writes: set[asyncio.Task[None]] = field(default_factory=set)
 
     def record_soon(self, work: Coroutine[Any, Any, None]) -> None:
-        """Write something down beside what goes on."""
+        """Run a write in the background."""
         task = asyncio.get_running_loop().create_task(work)
         self._writes.add(task)
         task.add_done_callback(self._writes.discard)
 
     def log_of(self, group: str, launch: str = "", generation: int = 0) -> Logger:
-        """Lines about one group: of which pool, launch and generation, as far as that is known."""
+        """Return a logger bound to the group and, where known, its pool, launch and generation."""
         spec = self.world.specs.get(group)
         words = {"pool": spec[0].pool if spec else "", "group": group, "launch": launch, "generation": generation}
         return self.log.bind(**{word: value for word, value in words.items() if value})
 
     def hold(self) -> bool:
-        """At least half of four or more groups look bad at once: it is the probe or the machine, not they (R6)."""
+        """Check whether at least half of four or more groups look bad, which points to the probe or the host (R6)."""
         return len(self.stalled) >= 4 and 2 * sum(self.stalled.values()) >= len(self.stalled)

@@ -1,4 +1,4 @@
-"""What the rest of the daemon asks of its GPUs; a host where none are watched answers with nothing."""
+"""The interface through which the rest of the daemon uses GPU monitoring, and a no-op implementation."""
 
 from __future__ import annotations
 
@@ -7,24 +7,24 @@ from typing import Protocol
 from infctl.store.records import GroupSpec
 
 
-class Gpus(Protocol):
+class GpuPort(Protocol):
     async def refuse(self, spec: GroupSpec) -> str:
-        """Why the group cannot be started on this host's GPUs now; "" when it can."""
+        """Return why the group cannot start on this host's GPUs now, or ""."""
 
     def xid_of(self, pid: int) -> int | None:
-        """The Xid for which this process ends, if one named it a moment ago."""
+        """Return the Xid that recently named this process, if any."""
 
     def clear(self, pci: str, finding: str, actor: str, reason: str) -> str:
-        """An operator closes findings of a GPU. Returns why not; "" when it is done."""
+        """Close a GPU's findings for an operator. Return an error message, or ""."""
 
     def strike(self, pci: str, actor: str) -> str:
-        """A drill: a GPU falls off the bus, as far as we hear. Returns why not; "" when it is told."""
+        """Simulate a GPU falling off the bus, for a drill. Return an error message, or ""."""
 
     def mend(self, pci: str) -> None:
-        """What a drill did to the GPU is over."""
+        """Revert a drill's GPU fault."""
 
-    def doubted_elsewhere(self, group: str, launch: str) -> None:
-        """What another host of the launch says of its GPUs may have changed."""
+    def remote_suspicion_changed(self, group: str, launch: str) -> None:
+        """Handle a change in another host's GPU suspicions about the launch."""
 
 
 class NoGpus:
@@ -35,13 +35,13 @@ class NoGpus:
         return None
 
     def clear(self, pci: str, finding: str, actor: str, reason: str) -> str:
-        return "no GPUs are watched on this node"
+        return "GPU monitoring is off on this node"
 
     def strike(self, pci: str, actor: str) -> str:
-        return "no GPUs are watched on this node"
+        return "GPU monitoring is off on this node"
 
     def mend(self, pci: str) -> None:
         return None
 
-    def doubted_elsewhere(self, group: str, launch: str) -> None:
+    def remote_suspicion_changed(self, group: str, launch: str) -> None:
         return None

@@ -1,7 +1,7 @@
-"""`infctl-noded install`: the systemd unit and a first configuration, with the paths of this installation.
+"""Write the systemd unit and an initial configuration for this installation.
 
-Kept true: a file that somebody changed is not overwritten unless --force says so (a unit carries the digest of what we
-wrote), and a configuration that is there is never touched. Nothing is started: what to run next is said.
+A unit carries a digest of its text and is not overwritten after a manual edit, except with --force. An existing
+configuration is never changed. Its user is created. Nothing is started; the next commands are printed.
 """
 
 from __future__ import annotations
@@ -10,27 +10,29 @@ import argparse
 import hashlib
 import json
 import os
+import subprocess
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 import infctl_daemon
-from infctl.config.daemon_file import load_config
-from infctl.config.gateway import GatewayConfig
-from infctl.config.node import NodeConfig
+from infctl.config.daemons.gateway import GatewayConfig
+from infctl.config.daemons.load import load_config
+from infctl.config.daemons.node import NodeConfig
 from infctl.domain.errors import ConfigError, Conflict, InfctlError, PermissionDenied
 from infctl.domain.ids import check_name
-from infctl_daemon.runtime.console import complain, say
+from infctl_daemon.proc.systemd_unit import too_old
+from infctl_daemon.runtime.console import print_error, print_out
 
 MARK = "# infctl-install: "
 UNITS = Path("/etc/systemd/system")
-SYSUSERS = Path("/etc/sysusers.d/infctl-gateway.conf")
+SYSUSERS = Path("/etc/sysusers.d")
 
 
 @dataclass(frozen=True, slots=True)
-class Placed:
-    """A file to be written; `ours`: it is not for editing, and carries the digest of its text."""
+class InstallFile:
+    """A file to write. `ours`: it is generated and carries a digest of its text."""
 
     path: Path
     text: str
@@ -39,38 +41,45 @@ class Placed:
 
 def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="infctl-noded install", description=__doc__.partition("\n")[0])
-    parser.add_argument("--print", action="store_true", dest="show", help="show the files, write nothing")
-    parser.add_argument("--gateway", action="store_true", help="those of the gateway instead")
+    parser.add_argument("--print", action="store_true", dest="show", help="print the files without writing them")
+    parser.add_argument("--gateway", action="store_true", help="install the gateway instead of the node daemon")
     parser.add_argument(
         "--force",
         action="store_true",
-        help="overwrite what was changed by hand, and do not check that the gateway's user gets there",
+        help="overwrite edited files, and skip the check that the gateway's user can read this installation",
     )
-    parser.add_argument("--config", type=Path, help="of the daemon (default /etc/infctl/node.yaml or gateway.yaml)")
-    parser.add_argument("--endpoints", metavar="HOST:PORT,...", help="etcd members, for a new configuration")
-    parser.add_argument("--cluster", default="default", help="for a new configuration")
-    parser.add_argument("--root", type=Path, default=Path("/"), help="write below this folder (an image)")
+    parser.add_argument(
+        "--config", type=Path, help="configuration file (default /etc/infctl/node.yaml or gateway.yaml)"
+    )
+    parser.add_argument("--endpoints", metavar="HOST:PORT,...", help="etcd endpoints for a new configuration")
+    parser.add_argument("--cluster", default="default", help="cluster name for a new configuration")
+    parser.add_argument("--root", type=Path, default=Path("/"), help="write under this directory, e.g. an image")
     args = parser.parse_args(argv)
     try:
         placed = plan(args)
         if args.show:
-            say("\n".join(f"# {one.path}\n{one.text}" for one in placed))
+            print_out("\n".join(f"# {one.path}\n{one.text}" for one in placed))
             return 0
         if os.geteuid() != 0 and args.root == Path("/"):
             raise PermissionDenied(
-                f"only root may write {UNITS}", hint="sudo, or --print to see the files, or --root FOLDER"
+                f"only root may write {UNITS}", hint="use sudo, --print to see the files, or --root DIR"
             )
+        if args.root == Path("/") and (problem := too_old()):
+            raise ConfigError(problem, hint="upgrade systemd, or start the programs from a unit of your own")
         if (problem := unreachable(args.gateway)) and not args.force:
-            raise ConfigError(problem, hint="install infctl where every user may read it, /opt/infctl for example")
+            raise ConfigError(problem, hint="install infctl where every user can read it, such as /opt/infctl")
         done = [f"{write(one, args.root, force=args.force)} {one.path}" for one in placed]
     except InfctlError as error:
-        return complain(error)
-    say("\n".join([*done, "next:", *(f"  {line}" for line in next_steps(args.gateway, placed[-1].path))]))
+        return print_error(error)
+    steps = next_steps(args.gateway, placed[-1].path)
+    if args.root != Path("/") or not create_user(placed[1].path):
+        steps.insert(0, f"systemd-sysusers {placed[1].path}")
+    print_out("\n".join([*done, "next:", *(f"  {line}" for line in steps)]))
     return 0
 
 
-def plan(args: argparse.Namespace) -> list[Placed]:
-    """The files, the configuration last. Raises ConfigError when the one that is there is wrong."""
+def plan(args: argparse.Namespace) -> list[InstallFile]:
+    """Return the unit, its users and its configuration. Raises ConfigError if the existing one is invalid."""
     program = "infctl-gateway" if args.gateway else "infctl-noded"
     config = (args.config or Path("/etc/infctl") / ("gateway.yaml" if args.gateway else "node.yaml")).absolute()
     endpoints = [e.strip() for e in (args.endpoints or "127.0.0.1:2379").split(",") if e.strip()]
@@ -83,11 +92,10 @@ def plan(args: argparse.Namespace) -> list[Placed]:
         "cluster": check_name(args.cluster, "cluster"),
         "endpoints": json.dumps(endpoints),
     }
-    files = [Placed(UNITS / f"{program}.service", signed(filled(f"{program}.service", words)), True)]
-    if args.gateway:
-        files.append(Placed(SYSUSERS, signed(filled("infctl-gateway.sysusers.conf", words)), True))
+    files = [InstallFile(UNITS / f"{program}.service", signed(filled(f"{program}.service", words)), True)]
+    files.append(InstallFile(SYSUSERS / f"{program}.conf", signed(filled(f"{program}.sysusers.conf", words)), True))
     text = there.read_text() if there.exists() else filled(config_template(args.gateway), words)
-    return [*files, Placed(config, text, False)]
+    return [*files, InstallFile(config, text, False)]
 
 
 def config_template(gateway: bool) -> str:
@@ -95,7 +103,7 @@ def config_template(gateway: bool) -> str:
 
 
 def filled(name: str, words: dict[str, str]) -> str:
-    """A template with every @word@ in its place."""
+    """Return a template with its @word@ placeholders replaced."""
     text = (_templates() / name).read_text()
     for word, value in words.items():
         text = text.replace(f"@{word}@", value)
@@ -103,28 +111,28 @@ def filled(name: str, words: dict[str, str]) -> str:
 
 
 def _templates() -> Path:
-    """In the package where it was installed from a wheel, beside it in a source tree."""
+    """Find the templates: inside the package in a wheel, beside it in a source tree."""
     package = Path(infctl_daemon.__file__).parent
     found = [folder for folder in (package / "systemd", package.parent / "systemd") if folder.is_dir()]
     if not found:
-        raise ConfigError(f"the unit templates are missing from {package}", hint="install infctl again")
+        raise ConfigError(f"the unit templates are missing from {package}", hint="reinstall infctl")
     return found[0]
 
 
 def command(program: str, module: str) -> str:
-    """How a unit starts the program: the console script beside our interpreter, or the module."""
+    """Return the unit's command: the console script beside this interpreter, or `python -m module`."""
     script = Path(sys.executable).with_name(program)
     return quoted(script) if script.exists() else f"{quoted(Path(sys.executable))} -m {module}"
 
 
 def quoted(path: Path) -> str:
-    """As one word of a unit file."""
+    """Quote a path for a unit file."""
     text = str(path).replace("\\", "\\\\").replace("%", "%%").replace('"', '\\"')
     return f'"{text}"' if any(c in text for c in " \t\"';") else text
 
 
 def writable(gateway: bool, config: Path | None) -> str:
-    """Folders of the configuration that is there, where they are not the ones that systemd makes for the unit."""
+    """Return the configured directories that the unit must make writable, beyond systemd's defaults."""
     if gateway:
         chosen = load_config(GatewayConfig, config) if config else GatewayConfig()
         asked = {chosen.state_dir: "/var/lib/infctl/gateway"}
@@ -140,13 +148,13 @@ def signed(text: str) -> str:
 
 
 def untouched(text: str) -> bool:
-    """Is it still what some version of us wrote?"""
+    """Check that the file still matches its digest."""
     body, mark, digest = text.rpartition(MARK)
     return bool(mark) and signed(body) == f"{body}{MARK}{digest}"
 
 
-def write(one: Placed, root: Path, *, force: bool) -> str:
-    """What was done. Raises Conflict when somebody changed the file, PermissionDenied when it cannot be written."""
+def write(one: InstallFile, root: Path, *, force: bool) -> str:
+    """Write one file and return what was done. Raises Conflict if it was edited, or PermissionDenied."""
     path = root / one.path.relative_to("/")
     try:
         old = path.read_text() if path.exists() else None
@@ -169,27 +177,32 @@ def write(one: Placed, root: Path, *, force: bool) -> str:
 
 
 def unreachable(gateway: bool) -> str:
-    """Why the gateway's user could not start this installation; empty where it can."""
+    """Return why the gateway's user could not run this installation, or ""."""
     if not gateway:
         return ""
     for place in {Path(sys.executable), Path(sys.base_prefix), Path(infctl_daemon.__file__)}:
         real = place.resolve()
         for folder in real.parents:
             if not folder.stat().st_mode & 0o001:
-                return f"the gateway runs as infctl-gateway, which may not enter {folder} (on the way to {real})"
+                return f"the gateway runs as infctl-gateway, which cannot access {folder} (needed for {real})"
             if str(folder) in ("/tmp", "/var/tmp"):
-                return f"the gateway has a /tmp of its own, so that it would not see {real}"
+                return f"the gateway has a private /tmp, so it would not see {real}"
     return ""
+
+
+def create_user(sysusers: Path) -> bool:
+    try:
+        return subprocess.run(["systemd-sysusers", sysusers], timeout=30).returncode == 0
+    except (OSError, subprocess.TimeoutExpired):
+        return False
 
 
 def next_steps(gateway: bool, config: Path) -> list[str]:
     program = "infctl-gateway" if gateway else "infctl-noded"
-    users = [f"systemd-sysusers {SYSUSERS}"] if gateway else []
-    ends = "ends running streams after 5 s" if gateway else "the engines run on"
+    ends = "ends running streams after 5 s" if gateway else "engines keep running"
     return [
         f"{program} check-config {config}",
-        *users,
         "systemctl daemon-reload",
         f"systemctl enable --now {program}",
-        f"systemctl restart {program}   # where it runs already: {ends}",
+        f"systemctl restart {program}   # if it is already running; {ends}",
     ]

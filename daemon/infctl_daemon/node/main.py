@@ -1,8 +1,7 @@
-"""`infctl-noded`: reads its settings, takes the lock on its state folder, runs the agent until it is told to stop.
+"""`infctl-noded`: reads the settings, locks the state directory and runs the agent.
 
-One daemon for a state folder: the lock is held as long as the process lives. SIGTERM or SIGINT ends the daemon and
-leaves the engines running for the next one; with --stop-groups-on-exit the first signal stops them in order, the second
-one at once. SIGHUP takes over what can change in a running daemon.
+SIGTERM or SIGINT stops the daemon and leaves the engines running for the next one. With --stop-groups-on-exit, the
+first signal stops them gracefully and a second one kills them. SIGHUP reloads the configuration.
 """
 
 from __future__ import annotations
@@ -19,43 +18,43 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from infctl.domain.errors import Conflict, InfctlError
-from infctl_daemon.node.agent import STOP_DEADLINE, Agent, Settings
+from infctl_daemon.node.agent import STOP_DEADLINE, Agent, NodeSettings
 from infctl_daemon.node.options import add_options, find_settings, read_arguments
 from infctl_daemon.runtime import log
-from infctl_daemon.runtime.console import complain
+from infctl_daemon.runtime.console import print_error
 from infctl_daemon.runtime.memory import one_arena
 from infctl_daemon.runtime.reload import Reloader, follow_sighup
 from infctl_daemon.runtime.sdnotify import Notifier, feed_watchdog
 
 if TYPE_CHECKING:  # pydantic is slow to load, and a daemon without a file does not need it
-    from infctl.config.node import NodeConfig
-    from infctl_daemon.runtime.settings import Checked
+    from infctl.config.daemons.node import NodeConfig
+    from infctl_daemon.runtime.settings import CheckedSettings
 
 SUPERVISING = "supervising"
 
 
 def lock(folder: Path) -> int:
-    """Hold the state folder for this process's life. Raises Conflict when another daemon has it."""
+    """Lock the state directory until this process exits. Raises Conflict if another daemon holds it."""
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)
     fd = os.open(folder / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         os.close(fd)
-        raise Conflict(f"another daemon runs over {folder}", reason="AlreadyRunning") from None
+        raise Conflict(f"another daemon is already using {folder}", reason="AlreadyRunning") from None
     return fd
 
 
-async def serve(chosen: Settings, args: argparse.Namespace, notify: Notifier) -> None:
+async def serve(chosen: NodeSettings, args: argparse.Namespace, notify: Notifier) -> None:
     logger = log.get("noded", node=chosen.node, cluster=chosen.cluster)
     agent = Agent(chosen, logger)
 
     def told() -> None:
         if agent.stop.is_set():
-            logger.warning("told again: stopping at once")
+            logger.warning("second signal: stopping immediately")
             agent.hurry.set()
             return
-        logger.info("told to stop", groups="stopped" if agent.stop_groups else "run on")
+        logger.info("stopping", groups="stopped" if agent.stop_groups else "run on")
         notify.stopping(STOP_DEADLINE + 10.0)
         agent.stop.set()
 
@@ -65,7 +64,7 @@ async def serve(chosen: Settings, args: argparse.Namespace, notify: Notifier) ->
     logger.info("starting", endpoints=list(chosen.etcd.endpoints), state_dir=str(chosen.state_dir))
     feed_watchdog(notify)
     reloading = follow_sighup(_reloader(agent, args, logger, notify), logger)
-    # ready means supervising; a store that is away makes a daemon wait, not fail
+    # report ready now: if the store is unreachable, the daemon waits instead of failing
     notify.ready(SUPERVISING)
     try:
         await agent.run()
@@ -77,13 +76,13 @@ async def serve(chosen: Settings, args: argparse.Namespace, notify: Notifier) ->
 def _reloader(
     agent: Agent, args: argparse.Namespace, logger: log.Logger, notify: Notifier
 ) -> Reloader[NodeConfig] | None:
-    """What SIGHUP takes over; None where there is no file to read."""
+    """Build the SIGHUP reloader, or return None if there is no configuration file."""
     if not args.config:
         return None
 
     from infctl_daemon.node.check_config import check
 
-    def read() -> Checked[NodeConfig]:
+    def read() -> CheckedSettings[NodeConfig]:
         return check(args, args.config)
 
     def adopt_stop(config: NodeConfig) -> None:
@@ -93,7 +92,7 @@ def _reloader(
         "stopGroupsOnExit": adopt_stop,
         "logLevel": lambda config: log.set_level(config.log_level),
         "limits": lambda config: agent.adopt_limits(config.limits),
-        "limits.leaseTtlSeconds": None,  # the lease keeps the length it was granted with
+        "limits.leaseTtlSeconds": None,  # a granted lease's TTL cannot change
     }
     return Reloader(read, read(), rules, logger, notify, SUPERVISING)
 
@@ -111,16 +110,16 @@ def main(argv: Sequence[str] | None = None) -> int:
             words = words[1:]
     args = read_arguments(words)
     if args.once:
-        from infctl_daemon.node.once import main as once
+        from infctl_daemon.node.dry_run import main as once
 
         return once(args)
     return _run(args)
 
 
 def _run(args: argparse.Namespace) -> int:
-    # a watchdog that ends us (SIGABRT) leaves in the log where the loop stood
+    # log the stack when systemd's watchdog sends SIGABRT
     faulthandler.enable()
-    # /proc is read in a thread; at the usual 5 ms it would hold up the loop just when a fault is being written
+    # /proc is read in a thread; the default 5 ms would delay the loop just when it writes a fault
     sys.setswitchinterval(0.0005)
     one_arena()
     log.configure(args.log_level or "info")
@@ -144,7 +143,7 @@ def _check_config(words: Sequence[str]) -> int:
 
     parser = argparse.ArgumentParser(
         prog="infctl-noded check-config",
-        description="Says everything that is wrong with the settings (exit 2), or every value and where it comes from.",
+        description="Report every problem in the settings (exit 2), or print each value and its source.",
     )
     parser.add_argument("file", nargs="?", metavar="FILE", help=f"default: --config, or {DEFAULT_FILE}")
     add_options(parser)
@@ -153,7 +152,7 @@ def _check_config(words: Sequence[str]) -> int:
     try:
         return report(check(args, args.config))
     except InfctlError as error:
-        return complain(error)
+        return print_error(error)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What a node daemon is started with: its flags, and the settings that come of flags, environment and file."""
+"""The node daemon's flags, and the settings resolved from flags, environment and file."""
 
 from __future__ import annotations
 
@@ -8,33 +8,35 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from infctl.config.daemons.node_defaults import RUN_DIR, STATE_DIR, default_node_name
 from infctl.config.host_address import LOOPBACK, host_address
-from infctl.config.node_defaults import RUN_DIR, STATE_DIR, default_node_name
-from infctl.config.store_tls import check_files
+from infctl.config.security.tls_files import check_files
 from infctl.domain.errors import ConfigError
 from infctl.domain.ids import check_name
-from infctl_daemon.node.agent import Settings
-from infctl_daemon.node.api_options import read_api
+from infctl_daemon.node.agent import NodeSettings
+from infctl_daemon.node.api.options import read_api
 from infctl_daemon.node.context import HubSettings
-from infctl_daemon.node.gpu_parts import GpuSettings
+from infctl_daemon.node.gpu.setup import GpuSettings
+from infctl_daemon.node.groups.cleanup import Cleanup
+from infctl_daemon.proc.engine_user import EngineUser
 from infctl_daemon.runtime.etcd_options import add_etcd_options, find_etcd
 
 if TYPE_CHECKING:
-    from infctl.config.node import NodeConfig
+    from infctl.config.daemons.node import NodeConfig
 
 COMMANDS = """\
 commands:
-  run                   supervise (also without this word)
-  check-config [FILE]   say what is wrong with the settings, or every value and where it comes from
-  install               write the systemd unit and a first configuration (--print: only show them)
+  run                   supervise the groups (default)
+  check-config [FILE]   report problems in the settings, or print each value and its source
+  install               write the systemd unit and an initial configuration (--print: only show them)
 """
 
 
 def read_arguments(argv: Sequence[str]) -> argparse.Namespace:
-    """Of `run`."""
+    """Parse the arguments of `run`."""
     parser = argparse.ArgumentParser(
         prog="infctl-noded",
-        description="Supervises the worker groups of this host.",
+        description="Supervise the worker groups on this host.",
         epilog=COMMANDS,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
@@ -42,51 +44,49 @@ def read_arguments(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument(
         "--once",
         action="store_true",
-        help="look once, say what would be done, do nothing; exit 0: nothing to do, 1: something is",
+        help="dry run: print what would be done and exit (0: nothing to do, 1: actions pending)",
     )
     return parser.parse_args(argv)
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--config", metavar="node.yaml", help="settings; an argument below wins over the file")
+    parser.add_argument("--config", metavar="node.yaml", help="configuration file; flags override it")
     add_etcd_options(parser)
     parser.add_argument("--cluster")
     parser.add_argument("--node", help="this host's name in the cluster")
+    parser.add_argument("--address", metavar="IP", help="address that engines listen on (default 127.0.0.1)")
     parser.add_argument(
-        "--address", metavar="IP", help="engines listen here, other hosts reach them (default 127.0.0.1)"
+        "--advertise", metavar="IP", default="", help="engine address for gateways, if it differs from --address"
     )
-    parser.add_argument(
-        "--advertise", metavar="IP", default="", help="gateways reach our engines there, not at --address: over a relay"
-    )
-    parser.add_argument("--state-dir", type=Path, help="kept over restarts: generations, logs of engines")
-    parser.add_argument("--run-dir", type=Path, help="not kept over a reboot: key files")
+    parser.add_argument("--state-dir", type=Path, help="directory for persistent state: generations, engine logs")
+    parser.add_argument("--run-dir", type=Path, help="directory for key files, cleared on reboot")
     parser.add_argument(
         "--stop-groups-on-exit",
         action="store_const",
         const=True,
-        help="end the engines when the daemon ends; else they run on, and the next daemon takes them over",
+        help="stop the engines when the daemon exits; by default the next daemon adopts them",
     )
     parser.add_argument(
         "--simulated-gpus",
         type=int,
         default=0,
         metavar="N",
-        help="watch N GPUs that are not there: for trials and drills",
+        help="monitor N simulated GPUs, for trials and drills",
     )
     parser.add_argument("--log-level", choices=["debug", "info", "warning", "error"], help="default: info")
-    parser.add_argument("--read-api", metavar="HOST:PORT", help="the read-only API (default 127.0.0.1:8070)")
+    parser.add_argument("--read-api", metavar="HOST:PORT", help="address of the read-only API (default 127.0.0.1:8070)")
 
 
-def find_settings(args: argparse.Namespace) -> Settings:
-    """Arguments over the environment over the file over defaults. Raises ConfigError or UsageError."""
+def find_settings(args: argparse.Namespace) -> NodeSettings:
+    """Resolve flags, then environment, then file, then defaults. Raises ConfigError or UsageError."""
     config: NodeConfig | None = None
     if args.config:
         # pydantic takes a fifth of a second to load, and a start by flags alone does not need it
-        from infctl.config.daemon_file import load_config
-        from infctl.config.node import NodeConfig
+        from infctl.config.daemons.load import load_config
+        from infctl.config.daemons.node import NodeConfig
 
         config = load_config(NodeConfig, args.config)
-    found = Settings(
+    found = NodeSettings(
         etcd=find_etcd(args, config),
         cluster=check_name(args.cluster or (config.cluster if config else "default"), "cluster"),
         node=check_name(args.node or (config.node if config else default_node_name()), "node"),
@@ -106,6 +106,8 @@ def find_settings(args: argparse.Namespace) -> Settings:
         labels=config.labels,
         hub=HubSettings(config.hub.cache_dir, Path(config.hub.token_file) if config.hub.token_file else None),
         engine_tls=check_files(config.engine_tls.files(), "engineTls", "TLS of engines"),
+        engine_user=EngineUser.named(config.engine_user),
+        cleanup=Cleanup(config.cleanup.after_seconds, config.cleanup.logs),
         limits=config.limits,
         container=None if config.container == "auto" else config.container,
         gpu=replace(GpuSettings.of(config.gpu), simulated=args.simulated_gpus),

@@ -1,0 +1,1 @@
+"""Starts, watches and kills engine processes on Linux."""

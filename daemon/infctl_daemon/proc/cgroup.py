@@ -1,7 +1,7 @@
-"""A container that is a cgroup of our own (version 2): the kernel lists its members and kills all of them at once.
+"""A container backed by a dedicated cgroup v2, whose members the kernel can list and kill atomically.
 
-Kept true: the main process is in the cgroup before it becomes the engine, so everything it starts is too; a launch
-has a cgroup of its own, and its name says which daemon's it is. Nothing else is made, so nothing else is left.
+The main process enters the cgroup before it executes the engine, so all descendants are inside. Each launch has one
+cgroup, whose name identifies the daemon.
 """
 
 from __future__ import annotations
@@ -16,22 +16,22 @@ from typing import Final, Literal
 
 from infctl.domain.errors import StartFailed
 from infctl_daemon.proc import cgroupfs, spawn
-from infctl_daemon.proc.container import UNKNOWN, Container, Limits, Order, Status
-from infctl_daemon.proc.entry import Entry
-from infctl_daemon.proc.procfs import Ident
+from infctl_daemon.proc.container import UNKNOWN, Container, ExitStatus, ResourceLimits, SpawnRequest
+from infctl_daemon.proc.exec_request import ExecRequest
+from infctl_daemon.proc.procfs import ProcessId
 from infctl_daemon.proc.session import main_of
 
 PREFIX: Final = "cgroup:"
-# the interpreter that enters needs no more; the engine's own environment is in the order
+# enough for `enter.py`; the engine's environment is in the request file
 BARE = {"PATH": "/usr/bin:/bin", "LC_ALL": "C.UTF-8"}
 
 
-class Cgroup:
+class CgroupContainer:
     """`child` is None when an earlier daemon started it."""
 
     kind: Literal["cgroup"] = "cgroup"
 
-    def __init__(self, path: Path, main: Ident, child: subprocess.Popen[bytes] | None) -> None:
+    def __init__(self, path: Path, main: ProcessId, child: subprocess.Popen[bytes] | None) -> None:
         self._path = path
         self._main = main
         self._child = child
@@ -41,7 +41,7 @@ class Cgroup:
         return f"{PREFIX}{self._path}"
 
     @property
-    def main(self) -> Ident:
+    def main(self) -> ProcessId:
         return self._main
 
     def pids(self) -> frozenset[int] | None:
@@ -53,25 +53,25 @@ class Cgroup:
     def oom_kills(self) -> int:
         return cgroupfs.oom_kills(self._path)
 
-    def status_now(self) -> Status:
-        return Status.of(self._child.poll()) if self._child else UNKNOWN
+    def status_now(self) -> ExitStatus:
+        return ExitStatus.of(self._child.poll()) if self._child else UNKNOWN
 
-    async def status(self) -> Status:
+    async def status(self) -> ExitStatus:
         return self.status_now()
 
     async def remove(self) -> bool:
         for _ in range(20):
-            self.status_now()  # collects the child
+            self.status_now()  # reaps the child
             if cgroupfs.remove(self._path):
                 return True
             if cgroupfs.pids(self._path):
                 return False
-            await asyncio.sleep(0.05)  # the kernel takes members out a moment after they are gone
+            await asyncio.sleep(0.05)  # the kernel removes members shortly after they exit
         return False
 
 
 class CgroupDriver:
-    """Makes `<parent>/infctl-<launch>.<mark>`; `mark` keeps daemons apart. Orders pass through `folder`."""
+    """Creates `<parent>/infctl-<launch>.<mark>`; `mark` identifies the daemon. Request files go into `folder`."""
 
     kind: Literal["cgroup"] = "cgroup"
 
@@ -83,14 +83,14 @@ class CgroupDriver:
     def _path(self, launch: str) -> Path:
         return self._parent / f"infctl-{launch}.{self._mark}"
 
-    def refuses(self, limits: Limits) -> str:
+    def refuses(self, limits: ResourceLimits) -> str:
         missing = limits.controllers - cgroupfs.delegate(self._parent, limits.controllers)
         return f"no cgroup controller for {', '.join(sorted(missing))} in {self._parent}" if missing else ""
 
     def name_of(self, launch: str) -> str:
         return f"{PREFIX}{self._path(launch)}"
 
-    async def start(self, order: Order) -> Container:
+    async def start(self, order: SpawnRequest) -> Container:
         if why := self.refuses(order.limits):
             raise StartFailed(why, reason="LimitsUnavailable")
         group = self._path(order.launch)
@@ -98,34 +98,34 @@ class CgroupDriver:
         child = None
         try:
             _write_limits(group, order.limits)
-            with Entry(self._folder, order, str(group / "cgroup.procs")) as entry:
+            with ExecRequest(self._folder, order, str(group / "cgroup.procs")) as entry:
                 child = spawn.start(entry.argv, BARE, order.log)
                 main = main_of(child)
                 await entry.executed()
         except BaseException:
             if child is not None:
                 with contextlib.suppress(ProcessLookupError):
-                    os.kill(child.pid, signal.SIGKILL)  # not collected yet, so the pid is still its own
+                    os.kill(child.pid, signal.SIGKILL)  # not reaped yet, so the pid cannot have been reused
                 await asyncio.shield(asyncio.to_thread(child.wait, 5.0))
             cgroupfs.remove(group)
             raise
-        return Cgroup(group, main, child)
+        return CgroupContainer(group, main, child)
 
-    async def find(self, name: str, main: Ident) -> Container | None:
+    async def find(self, name: str, main: ProcessId) -> Container | None:
         path = Path(name.removeprefix(PREFIX))
         if not name.startswith(PREFIX) or not (path / "cgroup.procs").exists():
             return None
-        return Cgroup(path, main, None)
+        return CgroupContainer(path, main, None)
 
     async def names(self) -> list[str]:
         return sorted(f"{PREFIX}{path}" for path in self._parent.glob(f"infctl-*.{self._mark}"))
 
 
-def _write_limits(group: Path, limits: Limits) -> None:
+def _write_limits(group: Path, limits: ResourceLimits) -> None:
     values = {"memory.max": limits.memory_bytes, "cpu.weight": limits.cpu_weight, "pids.max": limits.processes}
     for name, value in values.items():
         if value:
             (group / name).write_text(str(value))
     if limits.memory_bytes:
-        # an engine that lost one rank is of no use: the kernel ends it whole
+        # an engine that lost one rank is useless, so let the kernel kill all of it
         (group / "memory.oom.group").write_text("1")

@@ -1,7 +1,6 @@
-"""Reads and writes the files of one cgroup. What vanishes or is not there is empty, never an error.
+"""Reads and writes cgroup files. A missing file reads as empty.
 
-A version 2 hierarchy has `cgroup.kill` (Linux 5.14) and `memory.events`; in a version 1 hierarchy only the list of
-processes is used.
+Version 2 provides `cgroup.kill` (Linux 5.14) and `memory.events`; of version 1, only the process list is used.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from pathlib import Path
 
 @dataclass(frozen=True, slots=True)
 class Mount:
-    """A cgroup hierarchy that is mounted here. `unified` is version 2."""
+    """A mounted cgroup hierarchy. `unified` means version 2."""
 
     path: Path
     unified: bool
@@ -23,7 +22,7 @@ class Mount:
 
 
 def mounts(table: Path = Path("/proc/self/mountinfo")) -> list[Mount]:
-    """Version 2 first, then systemd's own version 1 hierarchy; only such as show their hierarchy's root."""
+    """List hierarchies mounted at their root: version 2 first, then systemd's version 1 hierarchy."""
     try:
         lines = table.read_text(errors="replace").splitlines()
     except OSError:
@@ -42,12 +41,12 @@ def mounts(table: Path = Path("/proc/self/mountinfo")) -> list[Mount]:
 
 
 def own_path(text: str) -> str:
-    """Where in the version 2 hierarchy a process is, from its /proc/<pid>/cgroup; "" without such a hierarchy."""
+    """Return the version 2 path from the text of /proc/<pid>/cgroup, or ""."""
     return next((line[3:] for line in text.splitlines() if line.startswith("0::")), "")
 
 
 def pids(group: Path) -> frozenset[int]:
-    """Every process in it; one of a foreign pid namespace shows as 0 and is not ours to name."""
+    """Return the cgroup's processes, without those of other pid namespaces, which show as 0."""
     try:
         with open(f"{group}/cgroup.procs", "rb", buffering=0) as members:
             return frozenset(map(int, members.read().split())) - {0}
@@ -56,7 +55,7 @@ def pids(group: Path) -> frozenset[int]:
 
 
 def kill(group: Path) -> bool:
-    """SIGKILL to everything in it and below, those being forked too; False where the kernel cannot do that."""
+    """SIGKILL the cgroup and its descendants atomically. Return False if the kernel cannot."""
     try:
         (group / "cgroup.kill").write_text("1")
     except OSError:
@@ -65,7 +64,7 @@ def kill(group: Path) -> bool:
 
 
 def oom_kills(group: Path) -> int:
-    """How many of its processes were killed for memory."""
+    """Return the cgroup's OOM kill count."""
     try:
         events = dict(line.split() for line in (group / "memory.events").read_text().splitlines())
         return int(events.get("oom_kill", 0))
@@ -74,7 +73,7 @@ def oom_kills(group: Path) -> int:
 
 
 def controllers(group: Path) -> frozenset[str]:
-    """What may be limited in it."""
+    """Return the cgroup's available controllers."""
     try:
         return frozenset((group / "cgroup.controllers").read_text().split())
     except OSError:
@@ -82,7 +81,7 @@ def controllers(group: Path) -> frozenset[str]:
 
 
 def delegate(group: Path, wanted: frozenset[str]) -> frozenset[str]:
-    """Let the children of `group` be limited by `wanted`; returns what they can be limited by now."""
+    """Enable the `wanted` controllers for child cgroups, and return those now enabled."""
     for name in sorted(wanted & controllers(group)):
         with contextlib.suppress(OSError):
             (group / "cgroup.subtree_control").write_text(f"+{name}")
@@ -93,7 +92,7 @@ def delegate(group: Path, wanted: frozenset[str]) -> frozenset[str]:
 
 
 def remove(group: Path) -> bool:
-    """Remove an empty cgroup; True when it is not there any more."""
+    """Remove an empty cgroup. Return True if it no longer exists."""
     try:
         os.rmdir(group)
     except OSError as error:

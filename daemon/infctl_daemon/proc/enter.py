@@ -1,23 +1,24 @@
-"""Becomes the engine: reads an order file, removes it, enters a cgroup if told to, and executes what it says.
+"""Reads and deletes a request file, optionally enters a cgroup and changes user, and executes the engine.
 
-Run as a script of its own with nothing imported from us: `python -I -S enter.py FILE`. So arguments and environment
-reach the engine byte for byte (no shell, no unit-file quoting), never show up in a unit's public properties, and no
-process of a launch ever runs outside its cgroup. Pid and start time stay the same through the exec.
+Runs standalone, as `python -I -S enter.py FILE`. Arguments and environment thus reach the engine unquoted and never
+appear in a unit's public properties, and no process of the launch runs outside its cgroup. The exec preserves the pid
+and start time.
 
-The file: fields that end with NUL: the gate, the cgroup.procs to enter or nothing, the working directory, the number
-of arguments, the arguments, then NAME=value for each variable. The gate is a FIFO that whoever ordered us reads: its
-end closes with the exec, after the reason if that failed. Nobody reading means that they are gone: then we go too.
+The file holds NUL-terminated fields: the gate, the log, the cgroup.procs path (or nothing), the uid and gids (or
+nothing), the working directory, the argument count, the arguments, then NAME=value pairs. The gate is a FIFO that the
+daemon reads: it closes on exec, or carries the error. If it has no reader, the daemon is gone and this script exits.
 """
 
 import os
 import sys
+import warnings  # noqa: F401  # `execvpe` needs it, and the engine's user may be unable to read our Python
 
 
-def encode(gate: str, procs: str, cwd: str, argv: list[str], env: dict[str, str]) -> bytes:
-    """An order. Raises ValueError for a NUL inside a field, which no process could be given either."""
-    fields = [gate, procs, cwd, str(len(argv)), *argv, *(f"{name}={value}" for name, value in env.items())]
+def encode(gate: str, log: str, procs: str, ids: str, cwd: str, argv: list[str], env: dict[str, str]) -> bytes:
+    """Encode a request. Raises ValueError if a field contains a NUL."""
+    fields = [gate, log, procs, ids, cwd, str(len(argv)), *argv, *(f"{name}={value}" for name, value in env.items())]
     if any("\0" in one for one in fields):
-        raise ValueError("an argument or a variable holds a NUL")
+        raise ValueError("an argument or variable contains a NUL")
     return b"".join(os.fsencode(one) + b"\0" for one in fields)
 
 
@@ -26,14 +27,22 @@ def main(path: str) -> None:
         fields = order.read().split(b"\0")[:-1]
     os.unlink(path)
     gate = os.open(fields[0], os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
-    procs, cwd, count = fields[1], fields[2], int(fields[3])
-    argv = fields[4 : 4 + count]
+    log, procs, ids, cwd, count, *rest = fields[1:]
+    argv, env = rest[: int(count)], dict(one.split(b"=", 1) for one in rest[int(count) :])
     try:
+        out = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)  # systemd 239 cannot append to a file
+        os.dup2(out, 1)
+        os.dup2(out, 2)
         if procs:
             with open(procs, "wb", buffering=0) as entry:
                 entry.write(b"0")
+        if ids:
+            uid, gid, *groups = map(int, ids.split())
+            os.setgroups(groups)
+            os.setgid(gid)
+            os.setuid(uid)
         os.chdir(cwd)
-        os.execvpe(argv[0], argv, dict(one.split(b"=", 1) for one in fields[4 + count :]))
+        os.execvpe(argv[0], argv, env)
     except OSError as error:
         os.write(gate, str(error).encode())
         raise

@@ -1,8 +1,7 @@
-"""Ends a launch: SIGKILL to every process of it once, also to those born meanwhile, then its leftovers in /dev/shm.
+"""Kills a launch's processes, including any forked meanwhile, and removes its files from /dev/shm.
 
-Only processes in the launch's container, named by pid and start time, or descended from such are ever signalled.
-Nothing is called gone before /proc says so: a process that cannot die (state D) is reported with the place in the
-kernel where it waits, and keeps its launch "ending", and with it the GPU.
+Only processes in the container, recorded by pid and start time, or descended from those are signalled, each once. A
+process that cannot die (state D) is reported with its kernel stack, and keeps its launch ending and its GPU taken.
 """
 
 from __future__ import annotations
@@ -18,18 +17,18 @@ from pathlib import Path
 from infctl.adapters.pidfd import pidfd_open, pidfd_send_signal
 from infctl_daemon.proc import procfs, stuck
 from infctl_daemon.proc.container import Container
-from infctl_daemon.proc.pidfd import Tree
-from infctl_daemon.proc.procfs import Ident
+from infctl_daemon.proc.procfs import ProcessId
+from infctl_daemon.proc.tree import ProcessTree
 
 SHM = Path("/dev/shm")
-STUCK_AFTER = 5.0  # freeing the memory of an engine takes seconds; what lives longer after SIGKILL hangs
-# "sem.mp-": what its processes share by Python's own means, and would remove if one of them lived to see the end
+STUCK_AFTER = 5.0  # freeing an engine's memory takes seconds; any longer after SIGKILL is a hang
+# "sem.mp-" are multiprocessing semaphores, which only a clean exit removes
 _MAPPED = ("sglang_loads", "sgl_shm_", "sem.mp-")
 _WITH_PID = re.compile(r"(?:sgl_shm_.*?|multi_tokenizer_args|sglang_loads(?:_.*?)?)_(\d+)(?:_.*)?")
 
 
-async def kill_tree(tree: Tree, deadline: float) -> bool:
-    """Kill everything, look for what was born meanwhile, until nothing lives; False after `deadline` seconds."""
+async def kill_tree(tree: ProcessTree, deadline: float) -> bool:
+    """Kill and rescan until no process is alive. Return False after `deadline` seconds."""
     tree.kill()
     loop = asyncio.get_running_loop()
     until = loop.time() + deadline
@@ -38,13 +37,13 @@ async def kill_tree(tree: Tree, deadline: float) -> bool:
         await tree.scan()
         if not tree.living:
             return True
-        tree.kill()  # only what got none yet
+        tree.kill()  # only those not yet signalled
         if loop.time() >= until:
             return False
 
 
-async def kill_until_gone(tree: Tree, on_stuck: Callable[[str], None], every: float = STUCK_AFTER) -> None:
-    """`kill_tree` without end: `on_stuck` gets the evidence about what does not die, again when it changes."""
+async def kill_until_gone(tree: ProcessTree, on_stuck: Callable[[str], None], every: float = STUCK_AFTER) -> None:
+    """Kill until no process is alive. Call `on_stuck` whenever the evidence about survivors changes."""
     said = ""
     while not await kill_tree(tree, every):
         left = [stuck.examine(w.ident, w.title) for w in tree.living]
@@ -55,12 +54,12 @@ async def kill_until_gone(tree: Tree, on_stuck: Callable[[str], None], every: fl
 
 
 def kill_recorded(
-    main: Ident, recorded: frozenset[Ident], killed: frozenset[Ident] = frozenset(), container: Container | None = None
-) -> list[Ident]:
-    """SIGKILL what an earlier daemon recorded, its container and what descends; returns what was alive.
-
-    Those among `killed` were sent one before and get no other.
-    """
+    main: ProcessId,
+    recorded: frozenset[ProcessId],
+    killed: frozenset[ProcessId] = frozenset(),
+    container: Container | None = None,
+) -> list[ProcessId]:
+    """SIGKILL a recorded launch, its container and descendants, except those in `killed`. Return what was alive."""
     own = os.getpid()
     listed = container.pids() if container else None
     swept = container is not None and not killed and bool(listed) and container.kill()
@@ -75,7 +74,7 @@ def kill_recorded(
         with contextlib.suppress(ProcessLookupError, PermissionError):
             fd = pidfd_open(ident.pid)
             try:
-                # checked after opening: from here on the descriptor cannot mean another process
+                # check after opening, when the pidfd can no longer refer to another process
                 if procfs.is_alive(ident):
                     pidfd_send_signal(fd, signal.SIGKILL)
             finally:
@@ -83,21 +82,21 @@ def kill_recorded(
     return living
 
 
-def _idents(pids: Iterable[int]) -> frozenset[Ident]:
+def _idents(pids: Iterable[int]) -> frozenset[ProcessId]:
     return frozenset(s.ident for s in map(procfs.stat, pids) if s is not None)
 
 
 async def end_recorded(
-    main: Ident,
-    recorded: frozenset[Ident],
+    main: ProcessId,
+    recorded: frozenset[ProcessId],
     container: Container | None,
     on_stuck: Callable[[str], None],
     every: float = STUCK_AFTER,
 ) -> frozenset[int]:
-    """End what an earlier daemon left, until nothing of it lives; returns every pid that was of it."""
+    """Kill a previous run's launch until no process is alive, and return all of its pids."""
     loop = asyncio.get_running_loop()
     began, said = loop.time(), ""
-    known, killed = recorded, frozenset[Ident]()
+    known, killed = recorded, frozenset[ProcessId]()
     while left := await asyncio.to_thread(kill_recorded, main, known, killed, container):
         killed |= frozenset(left)
         known |= killed
@@ -112,10 +111,10 @@ async def end_recorded(
 
 
 def left_in_shm(mapped: Iterable[str], pids: frozenset[int], started: float) -> list[str]:
-    """Names in /dev/shm that belonged to the dead launch.
+    """Return the names in /dev/shm that belonged to the dead launch.
 
-    Ours is an engine's name that one of our processes had mapped, or one that carries a pid of ours and was made
-    after the launch began (`started`, epoch seconds). Other names are left alone, mapped or not.
+    A name must match an engine's pattern, and must either have been mapped by the launch or contain one of its pids and
+    be newer than `started` (Unix time).
     """
     try:
         present = os.listdir(SHM)
@@ -137,7 +136,7 @@ def left_in_shm(mapped: Iterable[str], pids: frozenset[int], started: float) -> 
 
 
 def remove_from_shm(names: Iterable[str]) -> list[str]:
-    """Unlink them; returns those that were there."""
+    """Unlink the names and return those that existed."""
     removed = []
     for name in names:
         with contextlib.suppress(OSError):

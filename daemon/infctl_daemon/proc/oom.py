@@ -1,7 +1,7 @@
-"""The kernel's own count of processes killed for memory in whatever cgroup a process is in, of version 1 or 2.
+"""Reads the OOM kill count of a process's cgroup (v1 or v2), for launches without a cgroup of their own.
 
-For launches that have no cgroup of their own: what shares the cgroup is counted too, so it is only counted from the
-start of the launch, and only believed together with a signal 9. What cannot be read is no evidence; nothing raises.
+The count includes other processes in the cgroup, so it is taken relative to the launch's start and trusted only
+together with signal 9. Read errors count as no evidence.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ _PROC = Path("/proc")
 
 @dataclass(frozen=True, slots=True)
 class OomKills:
-    """The kernel's count of processes killed for memory in one cgroup, since `before`."""
+    """One cgroup's OOM kills since the count `before`."""
 
     file: Path
     before: int
 
     @staticmethod
     def of(pid: int, proc: Path = _PROC, cgroups: Path = _CGROUPS) -> OomKills | None:
-        """Counting from now on in the cgroup of `pid`; None where there is no such file."""
+        """Start counting in the cgroup of `pid`. Return None if it has no counter."""
         try:
             lines = (proc / str(pid) / "cgroup").read_text().splitlines()
         except OSError:

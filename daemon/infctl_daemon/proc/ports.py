@@ -1,9 +1,7 @@
-"""Chooses an engine's ports and finds out that one is taken before minutes of loading, not after.
+"""Chooses and reserves engine ports, so that a conflict shows before the model loads.
 
-An engine binds its port only when the model is loaded and does not check it before, so we do: by binding it. Until the
-engine has it, another daemon of this machine could choose the same one; a name that only one process can hold stands
-for the port as long as its daemon lives. Where the daemon has gone, or somebody started an engine by hand, the command
-line of what still loads says it (`procfs.promised_ports`).
+An engine binds its port only after loading. Until then, an abstract Unix socket reserves the port against other daemons
+on this host. Engines without a live daemon are found by their command line (`procfs.promised_ports`).
 """
 
 from __future__ import annotations
@@ -20,7 +18,7 @@ FIRST, LAST, STEP = 12000, 21999, 300
 
 
 def is_free(port: int, host: str = LOOPBACK) -> bool:
-    """Nobody listens on the port of this address, or of all. Sockets in TIME_WAIT do not count."""
+    """Check that the port can be bound. Sockets in TIME_WAIT do not count."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, socket.SOCK_STREAM) as sock:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -33,12 +31,12 @@ def is_free(port: int, host: str = LOOPBACK) -> bool:
 
 
 def is_ours(host: str) -> bool:
-    """The address is one of this host's, at this moment."""
+    """Check that the address currently belongs to this host."""
     return is_free(0, host)
 
 
 async def wait_free(port: int, timeout: float, host: str = LOOPBACK) -> bool:
-    """The port becomes free within `timeout` seconds: after SIGKILL the kernel may hold it for a moment."""
+    """Wait up to `timeout` seconds for the port; the kernel may hold it briefly after SIGKILL."""
     loop = asyncio.get_running_loop()
     until = loop.time() + timeout
     while not is_free(port, host):
@@ -48,14 +46,14 @@ async def wait_free(port: int, timeout: float, host: str = LOOPBACK) -> bool:
     return True
 
 
-class Reserved:
-    """Ports that we mean to use, held against other daemons of this network namespace. The kernel lets go of them."""
+class PortReservations:
+    """Ports reserved against other daemons in this network namespace, until this process exits."""
 
     def __init__(self) -> None:
         self._held: dict[int, int] = {}  # port → descriptor
 
     def take(self, port: int, host: str = LOOPBACK) -> bool:
-        """It is ours, or has been; False where another daemon holds it."""
+        """Reserve the port. Return False if another daemon has it."""
         if port in self._held:
             return True
         sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -77,10 +75,9 @@ class Reserved:
 
 
 def choose(seed: str, taken: Collection[int], host: str = LOOPBACK, take: Callable[[int], bool] = bool) -> int:
-    """A free base port, at least STEP apart from the others, which may be fixed ones between our slots; 0: none.
+    """Return a free base port at least STEP away from those in `taken`, or 0.
 
-    `seed` (state folder and group) decides where the search starts, so that daemons which share a machine rarely
-    look at the same port at the same time; `take` makes sure of it.
+    `seed` sets where the search starts, so daemons on one host rarely collide; `take` reserves the port.
     """
     slots = (LAST - FIRST + 1) // STEP
     start = zlib.crc32(seed.encode()) % slots

@@ -1,12 +1,14 @@
-"""Reads /proc: who belongs to a launch, what a process calls itself, which shared memory it has mapped.
+"""Reads process membership, titles and shared memory from /proc.
 
-A process is named by pid *and* start time, everywhere: a pid alone may be somebody else's by now. A process that
-vanishes while we read is simply not there.
+A process is always identified by pid and start time, because pids are reused. One that vanishes during a read is
+treated as absent.
 """
 
 from __future__ import annotations
 
+import fcntl
 import os
+import struct
 import threading
 import time
 from dataclasses import dataclass
@@ -16,11 +18,15 @@ _PROC = Path("/proc")
 _PF_EXITING = 0x4  # include/linux/sched.h
 _CHUNK = 1 << 16
 _PAGE = os.sysconf("SC_PAGE_SIZE")
+# struct pidfd_info of include/uapi/linux/pidfd.h, first version: mask, cgroup id, eleven ids, exit status
+_PIDFD_SIZE = 64
+_PIDFD_EXIT = 1 << 3
+_PIDFD_GET_INFO = (3 << 30) | (_PIDFD_SIZE << 16) | (0xFF << 8) | 11  # _IOWR(0xFF, 11, struct pidfd_info)
 
 
 @dataclass(frozen=True, slots=True)
-class Ident:
-    """One process, for ever: `start` is its start time in clock ticks since boot."""
+class ProcessId:
+    """Identifies a process despite pid reuse. `start` is in clock ticks since boot."""
 
     pid: int
     start: int
@@ -30,7 +36,7 @@ class Ident:
 class Stat:
     """The fields of /proc/<pid>/stat that we use. `state` is the letter: R S D T Z …"""
 
-    ident: Ident
+    ident: ProcessId
     ppid: int
     session: int
     state: str
@@ -38,7 +44,7 @@ class Stat:
 
 
 def _read(path: str) -> bytes:
-    """A whole file of /proc; without buffers and paths, which cost as much again. Raises OSError."""
+    """Read a /proc file with raw system calls, at half the cost of `Path.read_bytes`. Raises OSError."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         whole = b""
@@ -57,19 +63,18 @@ def stat(pid: int) -> Stat | None:
     # the name is in parentheses and may hold anything, so split after the last one
     name = raw[raw.find(b"(") + 1 : raw.rfind(b")")].decode(errors="replace")
     fields = raw[raw.rfind(b")") + 2 :].split()
-    return Stat(Ident(pid, int(fields[19])), int(fields[1]), int(fields[3]), fields[0].decode(), name)
+    return Stat(ProcessId(pid, int(fields[19])), int(fields[1]), int(fields[3]), fields[0].decode(), name)
 
 
 def open_stat(pid: int) -> int:
-    """A descriptor to ask again and again with `is_ending`. Raises OSError."""
+    """Open the process's stat file for repeated reads. Raises OSError."""
     return os.open(_PROC / str(pid) / "stat", os.O_RDONLY | os.O_CLOEXEC)
 
 
 def is_ending(fd: int) -> bool:
-    """The process behind an `open_stat` descriptor has begun to exit, or is gone. About 10 µs.
+    """Check whether the process behind an `open_stat` descriptor is exiting or gone. Takes about 10 µs.
 
-    The kernel says so before it frees the memory; a pidfd becomes readable only afterwards, which for the gigabytes of
-    an engine is a tenth of a second to several.
+    This is visible before its memory is freed, which for an engine is 0.1 s to several seconds ahead of the pidfd.
     """
     try:
         raw = os.pread(fd, 1024, 0)
@@ -82,23 +87,23 @@ def is_ending(fd: int) -> bool:
 
 
 def exit_status(fd: int) -> int | None:
-    """How the process behind an `open_stat` descriptor is ending: 0…255, or minus the signal; None if not known.
+    """Return the exit code or minus the signal from an `open_stat` descriptor, or None if unknown.
 
-    Also known of processes that are not our children, until their parent has collected them.
+    This works for any process until it is reaped.
     """
     try:
         fields = os.pread(fd, 1024, 0).rpartition(b")")[2].split()
         status = int(fields[49])
     except (OSError, IndexError, ValueError):
         return None
-    # 0 may also mean that we may not know, or, before it is a zombie, that it is not decided yet
+    # 0 can also mean no permission or, before it is a zombie, not yet set
     if not status and not (fields[0] == b"Z" and os.geteuid() == 0):
         return None
     return os.waitstatus_to_exitcode(status)
 
 
 def size(fd: int) -> tuple[int, int]:
-    """How many threads the process behind an `open_stat` descriptor has, and bytes of memory; zeros if not known."""
+    """Return the thread count and resident bytes from an `open_stat` descriptor, or zeros."""
     try:
         fields = os.pread(fd, 1024, 0).rpartition(b")")[2].split(None, 23)
         return int(fields[17]), int(fields[21]) * _PAGE
@@ -106,14 +111,14 @@ def size(fd: int) -> tuple[int, int]:
         return 0, 0
 
 
-def is_alive(ident: Ident) -> bool:
-    """The very process still runs; one that ended and waits to be reaped does not."""
+def is_alive(ident: ProcessId) -> bool:
+    """Check that this exact process is running and not a zombie."""
     seen = stat(ident.pid)
     return seen is not None and seen.ident == ident and seen.state not in ("Z", "X")
 
 
 def snapshot() -> list[Stat]:
-    """Every process of the machine; about 30 µs for each of them."""
+    """Read every process on the host, at about 30 µs each."""
     found = (stat(int(name)) for name in os.listdir(_PROC) if name.isdigit())
     return [s for s in found if s is not None]
 
@@ -123,7 +128,7 @@ _reading = threading.Lock()
 
 
 def recent_snapshot(age: float) -> list[Stat]:
-    """A snapshot that began at most `age` seconds ago: threads that look at the same time share one."""
+    """Return a snapshot at most `age` seconds old, shared between threads."""
     global _last
     with _reading:
         if time.monotonic() - _last[0] > age:
@@ -131,15 +136,15 @@ def recent_snapshot(age: float) -> list[Stat]:
         return _last[1]
 
 
-def members(processes: list[Stat], main: Ident, known: frozenset[Ident] = frozenset()) -> list[Stat]:
-    """The processes of a launch: those of its main's session, those known before, and the children of all these.
+def members(processes: list[Stat], main: ProcessId, known: frozenset[ProcessId] = frozenset()) -> list[Stat]:
+    """Select a launch's processes: the main process's session, the `known` ones, and all their descendants.
 
-    A child that made a session of its own is found through its parent; one whose parent died, through the session.
+    A child with its own session is found through its parent, and an orphan through the session.
     """
     by_pid = {s.ident.pid: s for s in processes}
     leader = by_pid.get(main.pid)
-    # a session id cannot be given away while anyone is left in it; a leader with another start time is a stranger
-    ours = main.pid > 0 and (leader is None or leader.ident == main)  # the kernel's own threads are in session 0
+    # a session id is not reused while it has members; a leader with another start time is not ours
+    ours = main.pid > 0 and (leader is None or leader.ident == main)  # kernel threads are in session 0
     found = {s.ident for s in processes if s.ident in known or s.ident == main or (ours and s.session == main.pid)}
     grew = True
     while grew:
@@ -150,8 +155,8 @@ def members(processes: list[Stat], main: Ident, known: frozenset[Ident] = frozen
     return [s for s in processes if s.ident in found]
 
 
-def marked(variable: str, value: str) -> list[Ident]:
-    """Processes that were started with `variable=value` in their environment and have not overwritten it since."""
+def marked(variable: str, value: str) -> list[ProcessId]:
+    """Find processes that still have `variable=value` in their initial environment."""
     wanted = f"{variable}={value}".encode()
     found = []
     for name in os.listdir(_PROC):
@@ -167,9 +172,9 @@ def marked(variable: str, value: str) -> list[Ident]:
 
 
 def promised_ports() -> frozenset[int]:
-    """Ports that a command line of this network namespace names after --port, whether its process listens yet or not.
+    """Return the ports that command lines in this network namespace name after --port.
 
-    An engine binds its port minutes after its start, and nobody holds it for an engine whose daemon has gone.
+    An engine binds its port minutes after it starts, and has no reservation if its daemon is gone.
     """
     own, found = _network("self"), set()
     for name in os.listdir(_PROC):
@@ -186,7 +191,7 @@ def promised_ports() -> frozenset[int]:
 
 
 def _network(process: str) -> int:
-    """Tells network namespaces apart; 0 where we may not know."""
+    """Return the id of the process's network namespace, or 0 if it is not readable."""
     try:
         return os.stat(f"/proc/{process}/ns/net").st_ino
     except OSError:
@@ -194,7 +199,7 @@ def _network(process: str) -> int:
 
 
 def title(pid: int) -> str:
-    """What the process calls itself: its command line, shortened; engines overwrite it with their role."""
+    """Return the process's shortened command line, which engines overwrite with their role."""
     try:
         raw = _read(f"/proc/{pid}/cmdline")
     except OSError:
@@ -208,7 +213,7 @@ def title(pid: int) -> str:
 
 
 def shared_memory(pid: int) -> set[str]:
-    """Names under /dev/shm that the process has mapped now."""
+    """Return the names in /dev/shm that the process has mapped."""
     try:
         maps = _read(f"/proc/{pid}/maps")
     except OSError:
@@ -219,7 +224,7 @@ def shared_memory(pid: int) -> set[str]:
 
 
 def shared_names() -> frozenset[str]:
-    """What is under /dev/shm now, whoever made it."""
+    """List /dev/shm."""
     try:
         return frozenset(os.listdir("/dev/shm"))
     except OSError:
@@ -227,7 +232,7 @@ def shared_names() -> frozenset[str]:
 
 
 def loopback_id() -> str:
-    """Names the loopback that this process shares with others: of this boot, in this network namespace. "": unknown."""
+    """Identify this process's loopback interface by boot and network namespace; "" if unknown."""
     try:
         namespace = (_PROC / "self/ns/net").stat().st_ino
     except OSError:
@@ -236,8 +241,21 @@ def loopback_id() -> str:
 
 
 def boot_id() -> str:
-    """Names this boot of the machine: recorded pids mean nothing after the next one."""
+    """Return the boot id. Recorded pids are valid only within one boot."""
     try:
         return (_PROC / "sys/kernel/random/boot_id").read_text().strip()
     except OSError:
         return ""
+
+
+def pidfd_exit_status(fd: int) -> int | None:
+    """Return the exit code or minus the signal of any reaped process, from its pidfd (Linux 6.15); else None."""
+    info = bytearray(_PIDFD_SIZE)
+    struct.pack_into("=Q", info, 0, _PIDFD_EXIT)
+    try:
+        fcntl.ioctl(fd, _PIDFD_GET_INFO, info)
+    except OSError:
+        return None
+    mask: int = struct.unpack_from("=Q", info)[0]
+    status: int = struct.unpack_from("=i", info, 60)[0]
+    return os.waitstatus_to_exitcode(status) if mask & _PIDFD_EXIT else None

@@ -1,7 +1,6 @@
-"""Starts one launch: a session of its own, output to a file (never a pipe), an environment that we chose.
+"""Starts an engine in its own session, with a controlled environment and output to a file.
 
-The child outlives us on purpose (a daemon restart is not an engine restart), so nothing here ties its life to ours:
-no pipe that would break, no parent-death signal, no shared session.
+The engine must outlive the daemon, so there is no pipe, parent-death signal or shared session.
 """
 
 from __future__ import annotations
@@ -10,6 +9,8 @@ import os
 import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+
+from infctl_daemon.proc.engine_user import EngineUser, popen_as
 
 # what an engine may inherit from us; everything else comes from the group's specification
 INHERITED = (
@@ -31,9 +32,9 @@ INHERITED = (
 
 
 def scrubbed_env(own: Mapping[str, str], extra: Mapping[str, str]) -> dict[str, str]:
-    """The engine's environment: the inherited names of `own`, then `extra`.
+    """Return the inherited variables of `own`, updated with `extra`.
 
-    PROMETHEUS_MULTIPROC_DIR never gets through: two engines that share it merge their metrics.
+    PROMETHEUS_MULTIPROC_DIR is always removed, because engines that share it merge their metrics.
     """
     env = {name: own[name] for name in INHERITED if name in own}
     env.update(extra)
@@ -41,7 +42,9 @@ def scrubbed_env(own: Mapping[str, str], extra: Mapping[str, str]) -> dict[str, 
     return env
 
 
-def start(argv: Sequence[str], env: Mapping[str, str], log: Path, cwd: Path | None = None) -> subprocess.Popen[bytes]:
+def start(
+    argv: Sequence[str], env: Mapping[str, str], log: Path, cwd: Path | None = None, user: EngineUser | None = None
+) -> subprocess.Popen[bytes]:
     """Start `argv`; its output is appended to `log` (0600: engines print their arguments). Raises OSError."""
     log.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     out = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
@@ -55,13 +58,14 @@ def start(argv: Sequence[str], env: Mapping[str, str], log: Path, cwd: Path | No
             stderr=out,
             close_fds=True,
             start_new_session=True,
+            **popen_as(user),
         )
     finally:
         os.close(out)
 
 
 def exit_text(returncode: int) -> str:
-    """How a child of ours ended, in words."""
+    """Describe a subprocess return code."""
     if returncode < 0:
         return f"signal {-returncode}"
     return f"exit code {returncode}"

@@ -1,12 +1,13 @@
-"""What the daemon must know after its own death: each group's highest generation, its launch and that one's processes.
+"""The daemon's durable state: each group's highest generation, its launch and that launch's processes.
 
-One file for a group, replaced whole (write, fsync, rename, fsync of the folder): a reader sees the old one or the new
-one. The generation in it never falls. Processes count only within the boot that started them.
+Each group has one file, replaced atomically. Its generation never decreases. Recorded processes are valid only within
+the boot that started them.
 """
 
 from __future__ import annotations
 
 import os
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -15,29 +16,27 @@ import msgspec
 from infctl.config.host_address import LOOPBACK
 from infctl.domain.ids import check_name
 from infctl_daemon.proc import procfs
-from infctl_daemon.proc.procfs import Ident
+from infctl_daemon.proc.procfs import ProcessId
 
 
-class Process(msgspec.Struct, frozen=True):
+class RecordedProcess(msgspec.Struct, frozen=True):
     pid: int
     start: int
     title: str = ""
     parent: str = ""
 
     @property
-    def ident(self) -> Ident:
-        return Ident(self.pid, self.start)
+    def ident(self) -> ProcessId:
+        return ProcessId(self.pid, self.start)
 
 
 class GroupState(msgspec.Struct, frozen=True, kw_only=True):
-    """`processes[0]` is the main one; an empty list means that nothing runs.
+    """One group's state. `processes[0]` is the main process; an empty list means that nothing runs.
 
-    `stage` says how far the launch came: "claimed" (it may have been started, unseen), "started", "checked" (its
-    canary passed), or "" once it has ended. `lease` is the node's lease that its generation was taken under; `spec`,
-    `pool`, `model` and `answer` are what it was started with, so that it can be taken over while the store is away;
-    `plan` and `node_rank` say so of a launch over several hosts. `address` and `port` are where its engine listens,
-    with TLS where it is `encrypted`. `container` is the name of what holds its processes together (`proc.container`),
-    `shm` what they had mapped of /dev/shm, for when all of them have died.
+    `stage` is "claimed" (processes may exist unrecorded), "started", "checked" (canary passed), or "" after the end.
+    `lease` is the node's lease when the generation was claimed. `spec`, `pool`, `model`, `answer`, `plan` and
+    `node_rank` allow adoption without the store. `container` is the container's name, and `shm` lists the mapped names
+    in /dev/shm for cleanup.
     """
 
     v: int = 1
@@ -49,8 +48,8 @@ class GroupState(msgspec.Struct, frozen=True, kw_only=True):
     bootstrap_port: int = 0
     address: str = LOOPBACK
     encrypted: bool = False
-    count: int = 0  # launches ever, for the rendezvous port
-    processes: list[Process] = msgspec.field(default_factory=list)
+    count: int = 0  # launches so far; selects the rendezvous port
+    processes: list[RecordedProcess] = msgspec.field(default_factory=list)
     stage: str = ""
     lease: int = 0
     started: float = 0.0  # epoch seconds
@@ -62,11 +61,14 @@ class GroupState(msgspec.Struct, frozen=True, kw_only=True):
     answer: list[int] = msgspec.field(default_factory=list)
     token_limit: int | None = None  # with `cache_salt`, learnt from the running engine; None: not yet
     cache_salt: str = ""
+    kv_events: bool = False  # the engine was told to publish them to the daemon
+    capabilities: list[str] = msgspec.field(default_factory=list)
+    plugin_problem: str = ""
     container: str = ""
     shm: list[str] = msgspec.field(default_factory=list)
 
     def begun(self, launch: str, *, lease: int, generation: int = 0, node_rank: int = 0) -> GroupState:
-        """What follows when the next launch is begun: a later life looks for what may have been started."""
+        """Return the state for a newly claimed launch, which tells a later run to look for its processes."""
         return GroupState(
             group=self.group,
             generation=generation,
@@ -81,12 +83,12 @@ class GroupState(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def unfinished(self) -> bool:
-        """A launch was begun, and its end is not recorded."""
+        """Whether a launch was claimed and its end is not recorded."""
         return bool(self.launch and (self.stage or self.processes))
 
 
 class NodeState(msgspec.Struct, frozen=True, kw_only=True):
-    """`node.json`: the lease that the node holds, and when a drill last broke something here (epoch seconds)."""
+    """`node.json`: the node's lease, and the Unix time of the last drill fault here."""
 
     v: int = 1
     lease: int = 0
@@ -94,9 +96,9 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def write_durably(path: Path, data: bytes, mode: int = 0o600) -> None:
-    """Replace `path` by `data` so that a crash leaves the old content or the new, never a mixture."""
+    """Replace `path` atomically and durably. Several threads or processes may do so at once."""
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    temporary = path.with_name(f".{path.name}.{os.getpid()}.tmp")
+    temporary = path.with_name(f".{path.name}.{threading.get_native_id()}.tmp")
     fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, mode)
     try:
         os.fchmod(fd, mode)
@@ -125,28 +127,31 @@ class StateFile:
         return self._folder / f"{check_name(group, 'group')}.json"
 
     def groups(self) -> list[str]:
-        """Every group that has a file."""
+        """List the groups that have a file."""
         if not self._folder.is_dir():
             return []
         return sorted(p.stem for p in self._folder.glob("*.json") if not p.name.startswith("."))
 
     def read(self, group: str) -> GroupState:
-        """What is known of the group; a file that does not decode counts as none (etcd still has the generation)."""
+        """Read a group's state. An invalid file counts as empty; etcd still has the generation."""
         try:
             return msgspec.json.decode(self._path(group).read_bytes(), type=GroupState)
         except (OSError, msgspec.MsgspecError):
             return GroupState(group=group)
 
     def write(self, state: GroupState) -> None:
-        """Keep `state`; its generation is raised to the one already there if it is lower."""
+        """Write `state`, never lowering the stored generation."""
         known = self.read(state.group)
         if known.generation > state.generation:
             state = msgspec.structs.replace(state, generation=known.generation)
         write_durably(self._path(state.group), msgspec.json.encode(state))
 
+    def remove(self, group: str) -> None:
+        self._path(group).unlink(missing_ok=True)
+
     @property
     def node(self) -> NodeState:
-        """Of an earlier life; zeros where nothing is known."""
+        """The stored node state, or defaults."""
         try:
             return msgspec.json.decode(self._node.read_bytes(), type=NodeState)
         except (OSError, msgspec.MsgspecError):
@@ -158,7 +163,7 @@ class StateFile:
     def keep_drilled(self, at: float) -> None:
         write_durably(self._node, msgspec.json.encode(msgspec.structs.replace(self.node, drilled=at)))
 
-    def leftovers(self, group: str) -> tuple[Process, ...]:
-        """Processes recorded by an earlier daemon in this boot, main first, dead or alive."""
+    def leftovers(self, group: str) -> tuple[RecordedProcess, ...]:
+        """Return the processes recorded in this boot, main first, dead or alive."""
         state = self.read(group)
         return tuple(state.processes) if state.boot_id == procfs.boot_id() else ()

@@ -1,7 +1,6 @@
-"""Evidence about processes that SIGKILL did not end: where in the kernel each of them waits.
+"""Reports where in the kernel a process that survived SIGKILL is waiting.
 
-A process in state D (or one whose exit hangs in a driver) cannot be helped from outside; what is known of it belongs
-into the status, and whatever it holds (a GPU) stays taken until it is gone.
+A process in state D cannot be helped from outside, and its GPU stays taken until it exits.
 """
 
 from __future__ import annotations
@@ -10,17 +9,17 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
-from infctl_daemon.proc.procfs import Ident
+from infctl_daemon.proc.procfs import ProcessId
 
 PROC = Path("/proc")
 FRAMES = 6
 
 
 @dataclass(frozen=True, slots=True)
-class Stuck:
-    """One process that does not die. `stack` is innermost first, empty where we may not read it."""
+class StuckProcess:
+    """A process that does not die. `stack` is innermost first, and empty if unreadable."""
 
-    ident: Ident
+    ident: ProcessId
     title: str
     state: str
     channel: str
@@ -40,8 +39,8 @@ def _read(pid: int, name: str) -> str:
         return ""
 
 
-def examine(ident: Ident, title: str = "") -> Stuck | None:
-    """What /proc says of the process; None when it is gone or waits only to be collected."""
+def examine(ident: ProcessId, title: str = "") -> StuckProcess | None:
+    """Read the process's wait channel and stack. Return None if it is gone or a zombie."""
     fields = _read(ident.pid, "stat").rpartition(")")[2].split()
     if len(fields) < 20 or int(fields[19]) != ident.start or fields[0] in ("Z", "X"):
         return None
@@ -49,10 +48,10 @@ def examine(ident: Ident, title: str = "") -> Stuck | None:
     # "[<0>] nv_wait_event+0x1c/0x40 [nvidia]"
     lines = (line.split("]", 1)[-1].strip() for line in _read(ident.pid, "stack").splitlines()[:FRAMES])
     stack = tuple(line.split("+", 1)[0] for line in lines if line)
-    return Stuck(ident, title, fields[0], "" if channel == "0" else channel, stack)
+    return StuckProcess(ident, title, fields[0], "" if channel == "0" else channel, stack)
 
 
-def text(processes: Iterable[Stuck]) -> str:
-    """All of them in one line, those in state D first."""
+def text(processes: Iterable[StuckProcess]) -> str:
+    """Describe the processes in one line, those in state D first."""
     ordered = sorted(processes, key=lambda s: (s.state != "D", s.ident.pid))
     return "; ".join(s.text for s in ordered)

@@ -1,41 +1,41 @@
-"""A container that is a transient systemd service: systemd is the parent, and keeps the exit status for us.
+"""A container backed by a transient systemd service, which also retains the exit status.
 
-systemd is asked through `systemd-run` and `systemctl`, each with a deadline: as root they reach it without a bus
-daemon. Kept true: the unit depends on no unit of ours, so stopping the daemon does not touch it; it never restarts by
-itself (we own that); it stays loaded after its end, well or not, until `remove`; arguments and environment are not in
-its properties, which every user may read.
+It uses `systemd-run` and `systemctl` with deadlines; as root they need no bus daemon. Invariants: the unit does not
+depend on the daemon's unit; it never restarts by itself; it stays loaded after its exit until `remove`; its
+world-readable properties contain neither arguments nor environment.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import re
+import subprocess
 from collections.abc import Mapping
+from functools import cache
 from pathlib import Path
 from typing import Final, Literal
 
 from infctl.domain.errors import StartFailed
 from infctl_daemon.proc import cgroupfs, procfs
-from infctl_daemon.proc.container import UNKNOWN, Container, Limits, Order, Status
-from infctl_daemon.proc.entry import Entry
-from infctl_daemon.proc.procfs import Ident
+from infctl_daemon.proc.container import UNKNOWN, Container, ExitStatus, ResourceLimits, SpawnRequest
+from infctl_daemon.proc.exec_request import ExecRequest
+from infctl_daemon.proc.procfs import ProcessId
 
 PREFIX: Final = "systemd:"
 SLICE: Final = "infctl.slice"
 DEADLINE = 10.0
+OLDEST, _OOM_POLICY_SINCE = 239, 243
 _ASKED = "LoadState,ActiveState,ExecMainPID,ExecMainCode,ExecMainStatus,Result,ControlGroup"
 _PROPERTIES = (
-    # not "exec": that makes an engine which ends at once a failed start without exit code; our gate tells of the exec
+    # not "exec", which reports an early exit as a failed start without an exit code; the gate confirms the exec
     "Type=simple",
     "RemainAfterExit=yes",
-    # stopping the unit by hand means what we mean: SIGTERM to the main process alone, then SIGKILL to everything
+    # a manual stop behaves like ours: SIGTERM to the main process, then SIGKILL to all
     "KillMode=mixed",
     "SendSIGKILL=yes",
     "TimeoutStopSec=60",
     "Restart=no",
-    "OOMPolicy=kill",
     "LimitMEMLOCK=infinity",
     "LimitNOFILE=1048576",
     "StandardInput=null",
@@ -43,8 +43,23 @@ _PROPERTIES = (
 _EXITED, _KILLED, _DUMPED = "1", "2", "3"
 
 
+@cache
+def version() -> int:
+    """Return the installed systemd's version, or 0 if there is none."""
+    with contextlib.suppress(OSError, subprocess.TimeoutExpired):
+        said = subprocess.run(["systemctl", "--version"], capture_output=True, text=True, timeout=DEADLINE).stdout
+        if found := re.match(r"systemd (\d+)", said):
+            return int(found[1])
+    return 0
+
+
+def too_old() -> str:
+    """Return why the installed systemd is not supported, or ""."""
+    return f"systemd {version()} is too old: infctl needs {OLDEST} or later" if 0 < version() < OLDEST else ""
+
+
 async def ask(*argv: str, deadline: float = DEADLINE) -> tuple[int, str]:
-    """Run one command of systemd's; (exit code, output). Raises StartFailed when there is no answer in time."""
+    """Run a systemd command and return its exit code and output. Raises StartFailed on timeout."""
     process = await asyncio.create_subprocess_exec(
         *argv,
         stdin=asyncio.subprocess.DEVNULL,
@@ -57,7 +72,7 @@ async def ask(*argv: str, deadline: float = DEADLINE) -> tuple[int, str]:
             out, _ = await process.communicate()
     except TimeoutError:
         raise StartFailed(
-            f"systemd does not answer {argv[0]} within {deadline:.0f} s", reason="SystemdSilent"
+            f"{argv[0]} timed out after {deadline:.0f} s: systemd is not responding", reason="SystemdSilent"
         ) from None
     finally:
         if process.returncode is None:
@@ -68,23 +83,23 @@ async def ask(*argv: str, deadline: float = DEADLINE) -> tuple[int, str]:
 
 
 async def show(unit: str) -> dict[str, str]:
-    """What systemd knows of the unit."""
+    """Return the unit's properties."""
     _, out = await ask("systemctl", "show", f"--property={_ASKED}", "--", unit)
     return dict(line.split("=", 1) for line in out.splitlines() if "=" in line)
 
 
-def status_of(shown: Mapping[str, str]) -> Status:
-    """How the main process of a unit ended; unknown while it runs."""
+def status_of(shown: Mapping[str, str]) -> ExitStatus:
+    """Return the exit status of a unit's main process; unknown while it runs."""
     code, number = shown.get("ExecMainCode"), shown.get("ExecMainStatus", "")
     if not number.isdigit():
         return UNKNOWN
     if code == _EXITED:
-        return Status(code=int(number))
-    return Status(signal=int(number)) if code in (_KILLED, _DUMPED) else UNKNOWN
+        return ExitStatus(code=int(number))
+    return ExitStatus(signal=int(number)) if code in (_KILLED, _DUMPED) else UNKNOWN
 
 
 def cgroup_of(control_group: str) -> Path | None:
-    """Where the unit's processes are listed: version 2 where it is mounted, else systemd's own hierarchy."""
+    """Find the unit's cgroup directory, preferring version 2."""
     if not control_group:
         return None
     for mount in cgroupfs.mounts():
@@ -94,12 +109,12 @@ def cgroup_of(control_group: str) -> Path | None:
     return None
 
 
-class Unit:
-    """One transient service. `group` is None when its cgroup is gone already."""
+class SystemdUnit:
+    """One transient service. `group` is None if its cgroup is already gone."""
 
     kind: Literal["systemd"] = "systemd"
 
-    def __init__(self, unit: str, main: Ident, group: Path | None) -> None:
+    def __init__(self, unit: str, main: ProcessId, group: Path | None) -> None:
         self._unit = unit
         self._main = main
         self._group = group
@@ -110,7 +125,7 @@ class Unit:
         return f"{PREFIX}{self._unit}"
 
     @property
-    def main(self) -> Ident:
+    def main(self) -> ProcessId:
         return self._main
 
     def pids(self) -> frozenset[int] | None:
@@ -123,16 +138,16 @@ class Unit:
         counted = cgroupfs.oom_kills(self._group) if self._group else 0
         return max(counted, int(self._oom))
 
-    def status_now(self) -> Status:
+    def status_now(self) -> ExitStatus:
         return UNKNOWN
 
-    async def status(self) -> Status:
+    async def status(self) -> ExitStatus:
         for _ in range(20):
             shown = await show(self._unit)
             self._oom |= shown.get("Result") == "oom-kill"
             if (status := status_of(shown)) != UNKNOWN or procfs.is_alive(self._main):
                 break
-            await asyncio.sleep(0.05)  # it has just ended, and systemd has not collected it yet
+            await asyncio.sleep(0.05)  # it has just exited, and systemd has not reaped it yet
         return status
 
     async def remove(self) -> bool:
@@ -140,25 +155,26 @@ class Unit:
             return False
         try:
             await ask("systemctl", "stop", "--", self._unit)
-            await ask("systemctl", "reset-failed", "--", self._unit)  # refused when it is not loaded any more
+            await ask("systemctl", "reset-failed", "--", self._unit)  # fails if the unit is already unloaded
             return (await show(self._unit)).get("LoadState") == "not-found"
         except StartFailed:
             return False
 
 
 class SystemdDriver:
-    """Units are named `infctl-<launch>.service`; `mark` keeps daemons apart that share a machine."""
+    """Names units `infctl-<launch>.service`; `mark` distinguishes daemons on the same host."""
 
     kind: Literal["systemd"] = "systemd"
 
     def __init__(self, folder: Path, mark: str = "") -> None:
         self._folder = folder
+        self._version = version()
         self._suffix = f".{mark}.service" if mark else ".service"
 
     def unit(self, launch: str) -> str:
         return f"infctl-{launch}{self._suffix}"
 
-    def refuses(self, limits: Limits) -> str:
+    def refuses(self, limits: ResourceLimits) -> str:
         held: frozenset[str] = frozenset().union(
             *(cgroupfs.controllers(m.path) for m in cgroupfs.mounts() if m.unified)
         )
@@ -168,15 +184,13 @@ class SystemdDriver:
     def name_of(self, launch: str) -> str:
         return f"{PREFIX}{self.unit(launch)}"
 
-    async def start(self, order: Order) -> Container:
+    async def start(self, order: SpawnRequest) -> Container:
         if why := self.refuses(order.limits):
             raise StartFailed(why, reason="LimitsUnavailable")
         unit = self.unit(order.launch)
-        # systemd would make the file readable for all
         order.log.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-        os.close(os.open(order.log, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600))
         try:
-            with Entry(self._folder, order) as entry:
+            with ExecRequest(self._folder, order) as entry:
                 code, said = await ask("systemd-run", *self._arguments(unit, order), "--", *entry.argv)
                 if code:
                     raise StartFailed(f"systemd-run: {said}")
@@ -187,16 +201,15 @@ class SystemdDriver:
             raise
         pid = int(shown.get("ExecMainPID") or 0)
         seen = procfs.stat(pid)
-        # it may have ended already: then systemd has collected it, and nobody can be given that pid by mistake
-        main = seen.ident if seen else Ident(pid, 0)
-        return Unit(unit, main, cgroup_of(shown.get("ControlGroup", "")))
+        # if it has already exited, start time 0 matches no process that reuses the pid
+        main = seen.ident if seen else ProcessId(pid, 0)
+        return SystemdUnit(unit, main, cgroup_of(shown.get("ControlGroup", "")))
 
-    def _arguments(self, unit: str, order: Order) -> list[str]:
+    def _arguments(self, unit: str, order: SpawnRequest) -> list[str]:
         limits = order.limits
         properties = [
             *_PROPERTIES,
-            f"StandardOutput=append:{order.log}",
-            f"StandardError=append:{order.log}",
+            *(["OOMPolicy=kill"] if self._version >= _OOM_POLICY_SINCE else []),
             f"TasksMax={limits.processes or 'infinity'}",
         ]
         if limits.memory_bytes:
@@ -218,18 +231,18 @@ class SystemdDriver:
             await ask("systemctl", "stop", "--", unit)
             await ask("systemctl", "reset-failed", "--", unit)
 
-    async def find(self, name: str, main: Ident) -> Container | None:
+    async def find(self, name: str, main: ProcessId) -> Container | None:
         unit = name.removeprefix(PREFIX)
         if not name.startswith(PREFIX):
             return None
         shown = await show(unit)
         if shown.get("LoadState") != "loaded":
             return None
-        return Unit(unit, main, cgroup_of(shown.get("ControlGroup", "")))
+        return SystemdUnit(unit, main, cgroup_of(shown.get("ControlGroup", "")))
 
     async def names(self) -> list[str]:
         _, out = await ask("systemctl", "list-units", "--all", "--plain", "--no-legend", f"infctl-*{self._suffix}")
-        # the shape of a launch's name keeps our own services out, and the units of other daemons
+        # match launch names only, which excludes infctl's own services and other daemons' units
         ours = re.compile(rf"infctl-.+-[a-z2-7]{{8}}{re.escape(self._suffix)}")
         units = (line.split()[0] for line in out.splitlines() if line.strip())
         return sorted(f"{PREFIX}{unit}" for unit in units if ours.fullmatch(unit))

@@ -1,8 +1,8 @@
-"""Hears of a process's death before its memory is freed, and asks nobody.
+"""Detects a process's death before its memory is freed, without polling.
 
-The pidfd of a process becomes readable only when its memory is gone: for the gigabytes of a rank a third of a second or
-more. The memory is freed by the last thread to let go of it, and every other thread is gone at once; so of two threads
-at least one is heard of within milliseconds. Needs pidfds of threads (Linux 6.9) and three threads or more.
+A process's pidfd becomes readable only after its memory is freed, which takes 0.3 s or more for a rank. Only the last
+thread does that work, so at least one of two watched threads exits within milliseconds. This needs thread pidfds (Linux
+6.9) and at least three threads.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ WATCHED = 2
 
 
 def supported() -> bool:
-    """The kernel has pidfds of threads."""
+    """Check whether the kernel has thread pidfds."""
     try:
         os.close(pidfd_open(os.getpid(), _PIDFD_THREAD))
     except OSError:
@@ -27,7 +27,7 @@ def supported() -> bool:
 
 
 class ThreadWatch:
-    """Two threads of one process. `sign` is called in the loop when one of them ended, which may mean nothing."""
+    """Watches two threads of a process, and calls `sign` when one exits. The process may still be alive."""
 
     def __init__(self, pid: int, sign: Callable[[], None]) -> None:
         self._pid = pid
@@ -36,11 +36,11 @@ class ThreadWatch:
 
     @property
     def whole(self) -> bool:
-        """As many threads are watched as it takes."""
+        """Whether enough threads are watched."""
         return len(self._fds) >= WATCHED
 
     def refresh(self) -> None:
-        """Watch other threads in the place of those that ended: the oldest, since they live longest."""
+        """Replace exited threads with the oldest ones, which tend to live longest."""
         if self.whole:
             return
         try:
@@ -59,7 +59,7 @@ class ThreadWatch:
         except OSError:
             return
         if not os.path.exists(f"/proc/{self._pid}/task/{thread}"):
-            os.close(fd)  # the number was somebody else's by then
+            os.close(fd)  # the id has been reused
             return
         self._fds[thread] = fd
         asyncio.get_running_loop().add_reader(fd, self._ended, thread)

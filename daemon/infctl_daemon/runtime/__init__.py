@@ -1,0 +1,1 @@
+"""Infrastructure shared by the daemons: logging, metrics, TLS, settings and systemd."""

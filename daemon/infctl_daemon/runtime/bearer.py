@@ -1,7 +1,6 @@
-"""Who may read at a read-only listener: whoever has one of its tokens. Compared in constant time.
+"""Bearer-token authentication for read-only listeners, compared in constant time.
 
-The token file is looked at again when it changes, so a renewed token needs no restart; one that cannot be used
-leaves the last good one in force, and is said once.
+The token file is reloaded when it changes. An invalid file is logged once, and the previous tokens stay in effect.
 """
 
 from __future__ import annotations
@@ -11,54 +10,54 @@ import hmac
 from collections.abc import Mapping
 from pathlib import Path
 
-from infctl.config.read_api import read_tokens
+from infctl.config.security.read_api import read_tokens
 from infctl.domain.errors import ConfigError
-from infctl_daemon.runtime.file_mark import file_mark
-from infctl_daemon.runtime.log import Logger, told
+from infctl_daemon.runtime.file_stamp import file_stamp
+from infctl_daemon.runtime.log import Logger, error_fields
 
 
 def bearer(headers: Mapping[str, str]) -> str:
-    """The token of an `Authorization: Bearer` header, "" where there is none."""
+    """Return the token of an `Authorization: Bearer` header, or ""."""
     kind, _, token = headers.get("authorization", "").partition(" ")
     return token.strip() if kind.lower() == "bearer" else ""
 
 
 def same(given: str, digest: str) -> bool:
-    """Whether `given` has this sha256. Both sides are digests, so neither length nor content shows in the time."""
+    """Check that `given` has this SHA-256. Comparing digests leaks neither length nor content through timing."""
     return hmac.compare_digest(hashlib.sha256(given.encode("utf-8", "surrogateescape")).hexdigest(), digest)
 
 
-class Token:
-    """The tokens of a listener, or none where the address is loopback or clients show certificates."""
+class BearerTokens:
+    """The tokens of one listener. Without a file (loopback, or client certificates), every request is allowed."""
 
     def __init__(self, path: Path | None, log: Logger) -> None:
         """Raises ConfigError."""
         self._path = path
         self._log = log
-        self._mark = file_mark(self._path)
+        self._mark = file_stamp(self._path)
         self._digests = _digests(path) if path else {}
 
     def refusal(self, headers: Mapping[str, str]) -> str:
-        """Why these headers are refused; "" where they are not."""
+        """Return why the request is rejected, or ""."""
         if self._path is None:
             return ""
-        if (mark := file_mark(self._path)) != self._mark:
+        if (mark := file_stamp(self._path)) != self._mark:
             self._mark = mark
             try:
                 self._digests = _digests(self._path)
             except ConfigError as error:
-                self._log.error("the new token cannot be used: the last one counts on", **told(error))
+                self._log.error("invalid token file; keeping the previous tokens", **error_fields(error))
         given = bearer(headers)
         if not given:
-            return "this API asks for a token: Authorization: Bearer TOKEN"
-        return "" if self._known(given) is not None else "the token is another one"
+            return "this API requires a token: send Authorization: Bearer TOKEN"
+        return "" if self._known(given) is not None else "invalid token"
 
     def is_viewers(self, headers: Mapping[str, str]) -> bool:
-        """Whether who shows it is not to read what clients wrote and got."""
+        """Check whether the caller has the viewer role, which may not read prompts or output."""
         return self._path is not None and self._known(bearer(headers)) is not False
 
     def _known(self, given: str) -> bool | None:
-        """Whether it is a viewer's; None for another one."""
+        """Return whether this is a viewer token, or None if it is unknown."""
         found = [viewer for digest, viewer in self._digests.items() if same(given, digest)]
         return found[0] if found else None
 

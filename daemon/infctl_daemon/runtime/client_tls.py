@@ -1,4 +1,4 @@
-"""TLS towards servers that we ask: whom we trust, and the certificate that we show."""
+"""Client-side TLS: the trusted CA and the client certificate."""
 
 from __future__ import annotations
 
@@ -9,29 +9,29 @@ import aiohttp
 
 from infctl.ports.tls import TlsFiles
 from infctl_daemon.runtime.log import Logger
-from infctl_daemon.runtime.renewed_tls import RenewedTls
+from infctl_daemon.runtime.reloading_tls import ReloadingTls
 
-LOOK_EVERY = 1.0
+POLL_INTERVAL = 1.0
 
 
-class ClientTls(RenewedTls):
-    """Only `files.ca` is trusted. `run` it: nothing that connects looks at files."""
+class ClientTls(ReloadingTls):
+    """Trusts only `files.ca`. `run` reloads the files, so that connecting never touches the disk."""
 
     def __init__(self, files: TlsFiles, log: Logger, what: str) -> None:
-        """`what` is for messages. Raises ConfigError."""
+        """`what` names the peer in messages. Raises ConfigError."""
         super().__init__(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), files, log, what)
 
     async def run(self) -> None:
-        """Until it is cancelled."""
+        """Reload changed files until cancelled."""
         while True:
-            await asyncio.sleep(LOOK_EVERY)
+            await asyncio.sleep(POLL_INTERVAL)
             self.refresh()
 
 
 def is_refusal(error: Exception) -> bool:
-    """Somebody listens there, and hung up without a word, as a server does on who shows no certificate that it knows.
+    """Check whether the server accepted the connection and closed it without a response.
 
-    That is a reset where our question was on its way already.
+    This is how a server rejects a client certificate. It appears as a reset if the request was already sent.
     """
     hung_up = isinstance(error, aiohttp.ServerDisconnectedError | aiohttp.ClientOSError)
     return hung_up and not isinstance(error, aiohttp.ClientConnectorError)

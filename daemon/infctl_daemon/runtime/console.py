@@ -1,4 +1,4 @@
-"""What a daemon's program says to a person at a terminal: answers on stdout, errors on stderr with reason and hint."""
+"""Terminal output of the daemons' commands: results on stdout, errors with reason and hint on stderr."""
 
 from __future__ import annotations
 
@@ -8,22 +8,22 @@ from collections.abc import Iterable, Sequence
 from infctl.domain.errors import InfctlError
 
 
-def say(text: str) -> None:
+def print_out(text: str) -> None:
     sys.stdout.write(text if text.endswith("\n") else text + "\n")
 
 
-def warn(text: str) -> None:
+def print_err(text: str) -> None:
     sys.stderr.write(text + "\n")
 
 
-def complain(error: InfctlError) -> int:
+def print_error(error: InfctlError) -> int:
     """Write the error and return its exit code."""
-    warn(f"error: {error.message}\n  reason: {error.reason}" + (f"\n  hint: {error.hint}" if error.hint else ""))
+    print_err(f"error: {error.message}\n  reason: {error.reason}" + (f"\n  hint: {error.hint}" if error.hint else ""))
     return error.exit_code
 
 
 def columns(rows: Iterable[Sequence[str]]) -> str:
-    """Rows of words under each other, two blanks between the widest and the next."""
+    """Format rows as left-aligned columns, two spaces apart."""
     table = [list(row) for row in rows]
     widths = [max(len(row[at]) for row in table) for at in range(len(table[0]))] if table else []
     lines = ("  ".join(word.ljust(width) for word, width in zip(row, widths, strict=True)) for row in table)

@@ -1,7 +1,4 @@
-"""Points at which a test lets a daemon die by SIGKILL, so that what was begun there must be finished by its next life.
-
-INFCTL_CRASH_AT names one. Nothing else sets it, and without it a point costs one comparison.
-"""
+"""Crash points for tests: the daemon kills itself with SIGKILL at the point that INFCTL_CRASH_AT names."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""`/metrics`: a process's numbers in Prometheus' text format 0.0.4, or as OpenMetrics 1.0 where that is asked for.
+"""Serves `/metrics` in Prometheus text format 0.0.4, or OpenMetrics 1.0 on request.
 
-Written here and not by prometheus-client, whose encoder takes ten times the processor time for as many series.
-Kept true: an answer has at most `MOST_SERIES` series, whatever the cluster has, and says how many it left out; between
-two slices of it the loop turns, so that no frame waits for more than a slice.
+prometheus-client is not used because its encoder needs ten times the CPU. A response has at most `MOST_SERIES` series
+and reports how many were dropped. Encoding yields to the event loop between slices, so that it delays no token frame by
+more than one slice.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from functools import lru_cache
 
 from aiohttp import web
 
-from infctl_daemon.runtime.metrics import Catalogue, Distribution, Family, Kind, Metric, Value
+from infctl_daemon.runtime.metrics import Catalogue, Family, Histogram, Metric, MetricKind, Value
 
 MOST_SERIES = 3000
 SLICE = 250  # series
 TEXT = "text/plain; version=0.0.4; charset=utf-8"
 OPEN = "application/openmetrics-text; version=1.0.0; charset=utf-8"
 OURS = Catalogue("infctl_metrics_")
-LEFT_OUT = OURS.gauge("left_out_series", f"Series beyond the {MOST_SERIES} that a process tells at most.")
+LEFT_OUT = OURS.gauge("left_out_series", f"Series dropped because a process exports at most {MOST_SERIES}.")
 
 
 async def metrics_response(request: web.Request, families: Iterable[Family]) -> web.Response:
@@ -34,12 +34,12 @@ async def metrics_response(request: web.Request, families: Iterable[Family]) -> 
 
 
 def written(families: Iterable[Family], *, openmetrics: bool, most: int = MOST_SERIES) -> Iterator[str]:
-    """The text in slices. `families` are read one by one; what comes first is told first, the last are cut."""
+    """Yield the text in slices. `families` is read lazily; series beyond `most` are dropped from the end."""
     room, left_out, held = most - 1, 0, 0
     lines: list[str] = []
     for metric, rows in families:
         lines.append(_head(metric, openmetrics=openmetrics))
-        size = len(metric.bounds) + 3 if metric.kind is Kind.HISTOGRAM else 1
+        size = len(metric.bounds) + 3 if metric.kind is MetricKind.HISTOGRAM else 1
         for labels, value in list(rows.items()):
             if room < size:
                 left_out += size
@@ -62,7 +62,7 @@ def _head(metric: Metric, *, openmetrics: bool) -> str:
 
 def _lines(metric: Metric, labels: tuple[str, ...], value: Value) -> str:
     named = _named(metric.labels, labels) if labels else ""
-    if not isinstance(value, Distribution):
+    if not isinstance(value, Histogram):
         return f"{metric.shown}{{{named}}} {value}\n" if named else f"{metric.shown} {value}\n"
     name, before, among = metric.name, f"{named}," if named else "", f"{{{named}}}" if named else ""
     lines, count = [], 0
@@ -72,7 +72,7 @@ def _lines(metric: Metric, labels: tuple[str, ...], value: Value) -> str:
     return "".join(lines) + f"{name}_sum{among} {value.total}\n{name}_count{among} {count}\n"
 
 
-@lru_cache(2 * MOST_SERIES)  # the same groups as the last time
+@lru_cache(2 * MOST_SERIES)  # label sets rarely change between scrapes
 def _named(words: tuple[str, ...], said: tuple[str, ...]) -> str:
     return ",".join([f'{word}="{_escaped(text)}"' for word, text in zip(words, said, strict=True)])
 

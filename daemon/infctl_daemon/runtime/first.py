@@ -1,7 +1,7 @@
-"""What a daemon loads before all else: libraries that would load more than it uses, for whoever imports them first.
+"""Imports aiohttp and structlog without their unused extras. Every daemon must import this module first.
 
-Kept true: what is left out is never asked for. Each TLS connection of a daemon has a context of its own; aiohttp's
-needs no authorities. Together they are a fifth of the time that a gateway takes to start.
+Each TLS connection of a daemon has its own context, so aiohttp's default context needs no CA bundle. The extras account
+for a fifth of a gateway's start-up time.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
-"""Logs of the long-running processes: one JSON object a line on stderr, `*_at` in RFC 3339 UTC.
+"""Structured logging for the daemons: one JSON object per line on stderr, with `*_at` fields in RFC 3339 UTC.
 
-Kept true: nothing secret is logged, values whose field is named like a key are replaced here, whoever logs them; and a
-line that cannot be written is lost without a word, so that a full disk ends nobody who only wanted to tell something.
+Fields named like secrets are redacted here. Write errors are ignored, so a full disk cannot crash a daemon.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from typing import Any, TextIO, cast
 from infctl.domain.errors import InfctlError
 from infctl_daemon.runtime.memory import without
 
-with without("rich"):  # for tracebacks on a terminal, which we never write
+with without("rich"):  # only used for tracebacks on a terminal
     import structlog
 
 _SECRET = ("api_key", "admin_api_key", "secret", "password", "token_value", "authorization")
@@ -32,7 +31,7 @@ def _redact(_logger: Any, _method: str, event: MutableMapping[str, Any]) -> Muta
 
 
 class _Bridge(logging.Handler):
-    """Records of the standard library's loggers as lines of ours."""
+    """Forwards standard-library log records to structlog."""
 
     def emit(self, record: logging.LogRecord) -> None:
         log = structlog.get_logger(process=record.name)
@@ -40,7 +39,7 @@ class _Bridge(logging.Handler):
 
 
 class _Lossy:
-    """A file whose writes never fail."""
+    """A file wrapper that ignores write errors."""
 
     def __init__(self, file: TextIO) -> None:
         self._file = file
@@ -56,7 +55,7 @@ class _Lossy:
 
 
 class _Threshold:
-    """The level from which on lines are written. Loggers are bound for a process's life; this can change in it."""
+    """A log level filter that, unlike a bound logger's level, can change at run time."""
 
     def __init__(self) -> None:
         self.level = 20
@@ -71,8 +70,8 @@ _threshold = _Threshold()
 _signature: dict[str, str] = {}
 
 
-def sign(**words: str) -> None:
-    """From now on every line of this process says so, too."""
+def bind_global(**words: str) -> None:
+    """Add these fields to every later log line of this process."""
     _signature.update(words)
 
 
@@ -83,13 +82,13 @@ def _signed(_logger: Any, _method: str, event: MutableMapping[str, Any]) -> Muta
 
 
 def set_level(level: str) -> None:
-    """From now on; the standard library's loggers say warnings at least."""
+    """Set the log level. Standard-library loggers never go below warning."""
     _threshold.level = _LEVELS.get(level, 20)
     logging.getLogger().setLevel(max(_threshold.level, logging.WARNING))
 
 
-def writes(level: str) -> bool:
-    """Whether lines of this level are written now: for who would have to put many together."""
+def is_enabled(level: str) -> bool:
+    """Check whether this level is logged, so that callers can skip building expensive lines."""
     return _LEVELS[level] >= _threshold.level
 
 
@@ -114,16 +113,16 @@ def configure(level: str = "info") -> None:
     )
 
 
-def told(error: InfctlError) -> dict[str, str]:
-    """What a line says of an error: why, and what to do."""
+def error_fields(error: InfctlError) -> dict[str, str]:
+    """Return the log fields for an error: message, reason and hint."""
     return {"why": error.message, "reason": error.reason, **({"hint": error.hint} if error.hint else {})}
 
 
 _ABOUT = ("pool", "group", "launch", "generation", "fault_id", "reason")
 
 
-def about(record: object) -> dict[str, Any]:
-    """Of which pool, group, launch and fault a line speaks: those of the words that the record has and knows."""
+def record_fields(record: object) -> dict[str, Any]:
+    """Return the pool, group, launch and fault fields that are set on `record`."""
     return {word: value for word in _ABOUT if (value := getattr(record, word, None))}
 
 

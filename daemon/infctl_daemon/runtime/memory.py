@@ -1,4 +1,4 @@
-"""Keeps small what a daemon holds in memory, and what it reads to start."""
+"""Reduces a daemon's memory use and start-up time."""
 
 from __future__ import annotations
 
@@ -12,10 +12,7 @@ _M_ARENA_MAX = -8  # malloc.h of glibc
 
 
 def one_arena() -> None:
-    """One heap for all threads: each of the dozen that gRPC and /proc need would keep pieces of its own.
-
-    Where the C library has no such thing nothing happens.
-    """
+    """Limit glibc to one malloc arena; each gRPC and /proc thread would otherwise keep its own. No-op elsewhere."""
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None:
         mallopt(_M_ARENA_MAX, 1)
@@ -23,8 +20,8 @@ def one_arena() -> None:
 
 @contextmanager
 def without(module: str) -> Iterator[None]:
-    """What is imported meanwhile does not find `module`, an optional part that costs megabytes and is not used."""
-    if module in sys.modules:  # it is here already: nothing to save
+    """Hide `module`, a large and unused optional dependency, from imports inside the block."""
+    if module in sys.modules:  # already loaded
         yield
         return
     sys.modules[module] = None  # type: ignore[assignment]  # as the import system has it for "not there"
@@ -36,9 +33,9 @@ def without(module: str) -> Iterator[None]:
 
 @contextmanager
 def no_authorities() -> Iterator[None]:
-    """A TLS context that is made meanwhile reads no file of certificate authorities: there are 150, each takes time.
+    """Keep TLS contexts created inside the block from loading the CA bundle (about 150 certificates).
 
-    It still finds them one by one where the system has a folder of them by name (Debian), not elsewhere.
+    They still look up CAs on demand where the system has a hashed directory, as Debian does.
     """
     given = os.environ.get("SSL_CERT_FILE")
     os.environ["SSL_CERT_FILE"] = os.devnull

@@ -1,7 +1,7 @@
-"""Numbers that a process tells of itself: what each one means, and where those are kept that are fed as things happen.
+"""Metric definitions and in-memory counters and histograms.
 
-Kept true: a name says its unit and ends in it; a number is fed in the event loop, without a lock; one that is known
-anyway is not kept here a second time, but read when somebody asks (`exposition`).
+A metric's name ends in its unit. Values are updated in the event loop, without locks. Values that the process already
+tracks are not stored here, but read at scrape time.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from enum import StrEnum
 from itertools import product
 
-# from a frame's time to that of a model that is loaded anew
+# from one frame to a model reload
 SECONDS = (0.005, 0.02, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 120.0)
 
 
-class Kind(StrEnum):
+class MetricKind(StrEnum):
     COUNTER = "counter"
     GAUGE = "gauge"
     HISTOGRAM = "histogram"
@@ -24,14 +24,14 @@ class Kind(StrEnum):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Metric:
-    """`name` is that of the family: counters add `_total` where they are shown. `bounds` are upper ones.
+    """A metric family. Counters are exported with `_total` appended; `bounds` are upper bucket bounds.
 
-    `words`: for each label all that it may say, or nothing where that is open. Where all are known each series is there
-    from the beginning: of one that begins with the first fault, Prometheus would not see the rise.
+    `words` lists each label's possible values, or none if they are unbounded. Known series are exported from the start,
+    because Prometheus misses the first increase of a series that appears late.
     """
 
     name: str
-    kind: Kind
+    kind: MetricKind
     meaning: str
     labels: tuple[str, ...] = ()
     words: tuple[tuple[str, ...], ...] = ()
@@ -40,17 +40,17 @@ class Metric:
 
     @property
     def shown(self) -> str:
-        """As it is asked for."""
-        return f"{self.name}_total" if self.kind is Kind.COUNTER else self.name
+        """The exported name."""
+        return f"{self.name}_total" if self.kind is MetricKind.COUNTER else self.name
 
     def began(self) -> dict[tuple[str, ...], Value]:
-        """Every series that is known beforehand, with nothing in it."""
-        histogram = self.kind is Kind.HISTOGRAM
-        return {said: Distribution(self.bounds) if histogram else 0 for said in product(*self.words)}
+        """Return every series that is known in advance, at zero."""
+        histogram = self.kind is MetricKind.HISTOGRAM
+        return {said: Histogram(self.bounds) if histogram else 0 for said in product(*self.words)}
 
 
-class Distribution:
-    """How many values fell below each bound, and their sum."""
+class Histogram:
+    """Bucket counts and their sum."""
 
     __slots__ = ("bounds", "counts", "total")
 
@@ -64,14 +64,14 @@ class Distribution:
         self.total += value
 
 
-Value = float | Distribution
+Value = float | Histogram
 Labels = Mapping[str, Iterable[str]]
 Rows = Mapping[tuple[str, ...], Value]
 Family = tuple[Metric, Rows]
 
 
 class Catalogue:
-    """Every metric of one kind of process, in the order in which they are told; all names begin with `prefix`."""
+    """The metrics of one kind of process, in export order. All names start with `prefix`."""
 
     def __init__(self, prefix: str) -> None:
         self._prefix = prefix
@@ -81,7 +81,7 @@ class Catalogue:
         return iter(self._metrics)
 
     def _add(
-        self, name: str, kind: Kind, meaning: str, labels: Labels, unit: str, bounds: tuple[float, ...] = ()
+        self, name: str, kind: MetricKind, meaning: str, labels: Labels, unit: str, bounds: tuple[float, ...] = ()
     ) -> Metric:
         words = tuple(tuple(map(str, said)) for said in labels.values())
         metric = Metric(self._prefix + name, kind, meaning, tuple(labels), words, unit, bounds)
@@ -90,36 +90,38 @@ class Catalogue:
         return metric
 
     def counter(self, name: str, meaning: str, /, *, unit: str = "", **labels: Iterable[str]) -> Metric:
-        """Each label comes with the words that it may say; none: they are open."""
-        return self._add(name, Kind.COUNTER, meaning, labels, unit)
+        """Define a counter. Each label lists its possible values; an empty list means unbounded."""
+        return self._add(name, MetricKind.COUNTER, meaning, labels, unit)
 
     def gauge(self, name: str, meaning: str, /, *, unit: str = "", **labels: Iterable[str]) -> Metric:
-        return self._add(name, Kind.GAUGE, meaning, labels, unit)
+        return self._add(name, MetricKind.GAUGE, meaning, labels, unit)
 
     def seconds(self, name: str, meaning: str, /, **labels: Iterable[str]) -> Metric:
-        """A histogram of times."""
-        return self._add(name, Kind.HISTOGRAM, meaning, labels, "seconds", SECONDS)
+        """Define a histogram of durations."""
+        return self._add(name, MetricKind.HISTOGRAM, meaning, labels, "seconds", SECONDS)
 
 
-class Book:
-    """Counters and histograms that are fed as things happen. Whoever feeds it keeps the words of a label few."""
+class MetricStore:
+    """Current counter and histogram values. Callers must keep label cardinality low."""
 
     def __init__(self) -> None:
         self._counts: dict[Metric, dict[tuple[str, ...], float]] = {}
-        self._spread: dict[Metric, dict[tuple[str, ...], Distribution]] = {}
+        self._spread: dict[Metric, dict[tuple[str, ...], Histogram]] = {}
 
     def count(self, metric: Metric, *labels: str, by: float = 1) -> None:
         rows = self._counts.setdefault(metric, {})
         rows[labels] = rows.get(labels, 0) + by
 
     def add(self, metric: Metric, value: float, *labels: str) -> None:
-        """One more value of a histogram."""
+        """Record one histogram observation."""
         rows = self._spread.setdefault(metric, {})
         if labels not in rows:
-            rows[labels] = Distribution(metric.bounds)
+            rows[labels] = Histogram(metric.bounds)
         rows[labels].add(value)
 
     def rows(self, metric: Metric) -> Rows:
-        """What it has by now."""
-        known: Rows = self._spread.get(metric, {}) if metric.kind is Kind.HISTOGRAM else self._counts.get(metric, {})
+        """Return the metric's current series."""
+        known: Rows = (
+            self._spread.get(metric, {}) if metric.kind is MetricKind.HISTOGRAM else self._counts.get(metric, {})
+        )
         return {**metric.began(), **known}

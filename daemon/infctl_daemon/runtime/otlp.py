@@ -1,8 +1,7 @@
-"""Spans on their way to a collector: OTLP over HTTP, by OpenTelemetry's own exporter in a thread of its own.
+"""Exports spans over OTLP/HTTP, using OpenTelemetry's exporter in a background thread.
 
-The only module that loads opentelemetry, and itself loaded only where traces are wanted. Kept true: what waits is
-bounded, and what does not fit is counted and dropped; a collector that is away is told of once, not for every batch.
-Certificates, headers and time limits are the standard's environment variables (OTEL_EXPORTER_OTLP_*).
+Only this module imports opentelemetry, and only when tracing is enabled. The queue is bounded; overflow is counted and
+dropped. A collector outage is logged once. Certificates, headers and timeouts come from OTEL_EXPORTER_OTLP_*.
 """
 
 from __future__ import annotations
@@ -24,17 +23,17 @@ from opentelemetry.trace import Link, SpanContext, SpanKind, Status, StatusCode,
 from infctl import __version__
 
 MOST_WAITING = 8192  # spans; one has about a kilobyte
-BATCH = 256  # small ones: while a thread encodes, the loop gets the interpreter every 5 ms
+BATCH = 256  # small, because the loop gets the GIL only every 5 ms while the thread encodes
 EVERY = 1000.0  # ms
-LAST_WORDS = 2.0  # seconds, for what waits at the end
+LAST_WORDS = 2.0  # seconds to flush at shutdown
 _SAMPLED = TraceFlags(TraceFlags.SAMPLED)
 _SCOPE = InstrumentationScope("infctl", __version__)
 _GOOD, _BAD = Status(StatusCode.UNSET), StatusCode.ERROR
 log = structlog.get_logger()
 
 
-class Told(Protocol):
-    """A span as the gateway tells it; see `gateway.spans.Span`."""
+class ExportedSpan(Protocol):
+    """A finished span, as the gateway records it."""
 
     @property
     def name(self) -> str: ...
@@ -47,7 +46,7 @@ class Told(Protocol):
     @property
     def end(self) -> float: ...
     @property
-    def said(self) -> Mapping[str, str | int | float | bool]: ...
+    def attributes(self) -> Mapping[str, str | int | float | bool]: ...
     @property
     def links(self) -> tuple[str, ...]: ...
     @property
@@ -57,7 +56,7 @@ class Told(Protocol):
 
 
 class _Counting(SpanExporter):
-    """Says when a collector is lost and found; runs in the processor's thread."""
+    """Counts exported and lost spans and logs collector outages. Runs in the processor's thread."""
 
     def __init__(self, inner: SpanExporter, endpoint: str) -> None:
         self._inner = inner
@@ -81,7 +80,9 @@ class _Counting(SpanExporter):
             if good:
                 log.info("traces.sent", endpoint=self._endpoint, lost=self.lost)
             else:
-                log.warning("traces.lost", endpoint=self._endpoint, hint="is an OTLP collector listening there (HTTP)?")
+                log.warning(
+                    "traces.lost", endpoint=self._endpoint, hint="check that an OTLP/HTTP collector is listening there"
+                )
         return result
 
     def shutdown(self) -> None:
@@ -89,11 +90,11 @@ class _Counting(SpanExporter):
 
 
 class OtlpExporter:
-    """`endpoint` is the whole URL. `sent` and `lost` count spans."""
+    """`endpoint` is the full URL. `sent` and `lost` count spans."""
 
     def __init__(self, endpoint: str, service: str, instance: str) -> None:
         """`instance` names this process among those of the service."""
-        # it has a line for each failed try and each dropped span; ours say as much once
+        # the library logs every failed attempt and dropped span; we log once per outage
         logging.getLogger("opentelemetry").setLevel(logging.CRITICAL)
         self._resource = Resource.create({"service.instance.id": instance, "service.version": __version__}).merge(
             _service(service)
@@ -112,8 +113,8 @@ class OtlpExporter:
     def lost(self) -> int:
         return self._counting.lost + self._refused
 
-    def take(self, trace: str, spans: Sequence[Told]) -> None:
-        """In the event loop: puts them in line, all or none."""
+    def take(self, trace: str, spans: Sequence[ExportedSpan]) -> None:
+        """Queue all of the spans, or drop all of them. Call from the event loop."""
         counting = self._counting
         if self._taken - counting.sent - counting.lost + len(spans) > MOST_WAITING - BATCH:
             self._refused += len(spans)
@@ -123,7 +124,7 @@ class OtlpExporter:
         for span in spans:
             self._processor.on_end(self._readable(number, span))
 
-    def _readable(self, trace: int, span: Told) -> ReadableSpan:
+    def _readable(self, trace: int, span: ExportedSpan) -> ReadableSpan:
         def context(named: str, *, remote: bool = False) -> SpanContext:
             return SpanContext(trace, int(named, 16), is_remote=remote, trace_flags=_SAMPLED)
 
@@ -132,7 +133,7 @@ class OtlpExporter:
             context(span.id),
             context(span.parent, remote=span.entry) if span.parent else None,
             self._resource,
-            span.said,
+            span.attributes,
             links=[Link(context(one)) for one in span.links],
             kind=SpanKind.SERVER if span.entry else SpanKind.INTERNAL,
             status=Status(_BAD, span.failed) if span.failed else _GOOD,
@@ -142,7 +143,7 @@ class OtlpExporter:
         )
 
     async def close(self) -> None:
-        """Send what waits, for a bounded time: a collector that hangs keeps no gateway from ending."""
+        """Flush queued spans, with a deadline so that a hung collector cannot block shutdown."""
         loop, done = asyncio.get_running_loop(), asyncio.Event()
 
         def last() -> None:
@@ -159,6 +160,6 @@ class OtlpExporter:
 
 
 def _service(name: str) -> Resource:
-    """OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES win."""
+    """Return the default service name, unless OTEL_SERVICE_NAME or OTEL_RESOURCE_ATTRIBUTES sets one."""
     given = Resource.create({}).attributes.get("service.name", "")
     return Resource({}) if given and not str(given).startswith("unknown_service") else Resource({"service.name": name})

@@ -1,8 +1,7 @@
-"""A recorder of decisions: each event that went into `domain.step` and the effects that came out and were executed.
+"""Records each event passed to a state machine's `step`, and the resulting effects, as JSON lines.
 
-Off unless `INFCTL_RECORD` names a folder. One JSON line per step; `tests` replay them through `step` and must get the
-same effects (R10), so an executor that acts on anything else is found out. Frames of tokens are recorded like
-every other event: recording is for drills and tests, not for service.
+Enabled when `INFCTL_RECORD` names a directory. Tests replay the recording and must get the same effects (R10). Every
+token frame is recorded, so use it for drills and tests, not in production.
 """
 
 from __future__ import annotations
@@ -24,12 +23,12 @@ T = TypeVar("T", bound=_Data)
 
 
 def to_wire(value: _Data) -> dict[str, Any]:
-    """A frozen dataclass as plain data with its type's name."""
+    """Convert a dataclass to plain data tagged with its type name."""
     return {"type": type(value).__name__, **dataclasses.asdict(value)}
 
 
 def from_wire(kinds: tuple[type[T], ...], data: dict[str, Any]) -> T:
-    """The other way round. Raises KeyError for a name that is not among `kinds`."""
+    """Invert `to_wire`. Raises KeyError for a type that is not in `kinds`."""
     by_name = {k.__name__: k for k in kinds}
     fields = {k: v for k, v in data.items() if k != "type"}
     return msgspec.convert(fields, by_name[data["type"]])
@@ -55,7 +54,7 @@ class Recorder:
 
     def step(self, machine: str, key: str, now: float, event: _Data, effects: tuple[Any, ...]) -> None:
         if self._file is None:
-            return  # in service: not even the words are made
+            return
         self._write(
             self._file,
             {

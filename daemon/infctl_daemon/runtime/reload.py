@@ -1,7 +1,7 @@
-"""SIGHUP: what can change in a running daemon is changed, what cannot is named, a broken file changes nothing.
+"""Reloads the configuration on SIGHUP. An invalid file changes nothing.
 
-Every key of the configuration falls under the longest rule that it begins with; a key without a rule needs a restart.
-What needs one is said again at each reload until it is done.
+Each changed key is handled by the rule with the longest matching prefix. A key without a rule needs a restart, and is
+reported at every reload until then.
 """
 
 from __future__ import annotations
@@ -16,21 +16,21 @@ from infctl_daemon.runtime.log import Logger
 from infctl_daemon.runtime.sdnotify import Notifier
 
 if TYPE_CHECKING:  # pydantic is slow to load, and a daemon without a file does not need it
-    from infctl_daemon.runtime.settings import Checked
+    from infctl_daemon.runtime.settings import CheckedSettings
 
 C = TypeVar("C")
 
 
 class Reloader(Generic[C]):
-    """`read` gives the settings as they are now, `used` those that the daemon was started with.
+    """`read` returns the current settings; `used` are those the daemon started with.
 
-    A rule takes the new ones over, or raises InfctlError and leaves all as it was. None: its keys need a restart.
+    A rule applies new settings, or raises InfctlError and changes nothing. A rule of None requires a restart.
     """
 
     def __init__(
         self,
-        read: Callable[[], Checked[C]],
-        used: Checked[C],
+        read: Callable[[], CheckedSettings[C]],
+        used: CheckedSettings[C],
         rules: Mapping[str, Callable[[C], None] | None],
         log: Logger,
         notify: Notifier,
@@ -45,11 +45,11 @@ class Reloader(Generic[C]):
         self._again = asyncio.Event()
 
     def again(self) -> None:
-        """Read once more; askings that come meanwhile are one."""
+        """Request a reload. Requests made during a reload are coalesced."""
         self._again.set()
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Handle reload requests until cancelled."""
         while True:
             await self._again.wait()
             self._again.clear()
@@ -62,7 +62,7 @@ class Reloader(Generic[C]):
             self._notify.ready(f"{self._status}; {said}" if said else self._status)
 
     async def reload(self) -> str:
-        """Returns what an operator should still know; empty where all is done."""
+        """Reload once. Return a status note for the operator, or "" if everything was applied."""
         checked = await asyncio.to_thread(self._read)
         if checked.problems:
             self._log.error("reload refused: nothing was changed", file=checked.file, problems=checked.problems)
@@ -92,13 +92,13 @@ class Reloader(Generic[C]):
         return f"needs a restart: {', '.join(sorted(needs_restart))}" if needs_restart else ""
 
     def _rule(self, key: str) -> str:
-        """The longest that fits; "" where none does."""
+        """Return the longest matching rule, or ""."""
         fitting = (rule for rule in self._rules if key == rule or key.startswith(rule + "."))
         return max(fitting, key=len, default="")
 
 
 def follow_sighup(reloader: Reloader[C] | None, log: Logger) -> asyncio.Task[None]:
-    """From now on until the task is cancelled; without a reloader a SIGHUP is answered with why nothing happens."""
+    """Reload on SIGHUP until the returned task is cancelled. Without a reloader, only log a warning."""
     loop = asyncio.get_running_loop()
     if reloader is None:
         loop.add_signal_handler(signal.SIGHUP, lambda: log.warning("nothing to reload: started without --config"))

@@ -1,7 +1,7 @@
-"""The service manager's notify socket: `READY=1`, `STATUS=…`, `RELOADING=1`, `STOPPING=1`, `WATCHDOG=1`.
+"""systemd's notify protocol: `READY=1`, `STATUS=…`, `RELOADING=1`, `STOPPING=1`, `WATCHDOG=1`.
 
-Never blocks and never raises: a daemon that cannot tell systemd how it is keeps working. Without NOTIFY_SOCKET
-every call does nothing. What we start must not speak for us: the variables are taken out of the environment.
+Calls never block or raise, and do nothing without NOTIFY_SOCKET. The variables are removed from the environment so that
+child processes cannot notify on our behalf.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from collections.abc import MutableMapping
 
 
 class Notifier:
-    """`watchdog`: seconds without a sign of life after which the manager ends us; 0 where it does not."""
+    """`watchdog` is systemd's watchdog timeout in seconds, or 0 if it is disabled."""
 
     def __init__(self, address: str = "", watchdog: float = 0.0) -> None:
         self._address = "\0" + address[1:] if address.startswith("@") else address
@@ -38,11 +38,11 @@ class Notifier:
         self._send("WATCHDOG=1")
 
     def reloading(self) -> None:
-        """Until the next `ready`."""
+        """Report a reload, which lasts until the next `ready`."""
         self._send(f"RELOADING=1\nMONOTONIC_USEC={time.monotonic_ns() // 1000}")
 
     def stopping(self, seconds: float) -> None:
-        """We are going; the manager is asked to wait this long for it."""
+        """Report shutdown and ask systemd to wait `seconds` for it."""
         self._send(f"STOPPING=1\nEXTEND_TIMEOUT_USEC={int(seconds * 1e6)}")
 
     def _send(self, text: str) -> None:
@@ -54,9 +54,9 @@ class Notifier:
 
 
 def feed_watchdog(notifier: Notifier) -> None:
-    """Signs of life from the loop that runs now, and from nowhere else: a loop that stands still sends none.
+    """Ping the watchdog from the running loop, so that a stalled loop stops the pings.
 
-    Three in the time that the manager waits, so one that is lost or late ends nobody.
+    Pings go out three times per timeout, so one late or lost ping is harmless.
     """
     if not notifier.watchdog:
         return

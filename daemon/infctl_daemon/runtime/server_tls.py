@@ -1,4 +1,4 @@
-"""TLS of a listener: our certificate, and the CA of its clients."""
+"""Server-side TLS: the listener's certificate and the CA of its clients."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ import ssl
 
 from infctl.ports.tls import TlsFiles
 from infctl_daemon.runtime.log import Logger
-from infctl_daemon.runtime.renewed_tls import RenewedTls
+from infctl_daemon.runtime.reloading_tls import ReloadingTls
 
 
-class ServerTls(RenewedTls):
-    """`files.ca` signs the certificates of clients; where they are `optional`, one without any is let in, too."""
+class ServerTls(ReloadingTls):
+    """`files.ca` verifies client certificates. With `optional`, clients without one are accepted too."""
 
     def __init__(self, files: TlsFiles, log: Logger, what: str, *, optional: bool = False) -> None:
-        """`what` is for messages. Raises ConfigError."""
+        """`what` names the listener in messages. Raises ConfigError."""
         context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
         if files.ca is not None:
             context.verify_mode = ssl.CERT_OPTIONAL if optional else ssl.CERT_REQUIRED

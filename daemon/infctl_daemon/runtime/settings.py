@@ -1,7 +1,4 @@
-"""A daemon's settings as a whole: all that is wrong with them at once, and where each value was taken from.
-
-`check-config` prints it, and SIGHUP goes by it: what is refused here changes nothing in a running daemon.
-"""
+"""Validates a daemon's settings for `check-config` and SIGHUP: lists every problem, and the source of each value."""
 
 from __future__ import annotations
 
@@ -11,12 +8,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Generic, TypeVar
 
-from infctl.config.check import Part
-from infctl.config.daemon_file import examine
-from infctl.config.effective import Value, of_part, overlaid
-from infctl.config.source import Document
+from infctl.config.daemons.effective import Value, of_part, overlaid
+from infctl.config.daemons.load import examine
+from infctl.config.validation.check import Part
+from infctl.config.validation.yaml_source import Document
 from infctl.domain.errors import ConfigError, InfctlError
-from infctl_daemon.runtime.console import columns, say, warn
+from infctl_daemon.runtime.console import columns, print_err, print_out
 from infctl_daemon.runtime.etcd_options import etcd_values
 
 C = TypeVar("C", bound=Part)
@@ -24,8 +21,8 @@ Config = TypeVar("Config")
 
 
 @dataclass(frozen=True, slots=True)
-class Checked(Generic[Config]):
-    """`config` is what the file says; with problems it is not to be used."""
+class CheckedSettings(Generic[Config]):
+    """`config` is the file's content. Do not use it if there are `problems`."""
 
     file: str
     config: Config
@@ -44,11 +41,11 @@ def check_settings(
     flags: Mapping[str, str],
     checks: Sequence[Callable[[C], object]],
     variables: Sequence[Value] = (),
-) -> Checked[C]:
-    """Read the file (none where `file` is empty), lay flags and environment over it, and try every check.
+) -> CheckedSettings[C]:
+    """Read `file` (if any), apply flags and environment, and run every check.
 
-    `flags` names the attribute of `arguments` for a key; a check raises InfctlError. `variables` are values that the
-    environment says, beside those of etcd.
+    `flags` maps a key to its attribute in `arguments`. A check raises InfctlError. `variables` are values from the
+    environment, other than those for etcd.
     """
     config: C | None = kind()
     document: Document | None = None
@@ -74,24 +71,24 @@ def check_settings(
         if (word := getattr(arguments, name)) is not None
     ]
     values = overlaid(of_part(base, document if sound else None), [*flagged, *etcd_values(arguments), *variables])
-    return Checked(file, base, values, problems)
+    return CheckedSettings(file, base, values, problems)
 
 
 def _endpoints_only(kind: type[C], document: Document | None) -> C:
-    """Of a broken file the endpoints, where they can be read, so that nobody is told that there are none."""
+    """Salvage the endpoints from an invalid file, to avoid a spurious "no endpoint" error."""
     data = document.data if document is not None and isinstance(document.data, dict) else {}
     listed = data.get("endpoints")
     words = [one for one in listed if isinstance(one, str)] if isinstance(listed, list) else []
     return kind.model_validate({"endpoints": words or (["unknown"] if document is None else [])})
 
 
-def report(checked: Checked[C]) -> int:
-    """What `check-config` prints; its exit code."""
+def report(checked: CheckedSettings[C]) -> int:
+    """Print the result of `check-config` and return its exit code."""
     if checked.problems:
         count = len(checked.problems)
-        warn(f"error: {count} problem{'s' if count > 1 else ''} in the configuration")
+        print_err(f"error: {count} problem{'s' if count > 1 else ''} in the configuration")
         for problem in checked.problems:
-            warn("  " + problem.replace("\n", "\n  "))
+            print_err("  " + problem.replace("\n", "\n  "))
         return ConfigError.exit_code
-    say(columns((value.key, value.text, value.origin) for value in checked.values))
+    print_out(columns((value.key, value.text, value.origin) for value in checked.values))
     return 0

@@ -1,13 +1,10 @@
-"""Our own client of etcd's v3 API: only what the `Store` port asks for, plus a few calls for the doctor.
-
-ADR 1 says why it exists. `EtcdStore` is the way in; `TlsFiles` names the certificate files of mutual TLS.
-"""
+"""A minimal etcd v3 client: the `Store` port, plus a few administrative calls. ADR 1 explains why it exists."""
 
 import os
 
-# gRPC's core writes each failed handshake to stderr by itself; our errors say it, once and in our words
+# gRPC would log every failed handshake to stderr; our errors already report it
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")
-# its fork handlers abort a child, before its program starts, when a call is under way; no child of ours speaks gRPC
+# its fork handlers abort a child before exec if a call is in flight; our children do not use gRPC
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
 from infctl.adapters.etcd.client import EtcdStore

@@ -1,6 +1,6 @@
-"""What the doctor and the operator ask of etcd itself, beside the store port. Nothing here is needed to serve.
+"""Administrative etcd calls for the doctor and operators; serving needs none of them.
 
-Keeps true: nothing that blocks a member (defragment) or ends an alarm happens unless the caller asked for it by name.
+Defragmenting, which blocks a member, and disarming alarms happen only on explicit request.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _DEACTIVATE = 2
 
 @dataclass(frozen=True, slots=True)
 class EtcdMember:
-    """One member as the cluster knows it; an empty name has not started yet."""
+    """A cluster member; one without a name has not started yet."""
 
     id: int
     name: str
@@ -53,7 +53,7 @@ class EtcdAdmin:
         return tuple(EtcdAlarm(alarm.member_id, alarm.alarm) for alarm in response.alarms)
 
     async def lease(self, lease_id: int, *, timeout: float = 5.0) -> tuple[float, float]:
-        """Seconds that are left of a lease, and that it was granted for. Raises LeaseLost."""
+        """Return a lease's remaining and granted TTL in seconds. Raises LeaseLost."""
         request = message("LeaseTimeToLiveRequest")(id=lease_id)
         response = await self._store.call("LeaseTimeToLive", request, timeout, read=True)
         if response.ttl < 0:
@@ -61,10 +61,10 @@ class EtcdAdmin:
         return float(response.ttl), float(response.granted_ttl)
 
     async def disarm(self, alarm: EtcdAlarm, *, timeout: float = 5.0) -> None:
-        """After a NOSPACE: compact, defragment every member, and only then this."""
+        """Clear an alarm. For NOSPACE, first compact and defragment every member."""
         request = message("AlarmRequest")(action=_DEACTIVATE, member_id=alarm.member_id, alarm=alarm.kind)
         await self._store.call("Alarm", request, timeout)
 
     async def defragment(self, *, timeout: float = 60.0) -> None:
-        """Give free space back to the file; the member in use answers nothing meanwhile."""
+        """Release free space in the current member's file; it does not respond meanwhile."""
         await self._store.call("Defragment", message("DefragmentRequest")(), timeout)

@@ -1,7 +1,4 @@
-"""Users and roles of etcd itself (its RBAC), as far as `infctl auth init` needs them.
-
-Keeps true: nothing here takes a permission, a role or a user away but `revoke`, which names the one range it means.
-"""
+"""The etcd user and role calls (RBAC) that `infctl auth init` needs. Only `revoke` removes anything."""
 
 from __future__ import annotations
 
@@ -28,7 +25,7 @@ class Permission:
 
 
 class EtcdAuth:
-    """Raises what `EtcdStore` raises. Once authentication is on, all of it needs the role `root`."""
+    """Raises the errors of `EtcdStore`. With authentication enabled, all calls need the role `root`."""
 
     def __init__(self, store: EtcdStore) -> None:
         self._store = store
@@ -45,7 +42,7 @@ class EtcdAuth:
         await self._store.call("RoleAdd", message("AuthRoleAddRequest")(name=role), 5.0)
 
     async def grant(self, role: str, permission: Permission) -> None:
-        """In the place of what the role may do with this very range."""
+        """Grant a permission, replacing the role's existing one for this exact range."""
         wire = message("Permission")(perm_type=permission.kind, key=permission.key, range_end=permission.end)
         request = message("AuthRoleGrantPermissionRequest")(name=role, perm=wire)
         await self._store.call("RoleGrantPermission", request, 5.0)
@@ -63,7 +60,7 @@ class EtcdAuth:
         return frozenset(response.roles)
 
     async def add_user(self, user: str) -> None:
-        """Without a password: known by the CN of its certificate only."""
+        """Add a user without a password, authenticated only by its certificate's CN."""
         options = message("UserAddOptions")(no_password=True)
         await self._store.call("UserAdd", message("AuthUserAddRequest")(name=user, options=options), 5.0)
 

@@ -1,8 +1,7 @@
-"""Connections to the members: one lazy channel for each, sticky, rotated by whoever finds the current one bad.
+"""Connections to etcd members: one lazy channel each; all callers use one member until it fails.
 
-Keeps true: a member that comes back is reconnected within about half a second, whatever other clients of this process
-went through (gRPC's defaults: up to two minutes, and shared); traffic to etcd never goes through an HTTP proxy;
-certificates that were renewed on disk are used as soon as the old ones are refused.
+Invariants: a recovered member is reconnected within about half a second (gRPC's default backoff is shared and reaches
+two minutes); traffic never goes through an HTTP proxy; renewed certificates are loaded once the old ones are rejected.
 """
 
 from __future__ import annotations
@@ -23,12 +22,12 @@ from infctl.domain.errors import ConfigError, StoreError, StoreUnavailable
 from infctl.ports.login import PasswordLogin
 from infctl.ports.tls import TlsFiles
 
-# A stream or call with it fails within 5 s on a member without quorum, instead of looking healthy for ever.
+# makes a call fail within 5 s on a member without quorum, instead of hanging
 REQUIRE_LEADER = (("hasleader", "true"),)
 
 _OPTIONS = [
     ("grpc.initial_reconnect_backoff_ms", 100),
-    # this one is the time a connection attempt may take; under 1 s a far or busy TLS member is never reached
+    # this is the connect timeout; below 1 s a distant or busy TLS member is never reached
     ("grpc.min_reconnect_backoff_ms", 1000),
     ("grpc.max_reconnect_backoff_ms", 500),
     ("grpc.use_local_subchannel_pool", 1),
@@ -43,7 +42,7 @@ _RETIRE_S = 10.0
 
 
 class Member:
-    """One endpoint and its channel, made at the first call (in the loop that uses it)."""
+    """One endpoint and its channel, opened on first use in the caller's event loop."""
 
     def __init__(self, endpoint: str, tls: TlsFiles | None, session: Session | None = None) -> None:
         scheme, separator, rest = endpoint.partition("://")
@@ -54,7 +53,7 @@ class Member:
             raise ConfigError(f"not an etcd endpoint: {endpoint!r}", hint="host:port, http(s)://host:port, unix:/path")
         self.tls = (tls or TlsFiles()) if scheme == "https" else None
         self._session = session
-        self.foreign = False  # it serves another cluster: never asked again
+        self.foreign = False  # it serves another cluster and is never used again
         self.on_doubt: set[Callable[[], None]] = set()
         self._channel: Any = None
         self._stubs: dict[str, Any] = {}
@@ -84,15 +83,15 @@ class Member:
         return grpc.aio.secure_channel(self.target, self._credentials(self.tls), options=options)
 
     def _credentials(self, files: TlsFiles) -> Any:
-        """A file that cannot be read now may be on its way: an outage, which fences nothing, and no end of a daemon."""
+        """Load the credentials. An unreadable file may be mid-rotation, so treat it as an outage, not as fatal."""
         try:
             return certificates.credentials(files)
         except ConfigError as error:
-            hint = "it is read again at each try"
+            hint = "the file is read again on each attempt"
             raise StoreUnavailable(error.message, reason="StoreTlsFiles", hint=hint) from error
 
     async def unary(self, rpc: str, request: Any, timeout: float, *, require_leader: bool = True) -> Any:
-        """One call. Raises grpc.aio.AioRpcError."""
+        """Make one call. Raises grpc.aio.AioRpcError."""
         metadata = REQUIRE_LEADER if require_leader else ()
         if self._session is None:
             return await self._stub(rpc)(request, timeout=timeout, metadata=metadata)
@@ -102,7 +101,7 @@ class Member:
         return await self._stub(rpc)(request, timeout=timeout, metadata=metadata)
 
     async def _as_user(self, session: Session, rpc: str, request: Any, timeout: float, metadata: Any) -> Any:
-        """With a token that is good: one that etcd has forgotten is replaced, and the call sent again."""
+        """Call with a token; if etcd no longer knows it, log in again and retry once."""
         fresh = not session.token
         if fresh:
             await session.renew(self._plain, timeout)
@@ -115,7 +114,7 @@ class Member:
         return await self._plain(rpc, request, timeout, (*metadata, *session.metadata))
 
     async def prepare(self, timeout: float) -> None:
-        """Before a stream, whose bad token would look like a missing right. Raises StoreError."""
+        """Log in before a stream, where a stale token would look like a missing permission. Raises StoreError."""
         if self._session is not None:
             try:
                 await self._session.renew(self._plain, timeout)
@@ -123,12 +122,12 @@ class Member:
                 raise self.failure(error.code().name, error.details() or "") from None
 
     def stream(self, rpc: str, requests: AsyncIterator[Any], timeout: float | None = None) -> Any:
-        """A two-way stream fed from an iterator: gRPC writes it, so a dead stream shows only where we read."""
+        """Open a bidirectional stream. gRPC does the writing, so failures show only on reads."""
         known = self._session.metadata if self._session else ()
         return self._stub(rpc)(requests, timeout=timeout, metadata=(*REQUIRE_LEADER, *known))
 
     def failure(self, code: str, text: str) -> StoreError:
-        """What the failure of a call to this member means, with what we know of our own certificate."""
+        """Classify a failed call, adding what is known about our own certificate."""
         failure = classify(code, text)
         if self.tls is None or failure.reason not in TLS_REASONS:
             return failure
@@ -140,9 +139,9 @@ class Member:
         return StoreUnavailable(f"{why}; {failure.message}", reason=reason, hint=failure.hint) if why else failure
 
     def _renew(self, files: TlsFiles) -> None:
-        """The next call uses the files as they are now, where they are not those that were just refused."""
+        """Reopen the channel on the next call if the TLS files have changed."""
         if self._channel is not None and self._opened_with != certificates.stamp(files):
-            # with a grace: gRPC ends what still runs by cancelling it, which a caller takes for its own end
+            # with a grace period: gRPC cancels running calls, which looks like task cancellation to their callers
             task = asyncio.get_running_loop().create_task(self.close(_RETIRE_S))
             self._closing.add(task)
             task.add_done_callback(self._closing.discard)
@@ -155,7 +154,7 @@ class Member:
 
 
 class Members:
-    """All endpoints. Everyone uses the current one until somebody saw it fail."""
+    """All endpoints; every caller uses the current one until it fails."""
 
     def __init__(self, endpoints: Sequence[str], tls: TlsFiles | None, login: PasswordLogin | None = None) -> None:
         if not endpoints:
@@ -172,10 +171,7 @@ class Members:
         return self._all[self._at]
 
     def rotate(self, failed: Member) -> None:
-        """Leave `failed`, unless somebody else already did: ten calls that fail together move on only once.
-
-        Whoever else still relies on it is told, and asks it at once instead of waiting for its next question.
-        """
+        """Move on from `failed`, only once for concurrent failures, and make its other users probe it now."""
         if self.current is failed:
             order = [(self._at + step) % len(self._all) for step in range(1, len(self._all) + 1)]
             self._at = next((at for at in order if not self._all[at].foreign), self._at)

@@ -1,12 +1,11 @@
-"""`EtcdStore`: the store port on etcd.
+"""`EtcdStore`: the `Store` port on etcd.
 
-Keeps true:
-
-* a write is sent at most once, unless no member can have seen it; an unclear end raises `StoreUnavailable`;
-* reads are linearizable, and may be asked again of the next member within their timeout;
-* a database that was replaced under us is never served again until this process restarts (hold and shout): a member
-  of another cluster is left for ever, and after a revision that fell every call raises `StoreReplaced`, also when the
-  new database has overtaken the old one. Nor is its word taken for the end of a lease.
+Invariants:
+* a write is resent only if no member can have received it; an unknown outcome raises `StoreUnavailable`;
+* reads are linearizable, and are retried on other members within their timeout;
+* a replaced database is never used until this process restarts, not even to confirm a lost lease. A member of another
+  cluster is dropped for good. After the revision goes backwards, every call fails with `StoreReplaced`, even once the
+  new database has caught up.
 """
 
 from __future__ import annotations
@@ -20,7 +19,15 @@ from typing import Any
 import grpc.aio
 
 from infctl.adapters.etcd.channel import Member, Members
-from infctl.adapters.etcd.convert import delete_request, key_value, put_request, range_request, txn_request, txn_result
+from infctl.adapters.etcd.convert import (
+    delete_request,
+    key_range,
+    key_value,
+    put_request,
+    range_request,
+    txn_request,
+    txn_result,
+)
 from infctl.adapters.etcd.errors import (
     FUTURE_REVISION,
     another_cluster,
@@ -33,28 +40,41 @@ from infctl.adapters.etcd.messages import message
 from infctl.adapters.etcd.watch import EtcdWatch
 from infctl.domain.errors import LeaseLost, StoreDenied, StoreUnavailable
 from infctl.ports.login import PasswordLogin
-from infctl.ports.store import Compare, Delete, Get, KeyValue, Lease, Op, Put, RangeResult, StoreStatus, TxnResult
+from infctl.ports.store import (
+    SOME_LEADER,
+    Compare,
+    Delete,
+    Get,
+    KeyValue,
+    Lease,
+    Op,
+    Put,
+    RangeResult,
+    StoreStatus,
+    TxnResult,
+)
 from infctl.ports.tls import TlsFiles
 
 _PAUSE_S = 0.1  # between two rounds over the members
-_REFUSED_FOR_S = 1.0  # how long one call goes on where every member refuses the connection
-# their answers can never be older than what we knew when we asked
+_REFUSED_FOR_S = 1.0  # how long a call retries while every member refuses connections
+# responses to these are never older than the revision known when they were sent
 _LINEARIZABLE = frozenset(("Range", "Put", "DeleteRange", "Txn", "LeaseGrant"))
 _MIN_TRY_S = 1.0  # a member gets at least this long before a read turns to the next
 _VOUCH_S = 1.0
+_NO_OP = message("TxnRequest")()  # needs no permission, and is answered from the member's own state
 
 _log = logging.getLogger(__name__)
 
 
 class EtcdStore:
-    """Cheap to make: it connects at the first call. Use it in one event loop, and `close()` it."""
+    """Connects on the first call. Use it in one event loop, and `close()` it."""
 
     def __init__(
         self, endpoints: Sequence[str], *, tls: TlsFiles | None = None, login: PasswordLogin | None = None
     ) -> None:
         self._members = Members(endpoints, tls, login)
         self._watches: set[EtcdWatch] = set()
-        self._closed = False
+        self._closed = self._status_denied = False
         self._cluster_id = 0
         self._revision = 0
         self._replaced: StoreUnavailable | None = None
@@ -66,21 +86,25 @@ class EtcdStore:
 
     @property
     def revision(self) -> int:
-        """The highest revision that any answer has carried."""
+        """The highest revision seen in any response."""
         return self._revision
 
     @property
+    def cluster_id(self) -> int:
+        return self._cluster_id
+
+    @property
     def held(self) -> bool:
-        """The database was replaced under us: nothing of it is served any more."""
+        """Whether the database was replaced, so that all calls fail."""
         return self._replaced is not None
 
     @property
     def replaced(self) -> str:
-        """Why nothing is served any more; empty while the database is the one we know."""
+        """Why the database is considered replaced; empty if it is not."""
         return self._replaced.message if self._replaced else ""
 
     def expect(self, cluster_id: int, revision: int) -> None:
-        """What an earlier life knew: no other cluster and no older state is believed."""
+        """Reject any other cluster or older revision than a previous run saw."""
         self._cluster_id = self._cluster_id or cluster_id
         self._revision = max(self._revision, revision)
 
@@ -91,7 +115,7 @@ class EtcdStore:
     async def range(
         self, prefix: str, *, limit: int = 0, revision: int = 0, keys_only: bool = False, timeout: float = 10.0
     ) -> RangeResult:
-        """Every key under `prefix`; at an old `revision` it raises Compacted when that is no longer kept."""
+        """Read all keys under `prefix`. Raises Compacted if `revision` is no longer available."""
         request = range_request(prefix, prefix=True, limit=limit, revision=revision, keys_only=keys_only)
         response = await self.call("Range", request, timeout, read=True)
         kvs = tuple(key_value(kv) for kv in response.kvs)
@@ -121,12 +145,12 @@ class EtcdStore:
             return TxnResult(checked.succeeded, checked.revision)
         read = all(isinstance(op, Get) for op in (*then, *orelse))
         response = await self.call("Txn", txn_request(compares, then, orelse), timeout, read=read)
-        if not orelse and set(map(type, then)) == {Put}:  # a journal's hundred answers say nothing
+        if not orelse and set(map(type, then)) == {Put}:  # skip decoding the results of a batch of puts
             return TxnResult(response.succeeded, response.header.revision)
         return txn_result(response)
 
     async def grant(self, ttl_s: float, *, timeout: float = 5.0) -> Lease:
-        """A new lease. An unclear end leaves at most a lease that nobody renews."""
+        """Grant a lease. An unknown outcome leaves at most an unused lease that expires."""
         request = message("LeaseGrantRequest")(ttl=max(1, math.ceil(ttl_s)))
         response = await self.call("LeaseGrant", request, timeout)
         if response.error or not response.id:
@@ -134,7 +158,7 @@ class EtcdStore:
         return Lease(response.id, float(response.ttl))
 
     async def keep_alive(self, lease_id: int, *, timeout: float = 1.5) -> float:
-        """One renewal on a stream of its own: the deadline is the call's, so a hung member costs no more than it."""
+        """Renew once on a separate stream, so that a hung member costs at most `timeout`."""
         member = self._member()
 
         async def one_request() -> AsyncIterator[Any]:
@@ -154,18 +178,20 @@ class EtcdStore:
             call.cancel()
         if response is grpc.aio.EOF:
             self._members.rotate(member)
-            raise StoreUnavailable("etcd ended the keep-alive without an answer")
+            raise StoreUnavailable("etcd ended the keep-alive without a response")
         self.check_header(member, response.header)
         if response.ttl <= 0:
             if response.header.revision < floor:
-                # a member that lags, or another database: either way its word ends no lease
+                # a lagging member or another database: neither can confirm a lost lease
                 self._members.rotate(member)
-                raise StoreUnavailable(f"{member.target} knows no lease {lease_id:x}, but it is behind what we saw")
+                raise StoreUnavailable(
+                    f"{member.target} does not know lease {lease_id:x}, but its revision is out of date"
+                )
             raise LeaseLost(f"lease {lease_id:x} no longer exists")
         return float(response.ttl)
 
     async def time_to_live(self, lease_id: int, *, timeout: float = 5.0) -> float:
-        """Seconds the store would keep the lease from now. Raises LeaseLost."""
+        """Return the lease's remaining seconds. Raises LeaseLost."""
         response = await self.call(
             "LeaseTimeToLive", message("LeaseTimeToLiveRequest")(id=lease_id), timeout, read=True
         )
@@ -186,18 +212,39 @@ class EtcdStore:
         return watch
 
     async def compact(self, revision: int, *, timeout: float = 5.0, physical: bool = False) -> None:
-        """Forget the history before `revision`. Raises Compacted when that is done already.
+        """Discard the history before `revision`. Raises Compacted if that was already done.
 
-        `physical`: wait until it is gone from the file, too, of which a defragmentation frees nothing before.
+        `physical` waits until it is removed from the file, which a defragmentation needs to free space.
         """
         await self.call("Compact", message("CompactionRequest")(revision=revision, physical=physical), timeout)
 
     async def status(self, *, timeout: float = 5.0) -> StoreStatus:
-        """What the member in use says of itself; it answers without a quorum, and its revision may lag."""
-        r = await self.call("Status", message("StatusRequest")(), timeout, read=True)
+        """Return the current member's status; its revision may lag.
+
+        Some releases reserve `Status` for root. Only then is a quorum needed, and the leader is not named.
+        """
+        if self._status_denied:
+            from infctl.adapters.etcd.metrics import version_and_sizes  # httpx is slow to import
+
+            h = (await self.call("Txn", _NO_OP, timeout, read=True)).header
+            version, size = await version_and_sizes(self._members.current, timeout)
+            return StoreStatus(version, h.cluster_id, h.member_id, SOME_LEADER, h.revision, *size)
+        try:
+            r = await self.call("Status", message("StatusRequest")(), timeout, read=True)
+        except StoreDenied:
+            self._status_denied = True
+            return await self.status(timeout=timeout)
         h = r.header
         sizes = (r.db_size, r.db_size_in_use, r.db_size_quota)
         return StoreStatus(r.version, h.cluster_id, h.member_id, r.leader, h.revision, *sizes)
+
+    async def holds_only(self, prefix: str, *, timeout: float = 5.0) -> bool:
+        start, end = key_range(prefix, prefix=True)
+        for key, until in ((b"\0", start), (end, b"\0")):
+            request = message("RangeRequest")(key=key, range_end=until, count_only=True)
+            if (await self.call("Range", request, timeout, read=True)).count:
+                return False
+        return True
 
     async def close(self) -> None:
         """Close every watch and connection. Calls still running raise StoreUnavailable."""
@@ -207,7 +254,7 @@ class EtcdStore:
         await self._members.close()
 
     async def call(self, rpc: str, request: Any, timeout: float, *, read: bool = False) -> Any:
-        """One answer within `timeout`; a `read` may be sent again, a write only if it was certainly not sent."""
+        """Call within `timeout`. A `read` may be retried; a write only if it was certainly not sent."""
         loop = asyncio.get_running_loop()
         started = loop.time()
         deadline = started + timeout
@@ -233,14 +280,14 @@ class EtcdStore:
             else:
                 revision = response.header.revision
                 fell = 0 < revision < floor
-                # old servers can give a stale read after a pause, so a read must say it twice; a write cannot be stale
+                # old servers can serve a stale read after a pause, so confirm a read; a write cannot be stale
                 if fell and (old is not None or not read):
                     raise self.hold(replaced(floor, revision))
                 self.check_header(member, response.header)
                 if not fell:
                     return response
                 old, failure = member, replaced(floor, revision)
-                _log.warning("%s answered with revision %d after %d: asked again", member.target, revision, floor)
+                _log.warning("%s responded with revision %d after %d: retrying", member.target, revision, floor)
             if isinstance(failure, LeaseLost):
                 await self._vouch(member, floor, deadline)
             if not isinstance(failure, StoreUnavailable) or isinstance(failure, StoreDenied):
@@ -259,14 +306,13 @@ class EtcdStore:
                 await asyncio.sleep(_PAUSE_S)
 
     async def _vouch(self, member: Member, floor: int, deadline: float) -> None:
-        """Before a lease is called lost: does the member that says so still serve our database? Raises if not.
+        """Verify that the member which reported a lost lease still serves our database; raise if not.
 
-        It has applied the request that failed, so it cannot be behind anything we knew when we sent that.
+        It has applied the failed request, so it cannot be behind any revision known when that was sent.
         """
         left = deadline - asyncio.get_running_loop().time()
         try:
-            request = message("StatusRequest")()
-            response = await member.unary("Status", request, max(0.1, min(_VOUCH_S, left)), require_leader=False)
+            response = await member.unary("Txn", _NO_OP, max(0.1, min(_VOUCH_S, left)), require_leader=False)
         except grpc.aio.AioRpcError as error:
             raise classify("UNAVAILABLE", error.details() or "") from None
         except asyncio.CancelledError:
@@ -290,18 +336,18 @@ class EtcdStore:
             raise StoreUnavailable("the store was closed during the call") from None
 
     def hold(self, why: StoreUnavailable) -> StoreUnavailable:
-        """From now on nothing is asked and nothing is served; returns the error to raise."""
+        """Refuse all further calls; return the error to raise."""
         if self._replaced is None:
             self._replaced = why
-            _log.error("%s: nothing of this store is served any more (%s)", why.message, why.hint)
+            _log.error("%s: this store is no longer used (%s)", why.message, why.hint)
         return why
 
     def check_header(self, member: Member, header: Any) -> None:
-        """Refuse answers of another cluster, and note how far the store has got."""
+        """Reject responses from another cluster, and track the highest revision."""
         if self._cluster_id and header.cluster_id and header.cluster_id != self._cluster_id:
             why = another_cluster(self._cluster_id, header.cluster_id, member.target)
             if not member.foreign:
-                _log.error("%s: it is not asked again (%s)", why.message, why.hint)
+                _log.error("%s: this member is no longer used (%s)", why.message, why.hint)
             member.foreign = True
             self._members.rotate(member)
             raise self.hold(why) if not len(self._members) else why

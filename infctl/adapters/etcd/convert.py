@@ -1,7 +1,4 @@
-"""Between the port's plain records and etcd's messages. Pure.
-
-Keeps true: a prefix is turned into etcd's half-open key range in one place only.
-"""
+"""Converts between the port's records and etcd's messages, including prefixes to key ranges."""
 
 from __future__ import annotations
 
@@ -27,7 +24,7 @@ _TARGET = {Target.VERSION: 0, Target.CREATE: 1, Target.MOD: 2, Target.VALUE: 3, 
 
 
 def key_range(key: str, prefix: bool) -> tuple[bytes, bytes]:
-    """`(key, range_end)`; an empty range_end means that one key, and prefix "" means every key."""
+    """Return `(key, range_end)`; an empty range_end selects one key, and the prefix "" selects all."""
     raw = key.encode()
     if not prefix:
         return raw, b""
@@ -91,7 +88,7 @@ def txn_request(compares: Sequence[Compare], then: Sequence[Op], orelse: Sequenc
     add = request.success.add
     for op in then:
         if type(op) is Put and not op.keep_lease:
-            # nearly all that a gateway writes: filled in where it stands, for a fifth of the price
+            # nearly all gateway writes: building them in place is five times cheaper
             put = add().put
             put.key, put.value, put.lease = op.key.encode(), op.value, op.lease
         else:

@@ -1,8 +1,8 @@
-"""What an answer of etcd means: a pure function of the gRPC status code and its text.
+"""Classifies etcd errors by gRPC status code and text.
 
-Keeps true: `LeaseLost`, `Compacted` and `StoreFull` come only from an answer whose code *and* text say so. Whatever is
-not recognised is `StoreUnavailable`, because nothing may be fenced on a guess (R5). Both are needed: 3.4 servers send
-UNKNOWN with a text that only newer ones give a code of its own, and RESOURCE_EXHAUSTED means two different things.
+`LeaseLost`, `Compacted` and `StoreFull` need both to match: 3.4 servers send UNKNOWN where newer ones have a code, and
+RESOURCE_EXHAUSTED has two meanings. Anything unrecognised is `StoreUnavailable`, since nothing may be fenced on a guess
+(R5).
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ HOST_MISMATCH = "StoreHostMismatch"
 TLS_FAILED = "StoreTlsFailed"
 TLS_REASONS = frozenset((EXPIRED, CLIENT_REFUSED, UNKNOWN_CA, HOST_MISMATCH, TLS_FAILED))
 
-# no outage of one member: the store as a whole has not got there (or not any more)
+# not an outage of one member: the whole store is behind this revision
 FUTURE_REVISION = "required revision is a future revision"
 
 # gRPC never handed the request to a connection: the only failure after which a write may be sent again.
@@ -38,26 +38,26 @@ _NOT_SENT = ("failed to connect to all addresses", "connection refused", "name r
 
 
 def invalid_request(text: str) -> StoreError:
-    """The store refuses this request, whoever sends it and however often: a bug of the caller."""
+    """Build the error for a request that the store will always reject: a bug in the caller."""
     return StoreError(f"the store refused the request: {text}", reason="InvalidRequest", hint="this is a bug")
 
 
 def replaced(known: int, now: int | None = None) -> StoreUnavailable:
-    """The store went back behind a revision it had shown: hold and shout, because its content is not what we know."""
+    """Build the error for a store whose revision went backwards."""
     to = "" if now is None else f" to {now}"
     return StoreUnavailable(
         f"etcd's revision fell below {known}{to}",
         reason=REPLACED,
-        hint="was the database restored from a backup, or wiped? restart after checking it",
+        hint="check whether the database was restored from a backup or wiped, then restart",
     )
 
 
 def another_history(key: str, revision: int) -> StoreUnavailable:
-    """The revision is there, but what happened at it is not what we were told."""
+    """Build the error for a revision whose content differs from what we saw."""
     return StoreUnavailable(
-        f"etcd's history is another one: {key} did not change at revision {revision}, as it had",
+        f"etcd's history has changed: {key} was not modified at revision {revision}, as seen before",
         reason=REPLACED,
-        hint="was the database restored from a backup? restart after checking it",
+        hint="check whether the database was restored from a backup, then restart",
     )
 
 
@@ -65,29 +65,29 @@ def another_cluster(known: int, now: int, target: str) -> StoreUnavailable:
     return StoreUnavailable(
         f"{target} serves cluster {now:x}, not {known:x}",
         reason=REPLACED,
-        hint="another database answers at this address; restart after checking it",
+        hint="another database is at this address; check it, then restart",
     )
 
 
-# How TLS fails: what gRPC says of it (lower case), and what it is called. The first that fits counts.
+# (lower-case gRPC patterns, reason, message, hint); the first match wins
 _TLS = (
     (
         ("certificate has expired",),
         EXPIRED,
         "the certificate of the etcd server has expired",
-        "renew the server's certificate; is this machine's clock right?",
+        "renew the server's certificate, and check this machine's clock",
     ),
     (
         ("certificate is not yet valid",),
         EXPIRED,
         "the certificate of the etcd server is not valid yet",
-        "is this machine's clock right?",
+        "check this machine's clock",
     ),
     (
         ("unable to get local issuer", "self-signed certificate", "self signed certificate", "unable to verify"),
         UNKNOWN_CA,
-        "the certificate of the etcd server is signed by a CA that we do not trust",
-        "give the CA file of this etcd cluster",
+        "the certificate of the etcd server is signed by an untrusted CA",
+        "configure the CA file of this etcd cluster",
     ),
     (
         ("hostname verification check failed",),
@@ -99,14 +99,14 @@ _TLS = (
         # 3.4 servers close the connection after the handshake: gRPC then finds an alert where it expects data
         ("alert_bad_certificate", "alert_certificate", "alert_unknown_ca", "alert_handshake_failure", "unwrap failed"),
         CLIENT_REFUSED,
-        "the etcd server refuses our client certificate",
-        "it must be signed by the CA that etcd trusts for clients (--trusted-ca-file), be for client use and in date",
+        "the etcd server rejects our client certificate",
+        "it must be valid, allow client use and be signed by the CA that etcd trusts (--trusted-ca-file)",
     ),
     (
         ("wrong_version_number", "http_request", "handshake read failed"),
         TLS_FAILED,
-        "the server at this address does not seem to speak TLS",
-        "write http:// for it, or let etcd listen on https://",
+        "the server at this address does not seem to use TLS",
+        "connect with http://, or make etcd listen on https://",
     ),
     (
         ("handshake", "certificate", "custom verification"),
@@ -126,7 +126,7 @@ def _tls_failure(text: str) -> StoreUnavailable | None:
 
 
 def classify(code: str, text: str) -> StoreError:
-    """The error to raise for a failed call; `code` is the name of the gRPC status."""
+    """Return the error for a failed call; `code` is the name of the gRPC status."""
     low = text.lower()
     if code == "NOT_FOUND" and "requested lease not found" in low:
         return LeaseLost("the lease no longer exists")
@@ -137,30 +137,29 @@ def classify(code: str, text: str) -> StoreError:
     if any(code == known and part in low for known, part in _REFUSED):
         return invalid_request(text)
     if code == "INVALID_ARGUMENT" and "authentication failed" in low:
-        return StoreDenied("etcd knows no user with this password", hint="see user and password_file of the context")
+        return StoreDenied("etcd rejected the user name or password", hint="check the context's user and password_file")
     if code in ("PERMISSION_DENIED", "UNAUTHENTICATED"):
-        return StoreDenied(f"etcd refused us: {text}")
+        return StoreDenied(f"etcd denied access: {text}")
     if code == "UNAVAILABLE" and (failure := _tls_failure(text)) is not None:
         return failure
     hint = None
     if "failed to connect" in low and "socket closed" in low:
-        hint = "something listens there and closes at once: does this etcd want TLS (https://)?"
+        hint = "the server closes the connection immediately; does this etcd require TLS (https://)?"
     return StoreUnavailable(f"etcd gave no definite answer ({code}: {text})", hint=hint)
 
 
 def ended_watch(why: str) -> StoreError:
-    """A watch that the server ended; `why` is a Go error, the only place where its code is part of the text."""
+    """Classify a watch cancelled by the server; `why` is a Go error that includes its code."""
     denied = "permission denied" in why.lower()
     return classify("PERMISSION_DENIED" if denied else "UNAVAILABLE", f"etcd ended the watch: {why}")
 
 
 def stands_still(text: str) -> bool:
-    """Somebody listens there, and has said nothing to a new connection yet: a process that has no turn, as on a busy
-    machine, answers a moment later."""
+    """Check whether the server accepted the connection but has not responded yet, as on a busy machine."""
     return "before receiving settings frame" in text.lower()
 
 
 def certainly_not_sent(code: str, text: str) -> bool:
-    """True only where no member can have seen the request."""
+    """Check that no member can have received the request."""
     low = text.lower()
     return code == "UNAVAILABLE" and any(part in low for part in _NOT_SENT)

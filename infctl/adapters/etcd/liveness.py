@@ -1,7 +1,7 @@
-"""Whether a silent stream still has somebody at its other end: asked after a while, given up after a while more.
+"""Detects a dead peer on a silent stream: ping after a quiet period, then give up after a timeout.
 
-Keeps true: one timer, set anew only when it fires, so that an event costs nothing here; the time in which nobody reads
-the stream is not held against the other end. What others found out about the member shortens the wait: `doubt`.
+A single timer is re-armed only when it fires, so events cost nothing. Time in which nobody reads the stream does not
+count against the peer.
 """
 
 from __future__ import annotations
@@ -9,15 +9,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-_BEAT_S = 0.5  # idle streams ask together: for a client at rest each time it wakes costs more than a question
-DOUBT_S = 1.0  # for the answer of a member that somebody else has just given up
+_BEAT_S = 0.5  # align the pings of idle streams: a wake-up costs more than a ping
+DOUBT_S = 1.0  # timeout for a member that another caller has just given up on
 
 
 class Liveness:
-    """Calls `ask` when nothing was heard for long enough, `end(why)` once when that is not answered."""
+    """Calls `ask` after a quiet period, and `end` once if there is no response."""
 
     def __init__(self, patience: float, *, ask: Callable[[], None], end: Callable[[float], None]) -> None:
-        """Creating the stream is the first question."""
+        """Start waiting for the response to the stream's creation."""
         self._loop = asyncio.get_running_loop()
         self.patience = patience
         self._ask = ask
@@ -28,19 +28,19 @@ class Liveness:
         self._timer: asyncio.TimerHandle | None = self._loop.call_at(self._due, self._fire)
 
     def heard(self) -> None:
-        """Something came, and its reader is busy with it until `waiting`."""
+        """Record a message; the reader is busy until it calls `waiting`."""
         self._asked = self._reading = False
 
     def waiting(self, quiet: float) -> None:
-        """Reading again; after `quiet` seconds of silence it asks."""
+        """Resume reading; ping after `quiet` seconds of silence."""
         self._reading = True
         due = self._loop.time() + quiet
         self._set(due - due % _BEAT_S if quiet > 2 * _BEAT_S else due)
 
     def doubt(self) -> None:
-        """Somebody had no answer from this member: ask now, and do not wait long."""
+        """Ping now with a short timeout, because another call to this member failed."""
         if self._timer is None or not self._reading:
-            return  # what comes next is asked for soon enough
+            return  # the next ping comes soon enough
         if not self._asked:
             self._asked = True
             self._ask()

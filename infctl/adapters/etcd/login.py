@@ -1,7 +1,6 @@
-"""The token of a user with a password, for the command line: processes that run for long use certificates.
+"""Password login for the CLI; long-running processes use certificates.
 
-Keeps true: the password is in no message, log or error; a call that etcd refused for its token was not carried out, so
-it is sent again after one more login.
+The password never appears in a message or log. A call rejected for its token was not executed, so it is safe to retry.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ class Call(Protocol):
 
 
 class Session:
-    """One for all members: a token is good at each of them."""
+    """A login token, valid on all members."""
 
     def __init__(self, login: PasswordLogin) -> None:
         self._login = login
@@ -31,7 +30,7 @@ class Session:
         return (("token", self.token),) if self.token else ()
 
     async def renew(self, call: Call, timeout: float) -> None:
-        """A new token. Raises ConfigError for the password's file, else what `call` raises."""
+        """Get a new token. Raises ConfigError if the password file is unreadable."""
         file = self._login.password_file
         try:
             lines = file.read_text(encoding="utf-8").splitlines()

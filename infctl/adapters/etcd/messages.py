@@ -1,12 +1,11 @@
-"""The wire messages of etcd's v3 API that we use, built at import time in a descriptor pool of our own.
+"""The etcd v3 messages that we use, built at import time in a private descriptor pool.
 
-Keeps true: importing this file registers nothing in protobuf's global pool, so it lives next to any other etcd
-client and under any protobuf runtime. There is no generated code, hence no generator version to match.
+Nothing is registered in protobuf's global pool and no code is generated, so this coexists with other etcd clients and
+any protobuf runtime. Field numbers follow etcd's public protocol; unused fields are omitted and enums are int32.
 
-Field numbers are etcd's public protocol. Fields that we never read are left out; protobuf skips them. Enums are plain
-int32, which is their wire form. A zero or empty field must not be sent: etcd takes an empty `range_end` that *is* on
-the wire for "every key from here on" (measured on 3.4.23 with a read-only transaction). proto3 drops them; only the
-operands of a comparison are marked `?`, since a member of etcd's `oneof` counts even where it is zero.
+Zero and empty fields must not be sent: etcd reads an empty `range_end` that *is* on the wire as "all following keys"
+(seen on 3.4.23 in a read-only transaction). proto3 omits them, except for comparison operands, marked `?`, because a
+member of etcd's `oneof` counts even if it is zero.
 """
 
 from __future__ import annotations
@@ -124,7 +123,7 @@ _CLASSES = _build()
 
 
 def message(name: str) -> Any:
-    """The class of one message. Dynamic by nature, so its fields are not typed."""
+    """Return a message class. It is built dynamically, so its fields are untyped."""
     return _CLASSES[name]
 
 

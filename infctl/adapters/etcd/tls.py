@@ -1,7 +1,6 @@
-"""The files of mutual TLS, and what can be said of them when a server refuses them.
+"""Loads etcd TLS credentials, and diagnoses a rejected client certificate.
 
-A server tells only "bad certificate", whether ours has expired, is signed by a CA it does not know, or is missing. Its
-dates we can read ourselves, so that the operator is sent to the right file.
+The server says only "bad certificate", whether ours is expired, untrusted or missing, so its dates are checked here.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ _SEQUENCE, _EXPLICIT_0, _INTEGER, _UTC_TIME, _GENERALIZED_TIME = 0x30, 0xA0, 0x0
 
 
 def credentials(files: TlsFiles) -> Any:
-    """Read anew for each channel, so that renewed files are picked up by the next one. Raises ConfigError."""
+    """Read the files for a new channel, which picks up renewals. Raises ConfigError."""
     try:
         ca, key, cert = (p.read_bytes() if p else None for p in (files.ca, files.key, files.cert))
     except OSError as error:
@@ -29,14 +28,14 @@ def credentials(files: TlsFiles) -> Any:
 
 
 def stamp(files: TlsFiles) -> tuple[tuple[int, int, int], ...]:
-    """Changes whenever one of the files is replaced or written; files that are away count as zeros."""
+    """Return a fingerprint that changes when a file is written or replaced; missing files count as zeros."""
     return tuple(_stamp(path) for path in files.paths)
 
 
 def own_fault(files: TlsFiles, now: datetime) -> str:
-    """What is wrong with our own certificate as far as can be seen from here; "" where nothing is."""
+    """Return a locally detectable problem with our certificate, or ""."""
     if files.cert is None:
-        return "we have no client certificate, and the server asks for one"
+        return "no client certificate is configured, but the server requires one"
     try:
         begins, ends = validity(files.cert.read_text())
     except (OSError, ValueError):
@@ -49,7 +48,7 @@ def own_fault(files: TlsFiles, now: datetime) -> str:
 
 
 def validity(pem: str) -> tuple[datetime, datetime]:
-    """From when to when the (first) certificate is valid. Raises ValueError."""
+    """Return the validity period of the first certificate. Raises ValueError."""
     begin, end = pem.find("-----BEGIN CERTIFICATE"), pem.find("-----END CERTIFICATE-----")
     der = ssl.PEM_cert_to_DER_cert(pem[begin : end + 25].strip() if begin >= 0 else pem)
     certificate = _value(der, 0, _SEQUENCE)
@@ -72,7 +71,7 @@ def _stamp(path: Path) -> tuple[int, int, int]:
 
 
 def _value(der: bytes, at: int, kind: int) -> tuple[int, int]:
-    """Where the value of the element at `at` begins and ends."""
+    """Return the start and end of the value of the DER element at `at`."""
     try:
         if der[at] != kind:
             raise ValueError(f"not a certificate: {der[at]:#x} instead of {kind:#x}")
@@ -82,13 +81,13 @@ def _value(der: bytes, at: int, kind: int) -> tuple[int, int]:
             length, begins = int.from_bytes(der[begins : begins + size], "big"), begins + size
         return begins, begins + length
     except IndexError:
-        raise ValueError("a certificate that ends early") from None
+        raise ValueError("truncated certificate") from None
 
 
 def _time(der: bytes, at: int) -> tuple[datetime, int]:
     kind = der[at] if at < len(der) else 0
     begins, ends = _value(der, at, kind if kind in (_UTC_TIME, _GENERALIZED_TIME) else _UTC_TIME)
     text = der[begins:ends].decode("ascii")
-    if kind == _UTC_TIME:  # two digits of the year: from 50 on the last century (RFC 5280)
+    if kind == _UTC_TIME:  # a two-digit year from 50 up is in the 1900s (RFC 5280)
         text = ("19" if text[:2] >= "50" else "20") + text
     return datetime.strptime(text, "%Y%m%d%H%M%SZ").replace(tzinfo=UTC), ends

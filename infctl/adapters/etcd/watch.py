@@ -1,17 +1,15 @@
-"""One watch that survives its members.
+"""An etcd watch that survives member failures.
 
-Keeps true:
+Invariants:
+* it resumes after the last event or periodic progress notice, never after a requested progress response, which 3.4.23
+  and 3.5.1 send ahead of pending events. The header's revision is used only without a start revision;
+* duplicate events are dropped;
+* a compaction yields one `Relist`, also at the compaction revision itself, where old servers lose a delete;
+* a silent member is left after `PING_S + PATIENCE_S`, or sooner if another call found it dead; `Interrupted` is yielded
+  once per outage;
+* it resumes only if the last delivered change is still in the history.
 
-* it resumes at the last event's revision + 1, or after a periodic progress notice of the server (which comes in order
-  behind the events it covers); never after a progress answer we asked for, because 3.4.23 and 3.5.1 send that one
-  before thousands of events still to come. The header counts only where the caller gave no start revision;
-* events it has delivered are dropped if a server sends them again;
-* a compacted history is told as one `Relist`, also at the compaction revision itself, where old servers lose a delete;
-* a member that does not answer a ping is left after `PING_S + PATIENCE_S`, sooner when somebody else of this store
-  found it dead; `Interrupted` is said once until another one has answered;
-* what it resumes is the history it came from: the last change it delivered must still be there.
-
-A task reads the stream, so that cancelling a reader (a timeout around `anext`) costs nothing.
+A separate task reads the stream, so cancelling a reader (a timeout around `anext`) is safe.
 """
 
 from __future__ import annotations
@@ -21,7 +19,7 @@ import logging
 import random
 from collections.abc import AsyncIterator, Callable
 from enum import Enum
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import grpc.aio
 
@@ -31,26 +29,36 @@ from infctl.adapters.etcd.errors import FUTURE_REVISION, REPLACED, another_histo
 from infctl.adapters.etcd.liveness import Liveness
 from infctl.adapters.etcd.messages import message
 from infctl.domain.errors import Compacted, StoreError, StoreUnavailable
-from infctl.ports.store import Alive, Events, Interrupted, Relist, WatchEvent, WatchItem
-
-if TYPE_CHECKING:
-    from infctl.adapters.etcd.client import EtcdStore
+from infctl.ports.store import Alive, Events, Interrupted, RangeResult, Relist, WatchEvent, WatchItem
 
 PING_S = 1.5
 PATIENCE_S = 2.0  # for the answer to a ping, and for a new watch to be created
 _PATIENCE_MAX_S = 16.0  # a member that is searching a long history answers no ping meanwhile
 _PROBE_S = 0.3  # the first pings of a stream, until the view is known to be fresh
-_QUEUE = 16  # items read ahead; a slow reader then holds back the server, not our memory
+_QUEUE = 16  # items read ahead; beyond that a slow reader applies backpressure
 _RETRY_S = (0.05, 0.5)
-_ELSEWHERE_S = 0.02  # while there is a member that was not asked yet: only so that not all watches come at once
+_ELSEWHERE_S = 0.02  # jitter before trying an untried member
 _LIST_S = 10.0
 
 
 _log = logging.getLogger(__name__)
 
 
+class WatchedStore(Protocol):
+    """The part of `EtcdStore` that a watch uses."""
+
+    @property
+    def revision(self) -> int: ...
+    @property
+    def held(self) -> bool: ...
+    async def call(self, rpc: str, request: Any, timeout: float, *, read: bool) -> Any: ...
+    async def range(self, prefix: str, *, timeout: float) -> RangeResult: ...
+    def hold(self, why: StoreUnavailable) -> StoreUnavailable: ...
+    def check_header(self, member: Member, header: Any) -> None: ...
+
+
 class Fresh(Enum):
-    """Whether this stream has caught up. An answer to the first ping may have overtaken a backlog."""
+    """Whether this stream has caught up. The response to the first ping may have overtaken a backlog."""
 
     NO = 0
     ANSWERED = 1
@@ -62,7 +70,7 @@ class EtcdWatch:
 
     def __init__(
         self,
-        store: EtcdStore,
+        store: WatchedStore,
         members: Members,
         prefix: str,
         start_revision: int,
@@ -125,7 +133,7 @@ class EtcdWatch:
                 reason = error.message
                 level = logging.ERROR if error.reason == REPLACED else logging.WARNING
             except Exception as error:
-                _log.exception("watch of %s: a bug; trying again", self._prefix)
+                _log.exception("watch of %s: internal error; retrying", self._prefix)
                 reason = repr(error)
             self._members.rotate(member)
             failures = 0 if self._next > before else failures + 1
@@ -134,13 +142,13 @@ class EtcdWatch:
                 _log.log(level, "watch of %s is interrupted: %s", self._prefix, reason)
                 await self._items.put(Interrupted(reason))
             if self._store.held:
-                await asyncio.Event().wait()  # until it is closed: nothing of this store is served any more
+                await asyncio.Event().wait()  # until closed: the database was replaced
             low, high = _RETRY_S
             longest = _ELSEWHERE_S if failures < len(self._members) else min(high, low * 2 ** min(failures, 5))
             await asyncio.sleep(random.uniform(0.0, longest))
 
     async def _check_history(self) -> None:
-        """Raises Compacted unless the revision before our next one is kept, hence every event from there on."""
+        """Verify that no event since our position was compacted or replaced. Raises Compacted."""
         if self._next <= 1:
             return
         known, last = self._store.revision, self._last
@@ -153,12 +161,12 @@ class EtcdWatch:
                 raise
             if self._next - 1 > known:
                 return  # the caller chose to start in the future
-            request.revision = 0  # a plain read tells an old answer from an old database
+            request.revision = 0  # a plain read distinguishes a stale response from an old database
             await self._store.call("Range", request, PATIENCE_S, read=True)
             raise
         if last is None or _is_there(response, last):
             return
-        self._members.rotate(self._members.current)  # a broken member, or all of them: another one tells
+        self._members.rotate(self._members.current)  # check with another member
         if not _is_there(await self._store.call("Range", request, PATIENCE_S, read=True), last):
             raise self._store.hold(another_history(last.key, last.mod_revision))
 
@@ -205,7 +213,7 @@ class EtcdWatch:
                     self._next = self._next or response.header.revision + 1
                 fresh = await self._take(member, response, fresh)
                 liveness.patience = self._patience
-                # the time our reader took is not held against the member
+                # the reader's time does not count against the member
                 liveness.waiting(PING_S if fresh is Fresh.YES else _PROBE_S)
         finally:
             member.on_doubt.discard(liveness.doubt)
@@ -219,7 +227,7 @@ class EtcdWatch:
         return message("WatchRequest")(create=create)
 
     async def _take(self, member: Member, response: Any, fresh: Fresh) -> Fresh:
-        """Hand on one answer; returns whether the view is known to be as new as the member's."""
+        """Forward one response; return whether the watch has caught up with the member."""
         self._store.check_header(member, response.header)
         if response.canceled:
             if response.compact_revision:
@@ -234,7 +242,7 @@ class EtcdWatch:
             return Fresh.YES if fresh is Fresh.YES else Fresh.NO
         revision = response.header.revision
         if revision < self._next - 1:
-            return Fresh.NO  # this member lags behind what we have seen: its word makes nothing fresh
+            return Fresh.NO  # this member lags behind what we have seen
         if response.created:
             # nothing can be missing only where the member is exactly where we are
             fresh = Fresh.YES if revision == self._next - 1 else Fresh.NO
@@ -255,7 +263,7 @@ class EtcdWatch:
 
 
 def _is_there(response: Any, last: WatchEvent) -> bool:
-    """Whether this is the state of the key that its last change has left."""
+    """Check whether the key's state matches its last delivered change."""
     return [kv.mod_revision for kv in response.kvs] == ([] if last.is_delete else [last.mod_revision])
 
 
@@ -265,9 +273,9 @@ async def _drain(requests: asyncio.Queue[Any]) -> AsyncIterator[Any]:
 
 
 async def _read(member: Member, call: Any) -> Any:
-    """The next answer. Raises StoreError for every end of the stream.
+    """Read the next response. Raises StoreError when the stream ends.
 
-    Never under wait_for: its timeout would cancel the read, and with it the whole stream.
+    Never wrap this in wait_for: cancelling the read cancels the whole stream.
     """
     try:
         response = await call.read()

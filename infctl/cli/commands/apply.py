@@ -1,4 +1,4 @@
-"""`infctl apply`: make pools, groups and the policy as the files say."""
+"""`infctl apply`: create or update pools, groups and the policy from YAML files."""
 
 from __future__ import annotations
 
@@ -6,17 +6,17 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, Endpoints, Reason, Yes
+from infctl.cli.options import Cluster, ContextName, DryRun, Endpoints, Reason, Yes
 from infctl.cli.tree import leaf
 
 if TYPE_CHECKING:
-    from infctl.cli.consent import Given
-    from infctl.client.apply import Applied
+    from infctl.cli.confirmation import ConfirmFlags
+    from infctl.client.ops.apply import ApplyResult
 
-HELP = """Create or change pools, groups and the policy from YAML files.
+HELP = """Create or update pools, groups and the policy from YAML files.
 
-All files are checked before anything is written; a second run changes nothing. Each line says which
-fields changed and when that takes effect: an engine that runs keeps its arguments until its next launch.
+All files are validated before anything is written, and applying them again changes nothing. The output lists the
+changed fields and when each takes effect: a running engine keeps its arguments until its next launch.
 
 \b
 Examples:
@@ -34,43 +34,47 @@ def command() -> Any:
 def apply(
     files: Annotated[
         list[str],
-        typer.Option("-f", "--filename", metavar="FILE", help="A file, a folder, or - for stdin. May be repeated."),
+        typer.Option("-f", "--filename", metavar="FILE", help="File, directory, or - for stdin. Repeatable."),
     ],
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Say what would change, write nothing.")] = False,
+    dry_run: DryRun = False,
     reason: Reason = "",
     yes: Yes = False,
     endpoints: Endpoints = "",
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
-    from infctl.cli.consent import Given
-    from infctl.cli.running import run_async
+    from infctl.cli.confirmation import ConfirmFlags
+    from infctl.cli.runner import run_async
 
-    run_async(_apply(files, dry_run, Given(reason, yes), endpoints, context, cluster))
+    run_async(_apply(files, dry_run, ConfirmFlags(reason, yes), endpoints, context, cluster))
 
 
-async def _apply(files: list[str], dry_run: bool, given: Given, endpoints: str, context: str, cluster: str) -> None:
+async def _apply(
+    files: list[str], dry_run: bool, given: ConfirmFlags, endpoints: str, context: str, cluster: str
+) -> None:
     from infctl.cli import io
-    from infctl.cli.consent import Danger, agree
-    from infctl.cli.sources import read_specs
-    from infctl.client.apply import apply_specs
+    from infctl.cli.confirmation import Risk, confirm_change
+    from infctl.cli.spec_files import read_specs
     from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.ops.apply import apply_specs
 
     specs = read_specs(files)
     place = find_cluster(endpoints, context, cluster)
     if not dry_run:
         question = f"Apply {len(specs)} document{'' if len(specs) == 1 else 's'}?"
-        agree(question, Danger.LITTLE, place.cluster, given, place, why=False)
+        confirm_change(question, Risk.LOW, place.cluster, given, place, why=False)
     async with open_cluster(place) as (store, keys):
         async for applied in apply_specs(store, keys, specs, reason=given.reason, dry_run=dry_run):
-            what = _what(applied)
+            what = io.printable(_what(applied))
             io.out(f"{applied.address} {applied.outcome}{what}{' (dry run)' if dry_run else ''}")
 
 
-def _what(applied: Applied) -> str:
-    """Which fields changed, by when the change takes effect."""
-    from infctl.client.diff import TakesEffect
+def _what(applied: ApplyResult) -> str:
+    """List the changed fields, grouped by when they take effect."""
+    from infctl.client.ops.diff import TakesEffect
 
+    if applied.unreadable:
+        return f" (replaces an unreadable record: {applied.unreadable})"
     words = {
         TakesEffect.NOW: "now",
         TakesEffect.MOVES: "the group moves",

@@ -1,4 +1,4 @@
-"""`infctl auth`: who may do what: keys for the clients of gateways (in a file), roles for everybody else (in etcd)."""
+"""`infctl auth`: manage certificates, etcd roles and the API keys of gateway clients."""
 
 from __future__ import annotations
 
@@ -6,34 +6,48 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, Endpoints, Yes
-from infctl.cli.tree import Tree, leaf
+from infctl.cli.options import Cluster, ContextName, DryRun, Endpoints, Yes
+from infctl.cli.tree import LazyGroup, leaf
 
 if TYPE_CHECKING:
-    from infctl.client.connect import Place
+    from infctl.client.connect import ClusterTarget
     from infctl.store.roles import Role
 
-HELP = "Say who may do what: roles in etcd, keys for the clients of gateways."
+HELP = "Manage certificates, etcd roles and gateway API keys."
 
-INIT = """Write the roles of a cluster into etcd, and give them to users. What is right already stays as it is.
+CERTS = """Create a CA and certificates for etcd members, node daemons, gateways and users. Safe to run again.
 
-viewer reads all but prompts, answers and keys; operator also drains, cordons and moves streams; admin may do
-everything; daemon and gateway are for the processes of these names. A user is the CN of a certificate. Roles count
-once etcd asks who somebody is (docs/etcd.md); from then on this command needs etcd's own role root.
+Each NAME gets a folder with ca.pem and a certificate and key of each kind, to copy to that host or user. A certificate
+is valid for NAME and the listed IP addresses and DNS names. Its CN, which `infctl auth init` gives a role, is
+daemon@NAME, gateway@NAME or the user's name. An existing certificate is reissued if its addresses changed or less than
+a third of its lifetime is left. The CA and keys are never replaced; keep ca.key off the cluster's hosts.
+
+\b
+Examples:
+  infctl auth certs --etcd gpu-1=10.0.0.1 --daemon gpu-1=10.0.0.1
+  infctl auth certs --gateway gpu-1=10.0.0.1,llm.example.com
+  infctl auth certs --user root --user amy --days 90
+"""
+
+INIT = """Create the cluster's roles in etcd and assign them to users. Safe to run again.
+
+viewer can read everything except prompts, responses and keys; operator can also drain, cordon and migrate; admin can do
+everything; daemon and gateway are for those processes. A user is the CN of a client certificate. Roles take effect once
+etcd authentication is enabled (docs/operate/etcd.md); after that, this command requires etcd's root role.
 
 \b
 Examples:
   infctl auth init
-  infctl auth init --user gpu-01=daemon --user gw-01=gateway --user amy=operator
+  infctl auth init --user daemon@gpu-1=daemon --user amy=operator
 """
 
-KEY = "Make API keys."
+KEY = "Manage API keys."
 
-NEW = """Make an API key, and print it: this once, for the file of the gateways holds its sha256 only.
+NEW = """Generate an API key and print it. It is shown only once: the keys file stores only its SHA-256 hash.
 
-WHO is the principal: streams belong to it. A second key for the same one takes the place of the first without a
-gap: hand it out, then take the old entry away. Gateways read their keys file again when it changes. Without
---keys-file the entry is printed, too (to stderr), to be added by hand; limits are set there (docs/security.md).
+WHO is the principal that owns the key's streams. To rotate a key without downtime, create a second one for the same
+principal, distribute it, then remove the old entry. Gateways reload the keys file when it changes. Without --keys-file,
+the entry is printed to stderr for you to add. Limits are set in that entry (docs/operate/security.md).
 
 \b
 Examples:
@@ -41,47 +55,77 @@ Examples:
   infctl auth key new oncall --operator --expires 2027-01-31
 """
 
-SYNONYMS = {"keys": "key", "token": "key"}
+_HOST = "NAME=ADDRESS,..."
+
+SYNONYMS = {"keys": "key", "token": "key", "cert": "certs", "certificates": "certs"}
 KEY_SYNONYMS = {"create": "new", "add": "new", "make": "new", "generate": "new"}
 
 
 def command() -> Any:
     made = {
-        "init": ("Write roles into etcd.", lambda: leaf("init", init, INIT)),
-        "key": ("Make API keys.", _keys),
+        "certs": ("Create a CA and certificates.", lambda: leaf("certs", certs, CERTS)),
+        "init": ("Create roles in etcd.", lambda: leaf("init", init, INIT)),
+        "key": ("Manage API keys.", _keys),
     }
-    return Tree("auth", help=HELP, synonyms=SYNONYMS, sections={"Commands": made})
+    return LazyGroup("auth", help=HELP, synonyms=SYNONYMS, sections={"Commands": made})
 
 
 def _keys() -> Any:
-    made = {"new": ("Make one, and print it this once.", lambda: leaf("new", new, NEW))}
-    return Tree("key", help=KEY, synonyms=KEY_SYNONYMS, sections={"Commands": made})
+    made = {"new": ("Generate an API key.", lambda: leaf("new", new, NEW))}
+    return LazyGroup("key", help=KEY, synonyms=KEY_SYNONYMS, sections={"Commands": made})
+
+
+def certs(
+    etcds: Annotated[
+        list[str] | None, typer.Option("--etcd", metavar=_HOST, help="An etcd member. Repeatable.")
+    ] = None,
+    daemons: Annotated[
+        list[str] | None, typer.Option("--daemon", metavar=_HOST, help="A node daemon. Repeatable.")
+    ] = None,
+    gateways: Annotated[
+        list[str] | None, typer.Option("--gateway", metavar=_HOST, help="A gateway. Repeatable.")
+    ] = None,
+    users: Annotated[
+        list[str] | None, typer.Option("--user", metavar="NAME", help="An operator, or etcd's root. Repeatable.")
+    ] = None,
+    folder: Annotated[str, typer.Option("--dir", metavar="DIR", help="Folder of the CA and certificates.")] = "pki",
+    days: Annotated[int, typer.Option("--days", metavar="N", min=1, max=3650, help="Lifetime in days.")] = 365,
+    renew: Annotated[bool, typer.Option("--renew", help="Also reissue certificates that are current.")] = False,
+) -> None:
+    from pathlib import Path
+
+    from infctl.cli import io
+    from infctl.client.ops.auth_certs import parse_holders, write_certificates
+
+    holders = parse_holders(etcds or [], daemons or [], gateways or [], users or [])
+    for line in write_certificates(Path(folder).expanduser(), holders, days, renew=renew):
+        io.out(line)
 
 
 def init(
     users: Annotated[
-        list[str] | None, typer.Option("--user", metavar="CN=ROLE", help="Give a user its role. May be repeated.")
+        list[str] | None, typer.Option("--user", metavar="CN=ROLE", help="Assign a role to a user. Repeatable.")
     ] = None,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Say what would change, write nothing.")] = False,
+    dry_run: DryRun = False,
     yes: Yes = False,
     endpoints: Endpoints = "",
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
-    from infctl.cli.consent import Danger, Given, agree
-    from infctl.cli.running import run_async
-    from infctl.client.access import roles_wanted
+    from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
+    from infctl.cli.runner import run_async
     from infctl.client.connect import find_cluster
+    from infctl.client.ops.auth_init import roles_wanted
 
     wanted, place = roles_wanted(users or []), find_cluster(endpoints, context, cluster)
     if not dry_run:
-        agree("Write roles into etcd?", Danger.LITTLE, place.cluster, Given(yes=yes), place, why=False)
+        confirm_change("Write roles into etcd?", Risk.LOW, place.cluster, ConfirmFlags(yes=yes), place, why=False)
     run_async(_init(place, wanted, dry_run))
 
 
-async def _init(place: Place, users: dict[str, Role], dry_run: bool) -> None:
+async def _init(place: ClusterTarget, users: dict[str, Role], dry_run: bool) -> None:
     from infctl.cli import io
-    from infctl.client.access import init_access
+    from infctl.client.ops.auth_init import init_access
 
     changed = False
     async for done in init_access(place, users, dry_run=dry_run):
@@ -93,16 +137,16 @@ async def _init(place: Place, users: dict[str, Role], dry_run: bool) -> None:
 
 def new(
     who: Annotated[str, typer.Argument(metavar="WHO", show_default=False)],
-    operator: Annotated[bool, typer.Option("--operator", help="It may read and cancel the streams of others.")] = False,
-    expires: Annotated[str, typer.Option("--expires", metavar="DATE", help="When it ends, like 2027-01-31.")] = "",
+    operator: Annotated[bool, typer.Option("--operator", help="Allow reading and cancelling any stream.")] = False,
+    expires: Annotated[str, typer.Option("--expires", metavar="DATE", help="Expiry date, e.g. 2027-01-31.")] = "",
     keys_file: Annotated[
-        str, typer.Option("--keys-file", metavar="FILE", help="Add the entry there; made if missing.")
+        str, typer.Option("--keys-file", metavar="FILE", help="Append the entry to this file, creating it if needed.")
     ] = "",
 ) -> None:
     from pathlib import Path
 
     from infctl.cli import io
-    from infctl.config.api_keys_edit import add_entry, new_key
+    from infctl.config.security.api_keys_edit import add_entry, new_key
 
     made = new_key(who, operator=operator, expires=expires)
     if keys_file:

@@ -1,4 +1,4 @@
-"""`infctl bump`: fence what a group runs, whoever is alive or not, and let it start over."""
+"""`infctl bump`: fence a group's current launch, even if its node daemon is down."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from infctl.cli.options import Cluster, Confirm, ContextName, Endpoints, Reason,
 from infctl.cli.tree import leaf
 
 if TYPE_CHECKING:
-    from infctl.cli.consent import Given
+    from infctl.cli.confirmation import ConfirmFlags
 
-HELP = """Register a new generation of a group: what it runs now gets no more work, also where its daemon is dead.
+HELP = """Fence a group's current launch, even if its node daemon is down.
 
-Its launch is over at once: streams move to other groups of the pool, and its daemon starts it anew, when it is there.
-With --fence-only nothing is stopped and no stream moves: the same launch gets new requests again when its daemon has
-registered it anew.
+This registers a new generation. The launch ends immediately: its streams migrate to other groups in the pool, and the
+daemon restarts the group as soon as it can. With --fence-only, nothing is stopped and no stream migrates; the same
+launch receives new requests again once its daemon has re-registered it.
 
 \b
 Examples:
-  infctl bump group/llama-a -m "its node hangs"
+  infctl bump group/llama-a -m "node is hung"
   infctl bump group/llama-a --fence-only --yes
 """
 
@@ -32,11 +32,11 @@ def command() -> Any:
 def bump(
     target: Annotated[str, typer.Argument(metavar="group/NAME", show_default=False)],
     fence_only: Annotated[
-        bool, typer.Option("--fence-only", help="Register the same launch anew, stop nothing.")
+        bool, typer.Option("--fence-only", help="Re-register the launch without stopping it.")
     ] = False,
     reason: Reason = "",
     wait: Annotated[
-        bool, typer.Option("--wait/--no-wait", " /--detach", help="Follow it until it serves again.")
+        bool, typer.Option("--wait/--no-wait", " /--detach", help="Wait until the group is ready again.")
     ] = True,
     yes: Yes = False,
     confirm: Confirm = "",
@@ -44,26 +44,26 @@ def bump(
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
-    from infctl.cli.consent import Given
-    from infctl.cli.follow import target_of
-    from infctl.cli.running import run_async
+    from infctl.cli.confirmation import ConfirmFlags
+    from infctl.cli.progress import target_of
+    from infctl.cli.runner import run_async
 
     group = target_of(target, "group").partition("/")[2]
-    run_async(_bump(group, fence_only, Given(reason, yes, confirm), wait, endpoints, context, cluster))
+    run_async(_bump(group, fence_only, ConfirmFlags(reason, yes, confirm), wait, endpoints, context, cluster))
 
 
-async def _bump(group: str, fence_only: bool, given: Given, wait: bool, *find_by: str) -> None:
+async def _bump(group: str, fence_only: bool, given: ConfirmFlags, wait: bool, *find_by: str) -> None:
     import asyncio
 
     from infctl.cli import io
-    from infctl.cli.consent import Danger, agree
-    from infctl.cli.follow import say_now
-    from infctl.client.bump import bump, look
+    from infctl.cli.confirmation import Risk, confirm_change
+    from infctl.cli.progress import print_progress
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.intents import unheard
-    from infctl.client.wait import wait_for
+    from infctl.client.ops.bump import bump, look
+    from infctl.client.ops.intents import unheard
+    from infctl.client.query.wait import wait_for
+    from infctl.view.explain.wait_condition import READY, WaitCondition
     from infctl.view.kinds import Kind
-    from infctl.view.standing import READY, Want
 
     place = find_cluster(*find_by)
     async with open_cluster(place) as (store, keys):
@@ -72,12 +72,12 @@ async def _bump(group: str, fence_only: bool, given: Given, wait: bool, *find_by
         away = bool(await unheard(store, keys, [node]))
         io.err(f"bump group/{group}: generation {seen.generation.generation}, launch {launch} on node/{node}")
         if fence_only:
-            io.err("  it gets no new requests until its daemon has registered it anew; nothing is stopped")
+            io.err("  it gets no new requests until its daemon re-registers it; nothing is stopped")
         else:
-            io.err("  its launch is over at once: streams move to other groups, its daemon starts it anew")
+            io.err("  the launch ends immediately: streams migrate to other groups and the daemon restarts it")
         if away:
-            io.err(f"  the daemon of node/{node} is not heard: the fence holds all the same; the rest waits for it")
-        reason = agree(f"Bump group/{group}?", Danger.SOME, f"group/{group}", given, place)
+            io.err(f"  the daemon on node/{node} is not responding: the fence still applies, the rest waits for it")
+        reason = confirm_change(f"Bump group/{group}?", Risk.MEDIUM, f"group/{group}", given, place)
         generation = await bump(store, keys, seen, fence_only=fence_only, reason=reason)
         io.out(f"group/{group} {'fenced' if fence_only else 'bumped'} (generation {generation})")
         io.flush()
@@ -85,10 +85,11 @@ async def _bump(group: str, fence_only: bool, given: Given, wait: bool, *find_by
             return
         timers = seen.spec.restart
         patience = 60.0 if fence_only else 60.0 + timers.max_delay + timers.load_deadline + timers.canary_deadline
-        io.err("Ctrl-C stops watching, not the bump.")
+        io.err("Ctrl-C stops watching; the bump stays in effect.")
         try:
-            await wait_for(store, keys, Kind.GROUP, group, Want(READY, generation=generation), patience, say_now)
+            wanted = {(Kind.GROUP, group): WaitCondition(READY, generation=generation)}
+            await wait_for(store, keys, wanted, patience, print_progress)
         except asyncio.CancelledError:
-            io.err(f"detached; the bump holds. Look: infctl explain endpoint/{group}")
+            io.err(f"detached; the bump stays in effect. Check: infctl explain endpoint/{group}")
             raise
-        io.out(f"group/{group} serves again")
+        io.out(f"group/{group} is ready again")

@@ -1,4 +1,4 @@
-"""`infctl cancel`: end running streams, and see that their engines forget them."""
+"""`infctl cancel`: cancel running streams and verify that their engines dropped them."""
 
 from __future__ import annotations
 
@@ -6,36 +6,34 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, Confirm, ContextName, Endpoints, Reason, Yes
+from infctl.cli.options import Cluster, Confirm, ContextName, DryRun, Endpoints, Reason, Yes, check_output
 from infctl.cli.stream_options import (
-    As,
-    AtOnce,
-    DryRun,
-    OfClient,
-    OfContract,
-    OfGroup,
-    OfNode,
-    OfState,
+    ClientFilter,
+    ContractFilter,
+    GroupFilter,
+    MaxConcurrent,
+    NodeFilter,
     Older,
+    StateFilter,
+    TextOrJson,
     Younger,
     at_once_of,
-    check_output,
     chosen_by,
 )
 from infctl.cli.tree import leaf
 
 if TYPE_CHECKING:
-    from infctl.cli.consent import Given
-    from infctl.view.stream_filter import StreamFilter
+    from infctl.cli.confirmation import ConfirmFlags
+    from infctl.view.streams.filter import StreamFilter
 
-HELP = """End running streams: by name, all of a group or a node, or those that the options choose.
+HELP = """Cancel running streams, selected by ID, group, node or filter.
 
-Their clients get the error `cancelled`. A stream counts as cancelled when its engine's own count says that it is gone.
-Exit code 7: some of them were; 6: none, because they had ended or changed hands; 4: nobody has said yet.
+Clients receive the error `cancelled`. A stream counts as cancelled once the engine's own request count confirms it.
+Exit code 7: only some were cancelled; 6: none were, because they had finished or changed owner; 4: no confirmation yet.
 
 \b
 Examples:
-  infctl cancel stream/r2al5f53qngelmatlhozgahjxy4 -m "asked by its owner"
+  infctl cancel stream/r2al5f53qngelmatlhozgahjxy4 -m "requested by the owner"
   infctl cancel group/llama-a --older 10m --dry-run
   infctl cancel --client team-a --confirm streams -m "runaway job"
 """
@@ -50,16 +48,16 @@ def cancel(
         list[str] | None,
         typer.Argument(metavar="stream/ID...|group/NAME|node/NAME", show_default=False),
     ] = None,
-    group: OfGroup = "",
-    node: OfNode = "",
-    state: OfState = "running",
-    contract: OfContract = "",
-    client: OfClient = "",
+    group: GroupFilter = "",
+    node: NodeFilter = "",
+    state: StateFilter = "running",
+    contract: ContractFilter = "",
+    client: ClientFilter = "",
     older: Older = "",
     younger: Younger = "",
-    at_once: AtOnce = 64,
+    at_once: MaxConcurrent = 64,
     dry_run: DryRun = False,
-    output: As = "text",
+    output: TextOrJson = "text",
     reason: Reason = "",
     yes: Yes = False,
     confirm: Confirm = "",
@@ -67,26 +65,28 @@ def cancel(
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
-    from infctl.cli.consent import Given
-    from infctl.cli.running import run_async
+    from infctl.cli.confirmation import ConfirmFlags
+    from infctl.cli.runner import run_async
     from infctl.cli.stream_batch import meant_by
 
     meant = meant_by(what or [], chosen_by(group, node, state, contract, client, older, younger))
-    check_output(output)
-    given = Given(reason, yes, confirm)
+    check_output(output, "text", "json")
+    given = ConfirmFlags(reason, yes, confirm)
     run_async(_cancel(meant, at_once_of(at_once), dry_run, output, given, endpoints, context, cluster))
 
 
-async def _cancel(meant: StreamFilter, at_once: int, dry_run: bool, output: str, given: Given, *find_by: str) -> None:
+async def _cancel(
+    meant: StreamFilter, at_once: int, dry_run: bool, output: str, given: ConfirmFlags, *find_by: str
+) -> None:
     from infctl.cli import io
-    from infctl.cli.consent import Danger, agree
+    from infctl.cli.confirmation import Risk, confirm_change
     from infctl.cli.stream_batch import find, run, show_plan, to_confirm
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.listing import read_prefixes
-    from infctl.client.stream_batch import Wish
-    from infctl.domain.bulk import Fate, Outcome
-    from infctl.domain.intents import IntentKind
-    from infctl.domain.phases import TERMINAL
+    from infctl.client.ops.stream_batch import BatchRequest
+    from infctl.client.state.read import read_prefixes
+    from infctl.domain.operations.bulk import Fate, Outcome
+    from infctl.domain.operations.intents import IntentKind
+    from infctl.domain.request.phases import TERMINAL
 
     place = find_cluster(*find_by)
     async with open_cluster(place) as (store, keys):
@@ -99,7 +99,7 @@ async def _cancel(meant: StreamFilter, at_once: int, dry_run: bool, output: str,
             show_plan(plan, IntentKind.CANCEL, output)
             return
         named = bool(meant.names)
-        danger = Danger.SOME if named else Danger.MUCH
-        why = agree(f"Cancel {count}?", danger, to_confirm(meant), given, place)
-        wish = Wish(IntentKind.CANCEL, at_once, why, {"confirm": True})
+        risk = Risk.MEDIUM if named else Risk.HIGH
+        why = confirm_change(f"Cancel {count}?", risk, to_confirm(meant), given, place)
+        wish = BatchRequest(IntentKind.CANCEL, at_once, why, {"confirm": True})
         await run(store, keys, streams, wish, output, named=named)

@@ -1,4 +1,4 @@
-"""`infctl config`: the clusters this command line knows, and which one it speaks to. It never asks a cluster."""
+"""`infctl config`: list and switch contexts. Never contacts a cluster."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.tree import Tree, leaf
+from infctl.cli.options import NoHeaders, check_output
+from infctl.cli.tree import LazyGroup, leaf
 from infctl.domain.errors import UsageError
 
 if TYPE_CHECKING:
@@ -15,9 +16,9 @@ if TYPE_CHECKING:
     from infctl.config.context import Contexts
     from infctl.ports.tls import TlsFiles
 
-HELP = "Show and choose contexts: the clusters this command line knows."
+HELP = "List and switch cluster contexts."
 
-GET_CONTEXTS = """List the contexts of the file; `*` marks the current one.
+GET_CONTEXTS = """List the configured contexts; `*` marks the current one.
 
 \b
 Examples:
@@ -25,14 +26,14 @@ Examples:
   infctl config get-contexts -o name
 """
 
-USE_CONTEXT = """Make a context the current one.
+USE_CONTEXT = """Set the current context.
 
 \b
 Examples:
   infctl config use-context dev
 """
 
-VIEW = """Show the contexts file, and which cluster a command would speak to now.
+VIEW = """Show the contexts file and the cluster that commands would use.
 
 \b
 Examples:
@@ -40,9 +41,9 @@ Examples:
   infctl config view -o json
 """
 
-CURRENT = """Print the name of the current context; it asks no cluster, so a shell prompt can call it.
+CURRENT = """Print the name of the current context. Contacts no cluster, so it is safe in a shell prompt.
 
-INFCTL_CONTEXT counts; INFCTL_ENDPOINTS, which wins over both, has no name. Exit code 5 when no context is chosen.
+INFCTL_CONTEXT overrides the file; INFCTL_ENDPOINTS is ignored, because it has no name. Exit code 5: no context is set.
 """
 
 SYNONYMS = {"list": "get-contexts", "ls": "get-contexts", "use": "use-context", "switch": "use-context",
@@ -50,16 +51,16 @@ SYNONYMS = {"list": "get-contexts", "ls": "get-contexts", "use": "use-context", 
 
 
 def command() -> Any:
-    return Tree(
+    return LazyGroup(
         "config",
         help=HELP,
         synonyms=SYNONYMS,
         sections={
             "Commands": {
                 "get-contexts": ("List the contexts.", lambda: leaf("get-contexts", get_contexts, GET_CONTEXTS)),
-                "current-context": ("Print the current one.", lambda: leaf("current-context", current, CURRENT)),
-                "use-context": ("Make a context the current one.", lambda: leaf("use-context", use, USE_CONTEXT)),
-                "view": ("Show the file, and what counts now.", lambda: leaf("view", view, VIEW)),
+                "current-context": ("Print the current context.", lambda: leaf("current-context", current, CURRENT)),
+                "use-context": ("Set the current context.", lambda: leaf("use-context", use, USE_CONTEXT)),
+                "view": ("Show the file and the effective cluster.", lambda: leaf("view", view, VIEW)),
             }
         },
     )
@@ -67,9 +68,9 @@ def command() -> Any:
 
 def get_contexts(
     output: Annotated[
-        str, typer.Option("-o", "--output", metavar="table|json|yaml|name", help="How to print.")
+        str, typer.Option("-o", "--output", metavar="table|json|yaml|name", help="Output format.")
     ] = "table",
-    no_headers: Annotated[bool, typer.Option("--no-headers", help="Rows only.")] = False,
+    no_headers: NoHeaders = False,
 ) -> None:
     from infctl.cli import io
     from infctl.config.context import load_contexts
@@ -83,14 +84,14 @@ def get_contexts(
             io.out(name)
         return
     if not found.contexts:
-        io.err(f"no contexts in {found.path}; infctl dev up makes one")
+        io.err(f"no contexts in {found.path}; infctl dev up creates one")
         return
     from infctl.cli.output.table import print_cells
 
     rows = [["*" if name == found.current else "", name, context.cluster, ",".join(context.endpoints) or "-"]
             for name, context in sorted(found.contexts.items())]  # fmt: skip
     print_cells(["CURRENT", "NAME", "CLUSTER", "ENDPOINTS"], rows, headers=not no_headers)
-    _overruled(found)
+    _note_overrides(found)
 
 
 def current() -> None:
@@ -104,7 +105,7 @@ def current() -> None:
     chosen = os.environ.get("INFCTL_CONTEXT", "") or found.current
     if not chosen:
         raise NotFound(
-            f"no context is chosen in {found.path}", reason="NoContext", hint="infctl config use-context NAME"
+            f"no current context is set in {found.path}", reason="NoContext", hint="infctl config use-context NAME"
         )
     if chosen not in found.contexts:
         raise unknown_context(chosen, found)
@@ -119,12 +120,12 @@ def use(name: Annotated[str, typer.Argument(metavar="NAME", show_default=False)]
     found = load_contexts()
     context = found.contexts[name]
     where = f"cluster {context.cluster} at {','.join(context.endpoints)}"
-    io.out(f"context {name} {'is now the current one' if changed else 'was the current one already'} ({where})")
-    _overruled(found)
+    io.out(f"context {name} {'is now current' if changed else 'is already current'} ({where})")
+    _note_overrides(found)
 
 
 def view(
-    output: Annotated[str, typer.Option("-o", "--output", metavar="toml|json|yaml", help="How to print.")] = "toml",
+    output: Annotated[str, typer.Option("-o", "--output", metavar="toml|json|yaml", help="Output format.")] = "toml",
 ) -> None:
     from infctl.cli import io
     from infctl.client.connect import find_cluster
@@ -155,14 +156,14 @@ def view(
     }
     if _printed(output, document, ("toml", "table")):
         return
-    io.out(f"# {found.path}{'' if found.path.exists() else ' (not there yet)'}")
+    io.out(f"# {found.path}{'' if found.path.exists() else ' (does not exist)'}")
     io.out(text_of(found), end="")
     io.out()
     if place is None:
-        io.out("# commands speak to no cluster: infctl config use-context NAME, or infctl dev up")
+        io.out("# no cluster selected: run infctl config use-context NAME, or infctl dev up")
     else:
         identity = f", as {place.tls.cert}" if place.tls and place.tls.cert else ""
-        io.out(f"# commands speak to cluster {place.cluster} at {','.join(place.endpoints)}{identity} ({place.origin})")
+        io.out(f"# commands use cluster {place.cluster} at {','.join(place.endpoints)}{identity} ({place.origin})")
 
 
 def _documents(found: Contexts) -> list[dict[str, Any]]:
@@ -185,7 +186,7 @@ def _documents(found: Contexts) -> list[dict[str, Any]]:
 
 
 def _tls(files: TlsFiles | None) -> dict[str, str | None] | None:
-    """Where the files are; what is in them is never read here."""
+    """Return the paths of the TLS files without reading them."""
     if files is None:
         return None
     named = {"ca": files.ca, "cert": files.cert, "key": files.key, "serverName": files.server_name}
@@ -197,24 +198,23 @@ def _path(file: Path | None) -> str | None:
 
 
 def _printed(output: str, document: dict[str, Any], texts: tuple[str, ...]) -> bool:
-    """Whether `output` asked for the document, which is then printed. Raises UsageError for a form nobody knows."""
+    """Print `document` if `output` is json or yaml, and return whether it did. Raises UsageError."""
     if output in ("json", "yaml"):
         from infctl.cli.output.data import print_json, print_yaml
 
         (print_json if output == "json" else print_yaml)(document)
         return True
-    if output not in texts:
-        raise UsageError(f"no output {output!r}", hint=f"one of: {', '.join((*texts, 'json', 'yaml'))}")
+    check_output(output, *texts, "json", "yaml")
     return False
 
 
-def _overruled(found: Contexts) -> None:
-    """What is current in the file may not be what commands use."""
+def _note_overrides(found: Contexts) -> None:
+    """Print a note if the environment overrides the file's current context."""
     import os
 
     from infctl.cli import io
 
     if (name := os.environ.get("INFCTL_CONTEXT", "")) and name != found.current:
-        io.err(f"note: INFCTL_CONTEXT={name} wins over the file")
+        io.err(f"note: INFCTL_CONTEXT={name} overrides the file")
     elif not name and (endpoints := os.environ.get("INFCTL_ENDPOINTS", "")):
-        io.err(f"note: INFCTL_ENDPOINTS={endpoints} wins over the file")
+        io.err(f"note: INFCTL_ENDPOINTS={endpoints} overrides the file")

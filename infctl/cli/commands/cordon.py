@@ -1,4 +1,4 @@
-"""`infctl cordon`: start no new launch on a node."""
+"""`infctl cordon`: block new launches on a node."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from infctl.cli.options import Cluster, ContextName, Endpoints, Labels, Reason, 
 from infctl.cli.tree import leaf
 
 if TYPE_CHECKING:
-    from infctl.cli.consent import Given
+    from infctl.cli.confirmation import ConfirmFlags
 
-HELP = """Start no new launch on a node. What runs there goes on, and is started again after a fault.
+HELP = """Block new launches on a node. Running groups continue, and still restart after a fault.
 
-A group that comes to the node, or whose launch was stopped on purpose, waits until the node is uncordoned. The streams
-of a node are let finish by `infctl drain`, which cordons it, too.
+A group that is newly placed on the node, or was stopped deliberately, waits until the node is uncordoned. To also let
+the node's streams finish and stop its groups, use `infctl drain`.
 
 \b
 Examples:
@@ -38,27 +38,29 @@ def cordon(
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
-    from infctl.cli.consent import Given
-    from infctl.cli.running import run_async
-    from infctl.cli.several import targets_of
+    from infctl.cli.confirmation import ConfirmFlags
+    from infctl.cli.multi_target import targets_of
+    from infctl.cli.runner import run_async
 
-    run_async(_cordon(targets_of(nodes or [], "node"), labels, Given(reason, yes), endpoints, context, cluster))
+    run_async(_cordon(targets_of(nodes or [], "node"), labels, ConfirmFlags(reason, yes), endpoints, context, cluster))
 
 
-async def _cordon(nodes: list[str], labels: str, given: Given, endpoints: str, context: str, cluster: str) -> None:
+async def _cordon(
+    nodes: list[str], labels: str, given: ConfirmFlags, endpoints: str, context: str, cluster: str
+) -> None:
     from infctl.cli import io
-    from infctl.cli.consent import agree
-    from infctl.cli.several import chosen, danger_of, one_by_one, together
+    from infctl.cli.confirmation import confirm_change
+    from infctl.cli.multi_target import chosen, risk_of, run_each, together
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.intents import set_cordon
+    from infctl.client.ops.intents import set_cordon
 
     place = find_cluster(endpoints, context, cluster)
     async with open_cluster(place) as (store, keys):
         nodes = await chosen(store, keys, nodes, labels)
-        reason = agree(f"Cordon {', '.join(nodes)}?", danger_of(nodes, labels), together(nodes), given, place)
+        reason = confirm_change(f"Cordon {', '.join(nodes)}?", risk_of(nodes, labels), together(nodes), given, place)
 
         async def one(node: str) -> None:
             done = await set_cordon(store, keys, node.partition("/")[2], cordoned=True, reason=reason)
             io.out(f"{node} {'' if done.changed else 'already '}cordoned")
 
-        await one_by_one(nodes, one)
+        await run_each(nodes, one)

@@ -1,4 +1,4 @@
-"""`infctl dashboard`: the cluster, live, on a whole terminal."""
+"""`infctl dashboard`: the interactive terminal dashboard."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from infctl.domain.errors import UsageError
 if TYPE_CHECKING:
     from infctl.tui.app import Dashboard
 
-HELP = """Show the cluster live: nodes, groups, GPUs, streams, gateways, events and logs, and act on them.
+HELP = """Watch and manage nodes, groups, GPUs, streams, gateways, events and logs in the terminal.
 
-Keys are told by `?`. Each action asks first and is a command of infctl, which is shown. Without a terminal, or with
---once, one picture is printed as text.
+Press `?` for the key bindings. Each action shows the infctl command it will run and asks for confirmation. Without a
+terminal, or with --once, one snapshot is printed as text.
 
 \b
 Examples:
@@ -30,7 +30,7 @@ Examples:
 
 VIEWS = ("overview", "nodes", "groups", "gpus", "streams", "gateways", "events", "logs")
 ONCE_S = 10.0
-PAGE = (120, 50)  # columns and lines of a picture where there is no terminal
+PAGE = (120, 50)  # columns and lines when there is no terminal
 
 
 def command() -> Any:
@@ -39,12 +39,12 @@ def command() -> Any:
 
 def dashboard(
     view: Annotated[str, typer.Option("--view", metavar="VIEW", help=f"One of: {', '.join(VIEWS)}.")] = "overview",
-    once: Annotated[bool, typer.Option("--once", help="Print one picture as text.")] = False,
-    read_only: Annotated[bool, typer.Option("--read-only", help="Begin with changes locked.")] = False,
-    record: Annotated[Path | None, typer.Option("--record", metavar="FILE", help="Keep what is seen.")] = None,
-    replay: Annotated[Path | None, typer.Option("--replay", metavar="FILE", help="Show what was recorded.")] = None,
-    plain: Annotated[bool, typer.Option("--ascii", help="No signs beyond ASCII.")] = False,
-    light: Annotated[bool, typer.Option("--light", help="For a terminal with a light background.")] = False,
+    once: Annotated[bool, typer.Option("--once", help="Print one snapshot as text and exit.")] = False,
+    read_only: Annotated[bool, typer.Option("--read-only", help="Start with actions locked.")] = False,
+    record: Annotated[Path | None, typer.Option("--record", metavar="FILE", help="Record the session.")] = None,
+    replay: Annotated[Path | None, typer.Option("--replay", metavar="FILE", help="Replay a recording.")] = None,
+    plain: Annotated[bool, typer.Option("--ascii", help="Use only ASCII characters.")] = False,
+    light: Annotated[bool, typer.Option("--light", help="Use colours for a light background.")] = False,
     endpoints: Endpoints = "",
     context: ContextName = "",
     cluster: Cluster = "",
@@ -53,27 +53,27 @@ def dashboard(
         from infctl.view.kinds import nearest
 
         near = nearest(view, list(VIEWS))
-        raise UsageError(f"no view {view!r}", hint=f"did you mean {near}?" if near else f"one of: {', '.join(VIEWS)}")
+        hint = f"did you mean {near}?" if near else f"one of: {', '.join(VIEWS)}"
+        raise UsageError(f"unknown view {view!r}", hint=hint)
     if record and replay:
-        raise UsageError("--record and --replay exclude each other")
+        raise UsageError("--record cannot be combined with --replay")
 
     import sys
 
     from infctl.cli import io
 
     once = once or not all(io.is_tty(one) for one in (sys.stdin, sys.stdout, sys.stderr))
-    from infctl.client.connect import Place, find_cluster
+    from infctl.client.connect import ClusterTarget, find_cluster
     from infctl.tui.app import Dashboard, Settings
-    from infctl.tui.feed import Cluster as LiveCluster
-    from infctl.tui.feed import Feed, Recording
+    from infctl.tui.feed import ClusterFeed, Feed, RecordingFeed
 
-    place: Place | None = None
+    place: ClusterTarget | None = None
     feed: Feed
     if replay:
-        feed = Recording(replay)
+        feed = RecordingFeed(replay)
     else:
         place = find_cluster(endpoints, context, cluster)
-        feed = LiveCluster(place, record)
+        feed = ClusterFeed(place, record)
     named = {"--endpoints": endpoints, "--context": context, "--cluster": cluster}
     settings = Settings(
         place=place,
@@ -89,7 +89,7 @@ def dashboard(
 
 
 def _settled() -> None:
-    """What is there stays: looking through it for garbage again and again would hold the keys up."""
+    """Exclude the loaded snapshot from garbage collection, whose repeated scans would delay key presses."""
     import gc
 
     gc.freeze()
@@ -97,23 +97,19 @@ def _settled() -> None:
 
 
 def _run(app: Dashboard, *, once: bool) -> None:
-    """Raises what the feed ended with."""
+    """Run the dashboard and re-raise any error from its feed."""
     import gc
 
     from infctl.cli import io
 
-    gc.set_threshold(1_000_000)  # hundreds of thousands of records are made now, and stay
+    gc.set_threshold(1_000_000)  # the initial load creates hundreds of thousands of long-lived records
     if not once:
         app.run()
         if app.failure is not None:
             raise app.failure
         for job in app.jobs.all:
             if job.words[0] == "drain" and job.code not in (0, None):
-                io.err(
-                    io.printable(
-                        f"the {job.words[0]} of {job.words[1]} may go on: infctl drain {job.words[1]} --monitor"
-                    )
-                )
+                io.err(io.printable(f"the drain may still be running: infctl drain {job.words[1]} --monitor"))
         if app.return_code:
             raise typer.Exit(app.return_code)
         return
@@ -130,7 +126,7 @@ def _run(app: Dashboard, *, once: bool) -> None:
         from infctl.domain.errors import StoreUnavailable
 
         away = app.beat.away if app.beat else ""
-        raise StoreUnavailable(f"etcd did not answer within {ONCE_S:g} s{f': {away}' if away else ''}") from None
+        raise StoreUnavailable(f"etcd did not respond within {ONCE_S:g} s{f': {away}' if away else ''}") from None
     if app.failure is not None:
         raise app.failure
     if app.return_code:

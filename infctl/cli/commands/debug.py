@@ -1,4 +1,4 @@
-"""`infctl debug`: what to hand to somebody who is to find out what is wrong."""
+"""`infctl debug`: collect diagnostics for a bug report."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from typing import Annotated, Any
 import typer
 
 from infctl.cli.options import Cluster, ContextName, Endpoints
-from infctl.cli.tree import Tree, leaf
+from infctl.cli.tree import LazyGroup, leaf
 
-HELP = "Collect what others need to find out what is wrong."
+HELP = "Collect diagnostics for a bug report."
 
-BUNDLE = """Write what is known about the cluster into one tar.gz: objects, events, intents, incidents, infctl doctor.
+BUNDLE = """Write a tar.gz with the cluster's objects, events, intents, incidents and `infctl doctor` report.
 
-It holds no prompt, no answer, no key and no log of an engine; values of variables and secrets in arguments are left
-out. Look into it all the same before it leaves the house: names and addresses are in it.
+It contains no prompts, responses, keys or engine logs; environment values and secret arguments are redacted. It does
+contain names and addresses, so review it before sharing.
 
 \b
 Examples:
@@ -24,20 +24,20 @@ Examples:
 
 
 def command() -> Any:
-    made = {"bundle": ("Write what is known about the cluster into one file.", lambda: leaf("bundle", bundle, BUNDLE))}
-    return Tree("debug", help=HELP, synonyms={"dump": "bundle", "collect": "bundle"}, sections={"Commands": made})
+    made = {"bundle": ("Write a diagnostic bundle.", lambda: leaf("bundle", bundle, BUNDLE))}
+    return LazyGroup("debug", help=HELP, synonyms={"dump": "bundle", "collect": "bundle"}, sections={"Commands": made})
 
 
 def bundle(
     file: Annotated[
         str,
-        typer.Option("-f", "--filename", metavar="FILE", help="Where to; without it a new file here."),
+        typer.Option("-f", "--filename", metavar="FILE", help="Output file. Default: a new file in this directory."),
     ] = "",
     endpoints: Endpoints = "",
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
-    from infctl.cli.running import run_async
+    from infctl.cli.runner import run_async
 
     run_async(_bundle(file, endpoints, context, cluster))
 
@@ -47,9 +47,9 @@ async def _bundle(file: str, *find_by: str) -> None:
     from pathlib import Path
 
     from infctl.cli import io
-    from infctl.client.bundle import collect, write
     from infctl.client.connect import find_cluster
-    from infctl.client.incidents import written_aside
+    from infctl.client.diagnose.incidents import written_aside
+    from infctl.client.diagnose.support_bundle import collect, write
     from infctl.domain.errors import InfctlError
     from infctl.view.humanize import size
 
@@ -63,5 +63,5 @@ async def _bundle(file: str, *find_by: str) -> None:
     except OSError as error:
         raise InfctlError(f"{path}: {error.strerror or error}", reason="CannotWrite") from None
     for missing in files["about.json"]["missing"]:
-        io.err(f"warning: not in it: {io.printable(missing)}")
+        io.err(f"warning: missing from the bundle: {io.printable(missing)}")
     io.out(f"{path}  {size(path.stat().st_size)}")

@@ -1,4 +1,4 @@
-"""`infctl delete`: a group or a pool that is not wanted any more."""
+"""`infctl delete`: delete a group or a pool."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from infctl.cli.options import Cluster, Confirm, ContextName, Endpoints, Reason,
 from infctl.cli.tree import leaf
 
 if TYPE_CHECKING:
-    from infctl.cli.consent import Given
+    from infctl.cli.confirmation import ConfirmFlags
 
-HELP = """Delete a group or a pool. Its name has to be typed, or given as --confirm.
+HELP = """Delete a group or a pool. Confirm by typing its name or passing --confirm.
 
-A group that serves has to be drained first; with --force it is ended at once, and its streams move to other groups of
-the pool, or end. A pool can go when no group belongs to it.
+A serving group must be drained first. With --force it is stopped immediately, and its streams migrate to other groups
+in the pool or fail. A pool can be deleted only when it has no groups.
 
 \b
 Examples:
@@ -30,7 +30,7 @@ def command() -> Any:
 
 def delete(
     target: Annotated[str, typer.Argument(metavar="group/NAME|pool/NAME", show_default=False)],
-    force: Annotated[bool, typer.Option("--force", help="Also a group that serves.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Delete a group even if it is serving.")] = False,
     reason: Reason = "",
     yes: Yes = False,
     confirm: Confirm = "",
@@ -38,25 +38,25 @@ def delete(
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
-    from infctl.cli.consent import Given
-    from infctl.cli.follow import target_of
-    from infctl.cli.running import run_async
+    from infctl.cli.confirmation import ConfirmFlags
+    from infctl.cli.progress import target_of
+    from infctl.cli.runner import run_async
 
-    address, given = target_of(target, "group", "pool"), Given(reason, yes, confirm)
+    address, given = target_of(target, "group", "pool"), ConfirmFlags(reason, yes, confirm)
     run_async(_delete(address, force, given, endpoints, context, cluster))
 
 
-async def _delete(target: str, force: bool, given: Given, endpoints: str, context: str, cluster: str) -> None:
+async def _delete(target: str, force: bool, given: ConfirmFlags, endpoints: str, context: str, cluster: str) -> None:
     from infctl.cli import io
-    from infctl.cli.consent import Danger, agree
+    from infctl.cli.confirmation import Risk, confirm_change
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.delete import check, delete, look_at
+    from infctl.client.ops.delete import check, delete, look_at
 
     place = find_cluster(endpoints, context, cluster)
     async with open_cluster(place) as (store, keys):
         doomed = await look_at(store, keys, target)
         check(doomed, force=force)
         streams = f", with {doomed.streams} running stream{'' if doomed.streams == 1 else 's'}" if doomed.serves else ""
-        reason = agree(f"Delete {target}{streams}?", Danger.MUCH, target, given, place)
+        reason = confirm_change(f"Delete {target}{streams}?", Risk.HIGH, target, given, place)
         await delete(store, keys, doomed, reason=reason, force=force)
         io.out(f"{target} deleted")

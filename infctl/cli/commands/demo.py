@@ -1,4 +1,4 @@
-"""`infctl demo`: a stream outlives its worker, before your eyes."""
+"""`infctl demo`: show a stream surviving the loss of its worker."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from infctl.cli.tree import leaf
 from infctl.domain.errors import UsageError
 
 if TYPE_CHECKING:
-    from infctl.client.demo.report import Outcome
+    from infctl.client.demo.report import DemoOutcome
 
-HELP = """Kill a rank in the middle of a stream, and watch the stream go on.
+HELP = """Kill a rank mid-stream and watch the stream recover.
 
-Starts etcd, a node daemon, a gateway and two groups of two ranks in a folder of its own, streams a completion, makes
-the fault, and lets a separate client process judge what it received against an uninterrupted run. Cleans up.
-With --model it streams a chat from that model, on the CPU in float32, with one rank a group.
+Starts etcd, a node daemon, a gateway and two groups of two ranks in a temporary directory, streams a completion and
+injects the fault. A separate client process compares its output with an uninterrupted run. Everything is cleaned up
+afterwards. With --model, it streams a chat from that model on the CPU in float32, with one rank per group.
 
 \b
 Examples:
@@ -37,23 +37,23 @@ def demo(
     engine: Engine = "sim",
     model: Model = "",
     fault: Annotated[
-        str, typer.Option("--fault", metavar="kill-rank|freeze-rank|kill-group|none", help="The fault.")
+        str, typer.Option("--fault", metavar="kill-rank|freeze-rank|kill-group|none", help="Fault to inject.")
     ] = "kill-rank",
-    tokens: Annotated[int, typer.Option("--tokens", help="Tokens of each stream.")] = 256,
-    at: Annotated[int, typer.Option("--at", help="Make the fault at this token.")] = 127,
-    streams: Annotated[int, typer.Option("--streams", help="Streams at once; the first one is shown.")] = 1,
-    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object, nothing else.")] = False,
-    keep: Annotated[bool, typer.Option("--keep", help="Keep the folder with logs and data.")] = False,
+    tokens: Annotated[int, typer.Option("--tokens", help="Tokens per stream.")] = 256,
+    at: Annotated[int, typer.Option("--at", help="Inject the fault at this token.")] = 127,
+    streams: Annotated[int, typer.Option("--streams", help="Concurrent streams; the first is shown.")] = 1,
+    as_json: Annotated[bool, typer.Option("--json", help="Print only a JSON report.")] = False,
+    keep: Annotated[bool, typer.Option("--keep", help="Keep the directory with logs and data.")] = False,
 ) -> None:
     from infctl.cli import io
-    from infctl.cli.running import run_async
+    from infctl.cli.runner import run_async
     from infctl.client.demo.driver import Demo, Options
     from infctl.client.demo.fault import Fault
 
     try:
         chosen_fault = Fault(fault)
     except ValueError:
-        raise UsageError(f"no fault {fault!r}", hint=f"one of: {', '.join(Fault)}") from None
+        raise UsageError(f"unknown fault {fault!r}", hint=f"one of: {', '.join(Fault)}") from None
     kind = parse_engine(engine)
     options = Options(kind, chosen_fault, tokens, at, streams, keep, parse_model(model, kind))
     if options.engine.value == "sim":
@@ -69,7 +69,7 @@ def demo(
             io.out(io.printable(words), end="")
             io.flush()
 
-    async def play() -> Outcome:
+    async def play() -> DemoOutcome:
         return await Demo(options, say, text).run()
 
     outcome = run_async(play())
@@ -85,25 +85,25 @@ def demo(
         raise typer.Exit(1)
 
 
-def show(outcome: Outcome) -> None:
-    """The timeline and the verdict, for people."""
+def show(outcome: DemoOutcome) -> None:
+    """Print the timeline and the verdict."""
     from infctl.cli import io
 
     report = outcome.report
     if outcome.timeline:
-        io.out("\ntimeline (0 is the fault)")
+        io.out("\ntimeline (relative to the fault)")
         for line in outcome.timeline:
             io.out(f"  {io.printable(line)}")
-    io.out("\nverdict of the client process")
+    io.out("\nclient verdict")
     io.out(f"  tokens {report.tokens}, lost {report.lost}, repeated {report.repeated}, "
            f"equal to an uninterrupted run: {'yes' if report.exact else 'NO'}")  # fmt: skip
     if report.gap_ms is not None:
         io.out(f"  gap {_ms(report.gap_ms)} (replay prefill {_ms(report.prefill_ms)}, net {_ms(report.net_gap_ms)}), "
                f"detected after {_ms(report.detect_ms)}")  # fmt: skip
-        io.out(f"  requests sent to the dead launch after its notice: {report.requests_after_notice}")
+        io.out(f"  requests sent to the dead launch after the fault notice: {report.requests_after_notice}")
     for problem in outcome.problems:
         io.out(io.paint(f"  problem: {problem}", "red"))
-    word, style = ("KEPT: one unbroken stream", "green") if outcome.kept else ("BROKEN", "red")
+    word, style = ("PASSED: one unbroken stream", "green") if outcome.kept else ("FAILED", "red")
     io.out(io.paint(f"  {word}", style))
 
 

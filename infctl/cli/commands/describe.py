@@ -1,4 +1,4 @@
-"""`infctl describe`: one object on one page: what it is, how it is and why, what happened, what to look at next."""
+"""`infctl describe`: show an object's state, recent events and suggested next steps."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ from typing import Annotated, Any
 
 import typer
 
+from infctl.cli.arguments import wanted
 from infctl.cli.options import Cluster, ContextName, Endpoints
 from infctl.cli.tree import leaf
-from infctl.cli.words import wanted
 from infctl.view.kinds import Kind
 
-HELP = """Tell everything about an object: its state and why, what belongs to it, its last events, what to do next.
+HELP = """Show an object's state and its cause, related objects, recent events and suggested next steps.
 
-Times are local; events are kept for about ten minutes. Everything shown is of one moment.
+All data comes from one consistent snapshot. Times are local; events are kept for about ten minutes.
 
 \b
 Examples:
@@ -35,7 +35,7 @@ def describe(
     cluster: Cluster = "",
 ) -> None:
     kinds = wanted(what)
-    from infctl.cli.running import run_async
+    from infctl.cli.runner import run_async
 
     run_async(_describe(kinds, endpoints, context, cluster))
 
@@ -46,13 +46,13 @@ async def _describe(kinds: dict[Kind, list[str]], endpoints: str, context: str, 
     from infctl.cli import io
     from infctl.cli.output.page import print_page
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.describe import describe as described
+    from infctl.client.query.describe import describe as described
 
     place = find_cluster(endpoints, context, cluster)
     async with open_cluster(place) as (store, keys):
-        found = await described(store, keys, kinds, datetime.now().astimezone())
-    for key in found.unreadable:
-        io.err(f"warning: {key} does not hold what its key promises; skipped")
+        found = await described(store, keys, place, kinds, datetime.now().astimezone())
+    for warning in found.warnings:
+        io.err(io.printable(warning))
     if not found.pages and not found.missing:
         io.err(f"no {' and no '.join(k.plural for k in kinds)} in cluster {place.cluster} ({place.origin})")
     for n, page in enumerate(found.pages):

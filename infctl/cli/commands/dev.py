@@ -1,4 +1,4 @@
-"""`infctl dev`: a cluster on this machine."""
+"""`infctl dev`: run a local development cluster."""
 
 from __future__ import annotations
 
@@ -7,34 +7,34 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.tree import Tree, leaf
+from infctl.cli.tree import LazyGroup, leaf
 from infctl.domain.errors import UsageError
 
 if TYPE_CHECKING:
     from infctl.client.local.plan import Engine as EngineKind
 
-HELP = "Run a cluster on this machine: etcd, one daemon, gateways, two groups of two ranks."
+HELP = "Run a local development cluster: etcd, one node daemon, gateways and two groups of two ranks."
 
 
 SYNONYMS = {"start": "up", "stop": "down", "ps": "status", "delete": "down"}
 
 
 def command() -> Any:
-    return Tree(
+    return LazyGroup(
         "dev",
         help=HELP,
         synonyms=SYNONYMS,
         sections={
             "Commands": {
-                "up": ("Start the cluster, or what is missing of it.", lambda: leaf("up", up, UP)),
-                "status": ("Show what runs, and where.", lambda: leaf("status", status, STATUS)),
-                "down": ("Stop what `dev up` started, and nothing else.", lambda: leaf("down", down, DOWN)),
+                "up": ("Start the cluster or its missing processes.", lambda: leaf("up", up, UP)),
+                "status": ("Show its processes and addresses.", lambda: leaf("status", status, STATUS)),
+                "down": ("Stop the processes that `dev up` started.", lambda: leaf("down", down, DOWN)),
             }
         },
     )
 
 
-UP = """Start the cluster, or what is missing of it, and write the context `dev`.
+UP = """Start the cluster or its missing processes, and create the context `dev`.
 
 \b
 Examples:
@@ -45,44 +45,44 @@ Examples:
   curl -s localhost:8080/v1/completions -d '{"model":"demo","prompt":"The","max_tokens":16}'
 """
 
-STATUS = "Show what runs, and where. Exit code 1 when a part of it does not run."
-DOWN = "Stop everything that `dev up` started, and nothing else. Its data stays for the next up."
+STATUS = "Show the cluster's processes and addresses. Exit code 1: a process is not running."
+DOWN = "Stop the processes that `dev up` started, and no others. Data is kept for the next start."
 
-Engine = Annotated[str, typer.Option("--engine", metavar="sim|sglang", help="The simulated engine, or real SGLang.")]
+Engine = Annotated[str, typer.Option("--engine", metavar="sim|sglang", help="Simulated engine or real SGLang.")]
 
 Model = Annotated[
-    str, typer.Option("--model", metavar="ID|FOLDER", help="A Hugging Face id or a folder, for --engine sglang.")
+    str, typer.Option("--model", metavar="ID|FOLDER", help="Hugging Face ID or directory; needs --engine sglang.")
 ]
 
 Etcd = Annotated[
-    int | None, typer.Option("--etcd", metavar="1|3", help="Members of etcd; without it as last time, one at first.")
+    int | None, typer.Option("--etcd", metavar="1|3", help="etcd members. Default: as last time, initially 1.")
 ]
 
 
 Gateways = Annotated[
-    int | None, typer.Option("--gateways", metavar="1..4", help="Gateways; without it as last time, one at first.")
+    int | None, typer.Option("--gateways", metavar="1..4", help="Gateways. Default: as last time, initially 1.")
 ]
 
 
 Gpus = Annotated[
     bool | None,
-    typer.Option("--gpus/--no-gpus", help="A simulated GPU for each rank; without it as last time, none at first."),
+    typer.Option("--gpus/--no-gpus", help="Simulate one GPU per rank. Default: as last time, initially off."),
 ]
 
 
 def parse_engine(text: str) -> EngineKind:
-    """Raises UsageError."""
+    """Parse `--engine`. Raises UsageError."""
     from infctl.client.local.plan import Engine as EngineKind
 
     try:
         return EngineKind(text)
     except ValueError:
-        raise UsageError(f"no engine {text!r}", hint="one of: sim, sglang") from None
+        raise UsageError(f"unknown engine {text!r}", hint="one of: sim, sglang") from None
 
 
 def parse_model(text: str, engine: EngineKind) -> str:
-    """Return a folder's absolute path, or a Hugging Face id as it is. Raises UsageError."""
-    from infctl.domain.hub import repo_of
+    """Return a directory's absolute path, or a Hugging Face ID unchanged. Raises UsageError."""
+    from infctl.domain.engine.hub import repo_of
 
     if not text:
         return ""
@@ -91,7 +91,7 @@ def parse_model(text: str, engine: EngineKind) -> str:
     if os.path.isdir(text):
         return os.path.abspath(text)
     if repo_of(text) is None:
-        raise UsageError(f"{text!r} is neither a folder nor a Hugging Face id", hint="an id has the form owner/name")
+        raise UsageError(f"{text!r} is neither a directory nor a Hugging Face ID", hint="an ID has the form owner/name")
     return text
 
 
@@ -99,29 +99,29 @@ def up(
     engine: Engine = "sim", model: Model = "", etcd: Etcd = None, gateways: Gateways = None, gpus: Gpus = None
 ) -> None:
     from infctl.cli import io
-    from infctl.cli.running import run_async
-    from infctl.client import dev
+    from infctl.cli.runner import run_async
+    from infctl.client.local import dev
 
     chosen = parse_engine(engine)
     model = parse_model(model, chosen)
     if etcd not in (None, 1, 3):
-        raise UsageError(f"{etcd} etcd members", hint="one of: 1, 3")
+        raise UsageError(f"unsupported number of etcd members: {etcd}", hint="one of: 1, 3")
     if gateways is not None and not 1 <= gateways <= dev.MOST_GATEWAYS:
-        raise UsageError(f"{gateways} gateways", hint=f"from 1 to {dev.MOST_GATEWAYS}")
+        raise UsageError(f"unsupported number of gateways: {gateways}", hint=f"from 1 to {dev.MOST_GATEWAYS}")
     if gpus and chosen.value != "sim":
-        raise UsageError("--gpus are simulated, and so has the engine to be", hint="infctl dev up --engine sim --gpus")
+        raise UsageError("--gpus requires the simulated engine", hint="infctl dev up --engine sim --gpus")
     if chosen.value == "sim":
         io.err("engine: simulated (infctl dev up --engine sglang runs the real one)")
     running = run_async(dev.up(chosen, io.err, etcd, gateways, gpus, model))
     io.out(f"gateway  {running.gateway}")
     io.out(f"admin    {running.admin}")
     io.out(f"etcd     {','.join(running.endpoints)}  (context {dev.CONTEXT})")
-    io.err("next: infctl get groups, and infctl dev down to stop it")
+    io.err("next: infctl get groups; stop the cluster with infctl dev down")
 
 
 def status() -> None:
     from infctl.cli import io
-    from infctl.client import dev
+    from infctl.client.local import dev
 
     parts = dev.status()
     for part in parts:
@@ -132,8 +132,8 @@ def status() -> None:
 
 def down() -> None:
     from infctl.cli import io
-    from infctl.cli.running import run_async
-    from infctl.client import dev
+    from infctl.cli.runner import run_async
+    from infctl.client.local import dev
 
     stopped = run_async(dev.down(io.err))
     io.out(f"stopped: {', '.join(stopped)}" if stopped else "nothing was running")

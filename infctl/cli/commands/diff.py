@@ -1,4 +1,4 @@
-"""`infctl diff`: what `infctl apply` would change, and nothing is written."""
+"""`infctl diff`: show what `infctl apply` would change."""
 
 from __future__ import annotations
 
@@ -6,19 +6,18 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, Endpoints
+from infctl.cli.options import Cluster, ContextName, Endpoints, check_output
 from infctl.cli.tree import leaf
-from infctl.domain.errors import UsageError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from infctl.client.apply import Applied
+    from infctl.client.ops.apply import ApplyResult
 
-HELP = """Show what applying YAML files would change. Nothing is written.
+HELP = """Show what applying YAML files would change, without writing anything.
 
-Each object is compared in its canonical form, with every default spelled out. Exit code 0: nothing would
-change; 1: something would; more than 1: an error.
+Objects are compared in canonical form, with all defaults filled in. Exit code 0: no changes; 1: changes; above 1: an
+error.
 
 \b
 Examples:
@@ -36,43 +35,41 @@ def command() -> Any:
 def diff(
     files: Annotated[
         list[str],
-        typer.Option("-f", "--filename", metavar="FILE", help="A file, a folder, or - for stdin. May be repeated."),
+        typer.Option("-f", "--filename", metavar="FILE", help="File, directory, or - for stdin. Repeatable."),
     ],
-    output: Annotated[str, typer.Option("-o", "--output", metavar="diff|json|yaml", help="How to print.")] = "diff",
+    output: Annotated[str, typer.Option("-o", "--output", metavar="diff|json|yaml", help="Output format.")] = "diff",
     endpoints: Endpoints = "",
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
-    if output not in ("diff", "json", "yaml"):
-        raise UsageError(f"no output {output!r}", hint="one of: diff, json, yaml")
-    from infctl.cli.running import run_async
+    check_output(output, "diff", "json", "yaml")
+    from infctl.cli.runner import run_async
 
     if run_async(_diff(files, output, endpoints, context, cluster)):
         raise typer.Exit(1)
 
 
 async def _diff(files: list[str], output: str, endpoints: str, context: str, cluster: str) -> bool:
-    """Whether something would change."""
-    from infctl.cli.sources import read_specs
-    from infctl.client.apply import Outcome, apply_specs
+    """Print the diff and return whether anything would change."""
+    from infctl.cli.spec_files import read_specs
     from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.ops.apply import ApplyOutcome, apply_specs
     from infctl.domain.errors import PartialFailure
     from infctl.store.codec import BadRecord
 
     specs = read_specs(files)
     async with open_cluster(find_cluster(endpoints, context, cluster)) as (store, keys):
-        try:
-            found = [applied async for applied in apply_specs(store, keys, specs, dry_run=True)]
-        except BadRecord as error:
-            # not 1, which says "it differs"
-            raise PartialFailure(error.message, reason=error.reason, hint="what is stored cannot be read") from None
+        found = [applied async for applied in apply_specs(store, keys, specs, dry_run=True)]
+    if unreadable := [f"the stored {one.address} is unreadable: {one.unreadable}" for one in found if one.unreadable]:
+        # exit code 1 is reserved for "there are changes"
+        raise PartialFailure("\n".join(unreadable), reason=BadRecord.reason, hint="infctl apply replaces it")
     if output == "diff":
         print_diff(line for applied in found for line in applied.lines)
     else:
         from infctl.cli.output.data import print_json, print_yaml
 
         (print_json if output == "json" else print_yaml)(document(found))
-    return any(applied.outcome is not Outcome.UNCHANGED for applied in found)
+    return any(applied.outcome is not ApplyOutcome.UNCHANGED for applied in found)
 
 
 def print_diff(lines: Iterable[str]) -> None:
@@ -85,10 +82,10 @@ def print_diff(lines: Iterable[str]) -> None:
         io.out(io.paint(text, style) if style else text)
 
 
-def document(found: list[Applied]) -> dict[str, Any]:
+def document(found: list[ApplyResult]) -> dict[str, Any]:
     import msgspec
 
-    from infctl.view import models as m
+    from infctl.view.models import resources as m
 
     items = [
         m.DiffView(

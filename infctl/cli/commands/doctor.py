@@ -1,22 +1,21 @@
-"""`infctl doctor`: what is wrong with a cluster, and what to do about it."""
+"""`infctl doctor`: diagnose cluster problems and suggest fixes."""
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Any
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, Endpoints
+from infctl.cli.options import Cluster, ContextName, Endpoints, TableFormat, check_output
 from infctl.cli.tree import leaf
-from infctl.domain.errors import UsageError
 
-HELP = """Look at a cluster once, and say what is wrong and what to do about it. Nothing is changed.
+HELP = """Diagnose cluster problems and suggest fixes. Changes nothing.
 
-etcd (reach, latency, leader, alarms, space), clocks, leases, order of timers, versions, certificates that end soon,
-stale keys and orphans. Exit code 0: nothing is bad; 1: something is; 3: etcd does not answer. For the GPUs of the host
-that you are on: infctl node doctor.
+Checks etcd (reachability, latency, leader, alarms, space), clocks, leases, timer ordering, versions, certificate
+expiry, stale keys and orphans. Exit code 0: no check is bad; 1: at least one is; 3: etcd is unreachable. To check the
+GPUs of this host, use `infctl node doctor`.
 
-\\b
+\b
 Examples:
   infctl doctor
   infctl doctor -o json | jq '.checks[] | select(.answer != "ok")'
@@ -28,25 +27,24 @@ def command() -> Any:
 
 
 def doctor(
-    output: Annotated[str, typer.Option("-o", "--output", metavar="table|json|yaml", help="How to print.")] = "table",
+    output: TableFormat = "table",
     endpoints: Endpoints = "",
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
-    if output not in ("table", "json", "yaml"):
-        raise UsageError(f"no output {output!r}", hint="one of: table, json, yaml")
+    check_output(output, "table", "json", "yaml")
     from infctl.cli import io
-    from infctl.cli.running import run_async
-    from infctl.client.cluster_doctor import examine_cluster
+    from infctl.cli.runner import run_async
     from infctl.client.connect import find_cluster
-    from infctl.view.cluster_report import HEADS, document, ordered, summary, worst
+    from infctl.client.diagnose.cluster_doctor import examine_cluster
+    from infctl.view.doctor.cluster_report import HEADS, document, ordered, summary, worst
 
     place = find_cluster(endpoints, context, cluster)
     found = run_async(examine_cluster(place))
     checks = found.checks
     if output == "table":
         from infctl.cli.output.table import print_cells
-        from infctl.view.hang import hang
+        from infctl.view.wrap import hang
 
         shown = ordered(checks)
         print_cells(HEADS, [(c.answer.upper(), c.check, c.message) for c in shown], headers=True, flex=True)

@@ -6,22 +6,23 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, Confirm, ContextName, Endpoints, Labels, Reason, Yes
+from infctl.cli.options import Cluster, Confirm, ContextName, DryRun, Endpoints, Labels, Reason, Yes
 from infctl.cli.tree import leaf
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable
 
-    from infctl.cli.consent import Given
-    from infctl.client.intents import Written
+    from infctl.cli.confirmation import ConfirmFlags
+    from infctl.client.ops.intents import WrittenIntent
     from infctl.ports.store import Store
     from infctl.store.keys import Keys
 
-HELP = """Let a group, or every group with a part on a node, finish its streams, then stop it until undrained.
+HELP = """Let a group, or every group with ranks on a node, finish its streams, then stop it until it is undrained.
 
-Gateways send no new requests there; running streams go on until SIGTERM, 30 seconds before the deadline. What then
-still runs moves to another group of the pool, or ends with an error that says so. The deadline is the whole time, also
-for what the drain has to wait for: minReady and disruptions of the pool. A node is cordoned by its drain.
+Gateways stop sending it new requests. By default, streams still running after two minutes migrate to another group in
+the pool if they can, and SIGTERM comes 30 seconds before the deadline; a short deadline shortens both. Streams that can
+neither finish nor migrate fail with an explicit error. The deadline includes waits for the pool's minReady and
+disruption budget. Draining a node also cordons it.
 
 \b
 Examples:
@@ -42,50 +43,51 @@ def drain(
     what: Annotated[list[str] | None, typer.Argument(metavar="group/NAME|node/NAME...", show_default=False)] = None,
     labels: Labels = "",
     deadline: Annotated[
-        str, typer.Option("--deadline", metavar="TIME", help="The whole time, like 90s or 15m; else as the group says.")
+        str,
+        typer.Option("--deadline", metavar="TIME", help="Total time, e.g. 90s or 15m. Default: the group's setting."),
     ] = "",
     reason: Reason = "",
     below_min: Annotated[
-        bool, typer.Option("--allow-below-min", help="Even if fewer groups than minReady are left.")
+        bool, typer.Option("--allow-below-min", help="Proceed even if the pool drops below minReady.")
     ] = False,
-    wait: Annotated[bool, typer.Option("--wait/--no-wait", " /--detach", help="Follow it to its end.")] = True,
-    monitor: Annotated[bool, typer.Option("--monitor", help="Follow a drain that goes on already.")] = False,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Say what would happen, and do nothing.")] = False,
+    wait: Annotated[bool, typer.Option("--wait/--no-wait", " /--detach", help="Wait until it finishes.")] = True,
+    monitor: Annotated[bool, typer.Option("--monitor", help="Follow a drain that is already running.")] = False,
+    dry_run: DryRun = False,
     yes: Yes = False,
     confirm: Confirm = "",
     endpoints: Endpoints = "",
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
-    from infctl.cli.consent import Given
-    from infctl.cli.follow import seconds_of
-    from infctl.cli.running import run_async
-    from infctl.cli.several import targets_of
+    from infctl.cli.confirmation import ConfirmFlags
+    from infctl.cli.multi_target import targets_of
+    from infctl.cli.progress import seconds_of
+    from infctl.cli.runner import run_async
 
     targets, seconds = targets_of(what or [], "group", "node"), seconds_of(deadline) if deadline else 0.0
     if monitor:
         run_async(_monitor(targets, labels, endpoints, context, cluster))
         return
-    given = Given(reason, yes, confirm)
+    given = ConfirmFlags(reason, yes, confirm)
     run_async(_drain(targets, labels, seconds, given, below_min, wait, dry_run, endpoints, context, cluster))
 
 
 async def _monitor(targets: list[str], labels: str, endpoints: str, context: str, cluster: str) -> None:
-    from infctl.cli.several import chosen
+    from infctl.cli.multi_target import chosen
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.intents import find_open
-    from infctl.domain.intents import IntentKind
+    from infctl.client.ops.intents import find_open
+    from infctl.domain.operations.intents import IntentKind
 
     async with open_cluster(find_cluster(endpoints, context, cluster)) as (store, keys):
         targets = await chosen(store, keys, targets, labels)
         await _watch(store, keys, [await find_open(store, keys, IntentKind.DRAIN, target) for target in targets])
 
 
-async def _watch(store: Store, keys: Keys, drains: list[Written]) -> None:
-    from infctl.cli.follow import watch_it
-    from infctl.cli.several import at_once
+async def _watch(store: Store, keys: Keys, drains: list[WrittenIntent]) -> None:
+    from infctl.cli.multi_target import at_once
+    from infctl.cli.progress import watch_it
 
-    def one(n: int, written: Written) -> Awaitable[None]:
+    def one(n: int, written: WrittenIntent) -> Awaitable[None]:
         deadline = float(written.intent.parameters.get("deadline_s", 0.0))
         return watch_it(
             store, keys, written, deadline, "drain", f"infctl undrain {written.intent.target}", others=n > 0
@@ -98,7 +100,7 @@ async def _drain(
     targets: list[str],
     labels: str,
     deadline: float,
-    given: Given,
+    given: ConfirmFlags,
     below_min: bool,
     wait: bool,
     dry_run: bool,
@@ -107,14 +109,14 @@ async def _drain(
     cluster: str,
 ) -> None:
     from infctl.cli import io
-    from infctl.cli.consent import Danger, agree
-    from infctl.cli.follow import show_plan
-    from infctl.cli.several import chosen, one_by_one, together
+    from infctl.cli.confirmation import Risk, confirm_change
+    from infctl.cli.multi_target import chosen, run_each, together
+    from infctl.cli.progress import show_plan
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.drain_plan import make_plan
-    from infctl.client.intents import write_intent
+    from infctl.client.ops.drain_plan import make_plan
+    from infctl.client.ops.intents import write_intent
     from infctl.domain.errors import InfctlError
-    from infctl.domain.intents import IntentKind
+    from infctl.domain.operations.intents import IntentKind
 
     place = find_cluster(endpoints, context, cluster)
     async with open_cluster(place) as (store, keys):
@@ -127,8 +129,8 @@ async def _drain(
             show_plan(plan, "drain")
         if dry_run:
             return
-        reason = agree(f"Drain {', '.join(targets)}?", Danger.SOME, together(targets), given, place)
-        drains: list[Written] = []
+        reason = confirm_change(f"Drain {', '.join(targets)}?", Risk.MEDIUM, together(targets), given, place)
+        drains: list[WrittenIntent] = []
 
         async def begin(target: str) -> None:
             parameters = {"deadline_s": plans[target].instants.kill, "below_min": below_min}
@@ -136,13 +138,13 @@ async def _drain(
                 await write_intent(store, keys, IntentKind.DRAIN, target, reason=reason, parameters=parameters)
             )
             if not wait:
-                io.out(f"{target} to be drained (intent {drains[-1].intent.intent})")
+                io.out(f"{target} drain requested (intent {drains[-1].intent.intent})")
 
         try:
-            await one_by_one(targets, begin)
+            await run_each(targets, begin)
         except InfctlError:
             for written in drains if wait else ():
-                io.err(f"the drain of {written.intent.target} goes on: infctl drain {written.intent.target} --monitor")
+                io.err(f"the drain continues: infctl drain {written.intent.target} --monitor")
             raise
         if wait:
             await _watch(store, keys, drains)

@@ -1,4 +1,4 @@
-"""`infctl drill`: break something on purpose, and see whether every promise held."""
+"""`infctl drill`: inject a fault and verify the recovery guarantees."""
 
 from __future__ import annotations
 
@@ -7,23 +7,23 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from infctl.cli.commands.dev import Engine, parse_engine
-from infctl.cli.options import Cluster, ContextName, Endpoints, Reason, Yes
-from infctl.cli.tree import Tree, leaf
+from infctl.cli.options import Cluster, ContextName, Endpoints, NoHeaders, Reason, TableFormat, Yes, check_output
+from infctl.cli.tree import LazyGroup, leaf
 from infctl.domain.errors import InfctlError, UsageError
 
 if TYPE_CHECKING:
-    from infctl.client.drill.place import Ground
-    from infctl.domain.drill import Drill
-    from infctl.view.drill_report import DrillReportView
+    from infctl.client.drill.target import DrillTarget
+    from infctl.domain.drill.model import Drill
+    from infctl.view.drill.report import DrillReportView
 
-HELP = """Break something on purpose, and see whether every promise held.
+HELP = """Inject a fault and verify the recovery guarantees.
 
-A drill brings its own clients, makes one fault, takes it back, and ends in a verdict: no token lost or repeated, every
-answer whole, pauses within their bounds, groups ready again, nothing left behind.
+A drill runs its own clients, injects a fault, reverts it and reports a verdict. It passes if no token was lost or
+repeated, every response is complete, pauses stayed within their limits, the groups are ready again and nothing leaked.
 """
 SYNONYMS = {"list": "ls", "get": "ls", "start": "run", "stop": "abort", "cancel": "abort", "history": "report"}
 
-LS = """List the drills, and how each one ended last.
+LS = """List the drills and their latest results.
 
 \b
 Examples:
@@ -31,11 +31,11 @@ Examples:
   infctl drill ls -o json
 """
 
-RUN = """Run drills on the dev cluster, on one that is gone afterwards (--fresh), or on a live one.
+RUN = """Run drills on the dev cluster, a temporary cluster (--fresh) or a live cluster.
 
-A live cluster is refused unless its policy allows drills. There, one pool is drilled beside its clients, only by faults
-that its daemons make, and it stops when a budget of `infctl slo` is spent. Ctrl-C stops a drill and takes back what it
-did. Exit code 1: a promise did not hold, or the drill was stopped.
+A live cluster's policy must allow drills. There, a drill runs on one pool alongside real traffic, uses only faults that
+the daemons inject, and stops when an error budget of `infctl slo` is exhausted. Ctrl-C stops a drill and reverts its
+fault. Exit code 1: a guarantee was violated or the drill was stopped.
 
 \b
 Examples:
@@ -46,9 +46,9 @@ Examples:
   infctl drill run kill-rank --context prod --pool llama --dry-run
 """
 
-REPORT = """Show what drills came to: the trend of all, or everything about one run.
+REPORT = """Show drill results: the trend of all drills, or the details of one run.
 
-Without a name, json, junit and html hold the last run of each drill. The page needs nothing but a browser.
+Without a name, json, junit and html contain the latest run of each drill. The HTML page is self-contained.
 
 \b
 Examples:
@@ -58,7 +58,7 @@ Examples:
   infctl drill report -o junit > drills.xml
 """
 
-ABORT = """Stop the drill that runs on this machine; what it broke is taken back before this returns.
+ABORT = """Stop the drill running on this machine, and wait until its fault is reverted.
 
 \b
 Examples:
@@ -67,38 +67,37 @@ Examples:
 
 ABORT_S = 90.0
 INTERRUPTED = 130
-AGAIN = 2  # a busy machine may be too late for the streams that a fault is to hit
+AGAIN = 2  # retries: on a busy machine the streams may finish before the fault hits them
 
 
 def command() -> Any:
-    return Tree(
+    return LazyGroup(
         "drill",
         help=HELP,
         synonyms=SYNONYMS,
         sections={
             "Commands": {
-                "ls": ("List the drills, and how each one ended last.", lambda: leaf("ls", ls, LS)),
-                "run": ("Run drills, and judge what came of it.", lambda: leaf("run", run, RUN)),
-                "report": ("Show what drills came to.", lambda: leaf("report", report, REPORT)),
-                "abort": ("Stop the drill that runs here.", lambda: leaf("abort", abort, ABORT)),
+                "ls": ("List the drills and their latest results.", lambda: leaf("ls", ls, LS)),
+                "run": ("Run drills and check the results.", lambda: leaf("run", run, RUN)),
+                "report": ("Show drill results.", lambda: leaf("report", report, REPORT)),
+                "abort": ("Stop the running drill.", lambda: leaf("abort", abort, ABORT)),
             }
         },
     )
 
 
 def ls(
-    output: Annotated[str, typer.Option("-o", "--output", metavar="table|json|yaml", help="How to print.")] = "table",
-    no_headers: Annotated[bool, typer.Option("--no-headers", help="Rows only.")] = False,
+    output: TableFormat = "table",
+    no_headers: NoHeaders = False,
 ) -> None:
-    if output not in ("table", "json", "yaml"):
-        raise UsageError(f"no output {output!r}", hint="one of: table, json, yaml")
+    check_output(output, "table", "json", "yaml")
     from datetime import datetime
 
     from infctl.cli.output.data import print_json, print_yaml
     from infctl.cli.output.table import print_cells
     from infctl.client.drill.history import kept
-    from infctl.config.drill import shipped
-    from infctl.view.drill_list import as_documents
+    from infctl.config.documents.drill import shipped
+    from infctl.view.drill.listing import as_documents
     from infctl.view.humanize import age
 
     documents = as_documents(shipped().values(), kept())
@@ -115,35 +114,32 @@ def ls(
 
 def run(
     names: Annotated[list[str] | None, typer.Argument(metavar="[NAME]...", show_default=False)] = None,
-    every: Annotated[bool, typer.Option("--all", help="Every drill, one after the other.")] = False,
-    fresh: Annotated[bool, typer.Option("--fresh", help="On a cluster of its own, gone afterwards.")] = False,
+    every: Annotated[bool, typer.Option("--all", help="Run every drill in turn.")] = False,
+    fresh: Annotated[bool, typer.Option("--fresh", help="Use a temporary cluster.")] = False,
     engine: Engine = "sim",
-    untimed: Annotated[
-        bool, typer.Option("--untimed", help="For a busy machine: judge what comes of it, and not how soon.")
-    ] = False,
-    seed: Annotated[int | None, typer.Option("--seed", min=0, help="What a drill draws; else a new one.")] = None,
+    untimed: Annotated[bool, typer.Option("--untimed", help="Skip timing checks, for busy machines.")] = False,
+    seed: Annotated[int | None, typer.Option("--seed", min=0, help="Random seed. Default: random.")] = None,
     pool: Annotated[
-        str, typer.Option("--pool", metavar="NAME", help="Of a live cluster; without it the only one.")
+        str, typer.Option("--pool", metavar="NAME", help="Pool of a live cluster. Default: the only pool.")
     ] = "",
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Say whom it would hit, and break nothing.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the targets without injecting faults.")] = False,
     reason: Reason = "",
     yes: Yes = False,
-    output: Annotated[str, typer.Option("-o", "--output", metavar="text|json", help="How to print.")] = "text",
+    output: Annotated[str, typer.Option("-o", "--output", metavar="text|json", help="Output format.")] = "text",
     endpoints: Endpoints = "",
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
-    if output not in ("text", "json"):
-        raise UsageError(f"no output {output!r}", hint="one of: text, json")
+    check_output(output, "text", "json")
     if bool(names) == every:
-        raise UsageError("name the drills to run, or give --all" + (", not both" if every else ""))
+        raise UsageError("name the drills to run or pass --all" + (", not both" if every else ""))
     if dry_run and fresh:
-        raise UsageError("a cluster of a drill's own is not there yet: nothing can be said of it")
-    from infctl.cli.consent import Danger, Given, agree
-    from infctl.cli.running import run_async
-    from infctl.config.drill import find, shipped
-    from infctl.domain.drill import for_live, for_slow_engine
-    from infctl.domain.drill import untimed as without_times
+        raise UsageError("--dry-run needs an existing cluster and cannot be combined with --fresh")
+    from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
+    from infctl.cli.runner import run_async
+    from infctl.config.documents.drill import find, shipped
+    from infctl.domain.drill.model import for_live, for_slow_engine
+    from infctl.domain.drill.model import untimed as without_times
 
     drills = list(shipped().values()) if every else [find(name) for name in names or ()]
     chosen = parse_engine(engine)
@@ -157,15 +153,15 @@ def run(
 
         from infctl.client.connect import find_cluster
         from infctl.client.drill.history import alone
-        from infctl.client.drill.place import dev_ground, fresh_ground, is_dev, live_ground
+        from infctl.client.drill.target import dev_ground, fresh_ground, is_dev, live_ground
 
         with alone(", ".join(drill.name for drill in drills)):
             if fresh:
                 code = 0
-                for wired in (False, True):  # lines that can be cut would be in the way of the others
+                for wired in (False, True):  # the relays that simulate network faults would disturb the other drills
                     some = [drill for drill in drills if drill.wired is wired]
                     if some and code != INTERRUPTED:
-                        async with fresh_ground(chosen, _talk, wired=wired) as ground:
+                        async with fresh_ground(chosen, _note, wired=wired) as ground:
                             code = max(code, await _each(some, ground, seed, output == "json"))
                 return code
             place = find_cluster(endpoints, context, cluster)
@@ -176,8 +172,8 @@ def run(
                 if dry_run:
                     return 0
                 if live:
-                    question = f"Break this in {ground.where}, beside its clients?"
-                    why = agree(question, Danger.SOME, ground.pool, Given(reason, yes), place)
+                    question = f"Inject this fault in {ground.where}, alongside real traffic?"
+                    why = confirm_change(question, Risk.MEDIUM, ground.pool, ConfirmFlags(reason, yes), place)
                     ground = replace(ground, reason=why or ground.reason)
                 some = [for_live(drill, exact=ground.exact) for drill in drills] if live else drills
                 return await _each(some, ground, seed, output == "json")
@@ -185,45 +181,47 @@ def run(
     raise typer.Exit(run_async(play()))
 
 
-async def _show_targets(drills: list[Drill], ground: Ground, seed: int) -> None:
-    """Whom each fault would hit now. Raises Conflict where one cannot be made."""
+async def _show_targets(drills: list[Drill], ground: DrillTarget, seed: int) -> None:
+    """Print what each fault would hit now. Raises Conflict if a fault cannot be injected."""
     from infctl.cli import io
-    from infctl.client.drill.scene import look
-    from infctl.domain.drill_plan import Refused, aim, drawn
+    from infctl.client.drill.inventory import look
+    from infctl.domain.drill.plan import PlanRefusal, aim, drawn
     from infctl.domain.errors import Conflict
 
     scene = await look(ground)
     for drill in drills:
         for fault in drawn(drill, seed):
             hit = aim(fault, scene, drill.limits.groups)
-            if isinstance(hit, Refused):
+            if isinstance(hit, PlanRefusal):
                 raise Conflict(f"drill {drill.name}: {hit.why}", reason="DrillRefused", hint=hit.hint)
-            then = f", or of the group that is then the {'busiest' if hit.moves else 'idlest'}" if hit.groups else ""
+            then = (
+                f", or of whichever group is {'busiest' if hit.moves else 'least busy'} by then" if hit.groups else ""
+            )
             io.err(f"{drill.name}: {fault.act} {io.printable(hit.what)}{then}")
 
 
-async def _each(drills: list[Drill], ground: Ground, seed: int | None, as_json: bool) -> int:
-    """Run them one after the other; the exit code."""
+async def _each(drills: list[Drill], ground: DrillTarget, seed: int | None, as_json: bool) -> int:
+    """Run the drills in turn and return the exit code."""
     import secrets
 
     from infctl.cli import io
     from infctl.cli.output.data import print_lines
     from infctl.client.drill.history import keep
-    from infctl.client.drill.run import Run
-    from infctl.view.documents import as_document
-    from infctl.view.drill_report import report as made
+    from infctl.client.drill.run import DrillRun
+    from infctl.view.documents.build import as_document
+    from infctl.view.drill.report import report as made
 
     code = 0
     for drill in drills:
         chosen = secrets.randbelow(10_000) if seed is None else seed
-        _talk(f"drill {drill.name}: {drill.title}" + (f" (--seed {chosen})" if drill.draw else ""))
+        _note(f"drill {drill.name}: {drill.title}" + (f" (--seed {chosen})" if drill.draw else ""))
         try:
-            outcome = await Run(drill, ground, _talk, chosen).play()
+            outcome = await DrillRun(drill, ground, _note, chosen).play()
             for _ in range(AGAIN if not drill.promise.timed else 0):
                 if outcome.proves or outcome.interrupted:
                     break
-                _talk("it proved nothing: once more")
-                outcome = await Run(drill, ground, _talk, chosen).play()
+                _note("inconclusive; running it again")
+                outcome = await DrillRun(drill, ground, _note, chosen).play()
         except InfctlError as error:
             if len(drills) == 1:
                 raise
@@ -244,7 +242,7 @@ async def _each(drills: list[Drill], ground: Ground, seed: int | None, as_json: 
 
 
 def show(found: DrillReportView) -> None:
-    """The verdict, for people."""
+    """Print the checks and the verdict."""
     from infctl.cli import io
 
     status = found.status
@@ -257,7 +255,7 @@ def show(found: DrillReportView) -> None:
     io.out(io.paint(f"{status.verdict.upper()} {found.spec.drill} in {status.seconds:.0f} s", style))
 
 
-def _talk(line: str) -> None:
+def _note(line: str) -> None:
     from infctl.cli import io
 
     io.err(io.paint(f"· {io.printable(line)}", "dim", io.stderr()))
@@ -266,28 +264,27 @@ def _talk(line: str) -> None:
 def report(
     name: Annotated[str, typer.Argument(metavar="[DRILL|RUN]", show_default=False)] = "",
     output: Annotated[
-        str, typer.Option("-o", "--output", metavar="text|json|junit|html", help="How to print.")
+        str, typer.Option("-o", "--output", metavar="text|json|junit|html", help="Output format.")
     ] = "text",
 ) -> None:
-    if output not in ("text", "json", "junit", "html"):
-        raise UsageError(f"no output {output!r}", hint="one of: text, json, junit, html")
+    check_output(output, "text", "json", "junit", "html")
     from infctl.cli import io
     from infctl.cli.output.data import print_json
     from infctl.client.drill.history import kept, last_of_each, one
-    from infctl.view.documents import as_document, as_list
+    from infctl.view.documents.build import as_document, as_list
 
     every = kept()
     found = [one(every, name)] if name else last_of_each(every)
     if output == "json":
         print_json(as_list(None, [as_document(each) for each in found], None) | {"kind": "DrillReportList"})
     elif not found:
-        io.err("no drill was run here yet: infctl drill run kill-rank")
+        io.err("no drill has run on this machine yet: infctl drill run kill-rank")
     elif output == "junit":
-        from infctl.view.drill_junit import junit
+        from infctl.view.drill.junit import junit
 
         io.out(junit(found), end="")
     elif output == "html":
-        from infctl.view.drill_page import page
+        from infctl.view.drill.html import page
 
         io.out(page(found, every), end="")
     elif name:
@@ -299,7 +296,7 @@ def report(
 
 def _trend(found: list[DrillReportView]) -> None:
     from infctl.cli.output.table import print_cells
-    from infctl.view.drill_trend import trends
+    from infctl.view.drill.trend import trends
 
     rows = [(t.drill, t.last, f"{t.passed}/{t.runs}", t.pause, t.ready, t.course) for t in trends(found)]
     heads = ("NAME", "LAST", "PASSED", "PAUSE", "READY", "PAUSES, OLDEST FIRST")
@@ -317,13 +314,13 @@ def abort() -> None:
 
     found = running()
     if found is None:
-        io.out("no drill runs here")
+        io.out("no drill is running")
         return
     send(found.process, signal.SIGTERM)
-    io.err(f"drill {found.drill} is stopping, and takes back what it did")
+    io.err(f"stopping drill {found.drill} and reverting its fault")
     until = time.monotonic() + ABORT_S
     while running() is not None:
         if time.monotonic() > until:
-            raise DeadlineExceeded(f"drill {found.drill} has not ended after {ABORT_S:g} s")
+            raise DeadlineExceeded(f"drill {found.drill} did not stop within {ABORT_S:g} s")
         time.sleep(0.1)
     io.out(f"drill {found.drill} stopped")

@@ -1,4 +1,4 @@
-"""`infctl events`: what happened in the last minutes, what happens now, and who did what."""
+"""`infctl events`: show recent events or the audit log."""
 
 from __future__ import annotations
 
@@ -6,20 +6,20 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, Endpoints, Output
+from infctl.cli.arguments import subject_of
+from infctl.cli.options import Cluster, ContextName, Endpoints, Format, NoHeaders, Output
 from infctl.cli.tree import leaf
-from infctl.cli.words import subject_of
 from infctl.domain.errors import UsageError
 from infctl.view.kinds import Kind
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from infctl.view.documents import Doc
+    from infctl.view.documents.build import Doc
 
-HELP = """Show what happened, oldest first; with -w also what happens from now on. Events are kept for some minutes.
+HELP = """Show recent events, oldest first. Events are kept for a few minutes.
 
-With --audit only what people did: who, what, when, why, and what became of it. That is kept for hours.
+With --audit, show only operator actions: who did what, when, why, and the outcome. These are kept for hours.
 
 \b
 Examples:
@@ -35,22 +35,24 @@ def command() -> Any:
 
 
 def events(
-    watch: Annotated[bool, typer.Option("-w", "--watch", help="Go on with what happens.")] = False,
-    subject: Annotated[str, typer.Option("--for", metavar="KIND/NAME", help="Only those about this, or by it.")] = "",
-    fault: Annotated[str, typer.Option("--fault", metavar="ID", help="Only what belongs to this fault.")] = "",
-    audit: Annotated[bool, typer.Option("--audit", help="Only what people did, and why.")] = False,
-    since: Annotated[str, typer.Option("--since", metavar="TIME", help="Not older than this, like 90s or 15m.")] = "",
-    output: Annotated[Output, typer.Option("-o", "--output", help="How to print.")] = Output.TABLE,
-    no_headers: Annotated[bool, typer.Option("--no-headers", help="Rows only.")] = False,
+    watch: Annotated[bool, typer.Option("-w", "--watch", help="Keep printing new events.")] = False,
+    subject: Annotated[
+        str, typer.Option("--for", metavar="KIND/NAME", help="Only events about or by this object.")
+    ] = "",
+    fault: Annotated[str, typer.Option("--fault", metavar="ID", help="Only events related to this fault.")] = "",
+    audit: Annotated[bool, typer.Option("--audit", help="Only operator actions.")] = False,
+    since: Annotated[str, typer.Option("--since", metavar="TIME", help="Maximum age, e.g. 90s or 15m.")] = "",
+    output: Format = Output.TABLE,
+    no_headers: NoHeaders = False,
     endpoints: Endpoints = "",
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
     if audit and (watch or fault):
-        raise UsageError(f"--audit does not go with {'-w' if watch else '--fault'}")
+        raise UsageError(f"--audit cannot be combined with {'-w' if watch else '--fault'}")
     about = subject_of(subject) if subject else ""
-    from infctl.cli.follow import seconds_of
-    from infctl.cli.running import run_async
+    from infctl.cli.progress import seconds_of
+    from infctl.cli.runner import run_async
     from infctl.store.stamp import now_ms, text_of
 
     oldest = text_of(now_ms() - seconds_of(since, "--since") * 1000.0) if since else ""
@@ -59,21 +61,21 @@ def events(
         run_async(_audit(about, oldest, output, no_headers, *place))
         return
     from infctl.cli.commands.get import show_kinds
-    from infctl.cli.watching import watch_kinds
+    from infctl.cli.watch import watch_kinds
 
     fault = fault.removeprefix("fault/")
-    # what is still to come has its place in the chain once it is over
+    # the chain of related events is computed once, so a watch cannot use it
     chain = run_async(_chain(fault, *place)) if fault and not watch else frozenset()
     show = watch_kinds if watch else show_kinds
     run_async(show({Kind.EVENT: []}, output, no_headers, _filter(about, fault, chain, oldest), *place))
 
 
 async def _chain(fault: str, *find_by: str) -> frozenset[str]:
-    """Names of the events that `infctl explain` tells of the fault."""
+    """Return the names of the events that `infctl explain` attributes to the fault."""
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.listing import read_prefixes
+    from infctl.client.state.read import read_prefixes
     from infctl.view.explain.fault import related
-    from infctl.view.gpu_timeline import led_to
+    from infctl.view.gpu.timeline import led_to
 
     async with open_cluster(find_cluster(*find_by)) as (store, keys):
         snapshot = await read_prefixes(store, keys, ("faults", "events"))
@@ -84,10 +86,10 @@ SUMMED = 3600.0  # seconds
 
 
 def _filter(about: str, fault: str, chain: frozenset[str], oldest: str) -> Callable[[Doc], bool]:
-    from infctl.store.damage import KIND
+    from infctl.store.fault_impact import KIND
     from infctl.store.stamp import now_ms, text_of
 
-    # what a fault cost is kept for days, for infctl slo: an old one is told to who asks for it
+    # Fault impact summaries are kept for days, for `infctl slo`. Show old ones only when a filter asks for them.
     summed = oldest if about or fault or oldest else text_of(now_ms() - SUMMED * 1000.0)
 
     def keep(event: Doc) -> bool:
@@ -109,9 +111,9 @@ async def _audit(about: str, oldest: str, output: Output, no_headers: bool, *fin
     from infctl.cli.output.data import print_json, print_lines, print_yaml
     from infctl.cli.output.table import print_cells
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.listing import read_prefixes
-    from infctl.view.audit import HEADS, deeds, row
-    from infctl.view.documents import as_document, as_list
+    from infctl.client.state.read import read_prefixes
+    from infctl.view.documents.build import as_document, as_list
+    from infctl.view.reports.audit import HEADS, deeds, row
 
     place = find_cluster(*find_by)
     async with open_cluster(place) as (store, keys):
@@ -134,4 +136,4 @@ async def _audit(about: str, oldest: str, output: Output, no_headers: bool, *fin
         now = datetime.now().astimezone()
         print_cells(HEADS, [row(deed, now) for deed in found], headers=not no_headers, flex=True)
     else:
-        io.err(f"nobody did anything to {about or 'the cluster'} that is still kept ({place.origin})")
+        io.err(f"no operator actions on {about or 'the cluster'} in the audit log ({place.origin})")

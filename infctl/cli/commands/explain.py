@@ -1,4 +1,4 @@
-"""`infctl explain`: why something is as it is, from recorded facts and their times."""
+"""`infctl explain`: explain an object's state from recorded facts."""
 
 from __future__ import annotations
 
@@ -6,16 +6,17 @@ from typing import Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, Endpoints
+from infctl.cli.arguments import wanted
+from infctl.cli.options import Cluster, ContextName, Endpoints, TextFormat, check_output
 from infctl.cli.tree import leaf
-from infctl.cli.words import wanted
 from infctl.domain.errors import UsageError
 from infctl.view.kinds import Kind
 
-HELP = """Tell why an endpoint gets no requests, a node no launches, a stream was moved or not, and what a fault did.
+HELP = """Explain why an endpoint gets no requests, why a node starts no launches, why a stream did or did not migrate,
+or what a fault caused.
 
-Every answer is a fact that a daemon, a gateway or an operator recorded: since when it stands, and what clears it.
-A group is explained by its endpoint.
+Each reason is a fact recorded by a daemon, a gateway or an operator, shown with its start time and what clears it. A
+group is explained through its endpoint.
 
 \b
 Examples:
@@ -33,24 +34,23 @@ def command() -> Any:
 
 def explain(
     what: Annotated[list[str], typer.Argument(metavar="KIND/NAME...", show_default=False)],
-    output: Annotated[str, typer.Option("-o", "--output", metavar="text|json|yaml", help="How to print.")] = "text",
+    output: TextFormat = "text",
     endpoints: Endpoints = "",
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
-    if output not in ("text", "json", "yaml"):
-        raise UsageError(f"no output {output!r}", hint="one of: text, json, yaml")
-    from infctl.cli.running import run_async
-    from infctl.client.explain import check
+    check_output(output, "text", "json", "yaml")
+    from infctl.cli.runner import run_async
+    from infctl.client.query.explain import check
 
     faults = [word.partition("/")[2] for word in what if word.startswith("fault/")]
     if faults and len(faults) < len(what):
-        raise UsageError("a fault is explained by itself", hint=f"infctl explain fault/{faults[0]}")
+        raise UsageError("cannot combine a fault with other objects", hint=f"infctl explain fault/{faults[0]}")
     asked = []
     for kind, names in (wanted(what) if not faults else {}).items():
         check(kind)
         if not names:
-            raise UsageError(f"{kind.value}/NAME is needed", hint=f"infctl get {kind.plural}")
+            raise UsageError(f"a name is required: {kind.value}/NAME", hint=f"infctl get {kind.plural}")
         asked += [(kind, name) for name in names]
     run_async(_explain(asked, faults, output, endpoints, context, cluster))
 
@@ -62,9 +62,9 @@ async def _explain(asked: list[tuple[Kind, str]], faults: list[str], output: str
     from infctl.cli.output.data import print_json, print_yaml
     from infctl.cli.output.page import print_page
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.explain import explain as explained
-    from infctl.client.explain import explain_faults
-    from infctl.view.documents import as_document, as_list
+    from infctl.client.query.explain import explain as explained
+    from infctl.client.query.explain import explain_faults
+    from infctl.view.documents.build import as_document, as_list
 
     async with open_cluster(find_cluster(*find_by)) as (store, keys):
         now = datetime.now().astimezone()

@@ -1,4 +1,4 @@
-"""`infctl get`: objects of one or more kinds, from one snapshot."""
+"""`infctl get`: list objects of one or more kinds from one snapshot."""
 
 from __future__ import annotations
 
@@ -6,21 +6,21 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, Endpoints, Labels, Output
+from infctl.cli.arguments import subject_of, wanted
+from infctl.cli.options import Cluster, ContextName, Endpoints, Format, Labels, NoHeaders, Output
 from infctl.cli.tree import leaf
-from infctl.cli.words import subject_of, wanted
 from infctl.domain.errors import UsageError
 from infctl.view.kinds import Kind
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from infctl.view.documents import Doc
+    from infctl.view.documents.build import Doc
 
-HELP = """Show objects: nodes, gpus, pools, groups, endpoints, streams, gateways, events.
+HELP = """List objects: nodes, gpus, pools, groups, endpoints, streams, gateways, events.
 
-With -w, what is there, then a line for each change. With -o json these are lines of JSON: type is ADDED,
-MODIFIED or DELETED, and BOOKMARK or DISCONNECTED when the store was caught up with, or is lost.
+With -w, print the current objects and then one line per change. With -w -o json, each line is a JSON object whose type
+is ADDED, MODIFIED, DELETED, BOOKMARK (caught up with etcd) or DISCONNECTED (etcd is unreachable).
 
 \b
 Examples:
@@ -44,11 +44,11 @@ def get(
     what: Annotated[
         list[str], typer.Argument(metavar="KIND[,KIND...] | KIND NAME... | KIND/NAME...", show_default=False)
     ],
-    output: Annotated[Output, typer.Option("-o", "--output", help="How to print.")] = Output.TABLE,
-    watch: Annotated[bool, typer.Option("-w", "--watch", help="Go on with what changes.")] = False,
-    no_headers: Annotated[bool, typer.Option("--no-headers", help="Rows only.")] = False,
+    output: Format = Output.TABLE,
+    watch: Annotated[bool, typer.Option("-w", "--watch", help="Keep printing changes.")] = False,
+    no_headers: NoHeaders = False,
     labels: Labels = "",
-    subject: Annotated[str, typer.Option("--for", metavar="KIND/NAME", help="Only events about this.")] = "",
+    subject: Annotated[str, typer.Option("--for", metavar="KIND/NAME", help="Only events about this object.")] = "",
     endpoints: Endpoints = "",
     context: ContextName = "",
     cluster: Cluster = "",
@@ -57,20 +57,20 @@ def get(
     about = ""
     if subject:
         if list(kinds) != [Kind.EVENT]:
-            raise UsageError("--for goes with events only", hint=f"infctl get events --for {subject}")
+            raise UsageError("--for applies only to events", hint=f"infctl get events --for {subject}")
         about = subject_of(subject)
     if labels and list(kinds) != [Kind.NODE]:
-        raise UsageError("-l goes with nodes only: nothing else has labels", hint=f"infctl get nodes -l {labels}")
-    from infctl.cli.running import run_async
+        raise UsageError("-l applies only to nodes", hint=f"infctl get nodes -l {labels}")
+    from infctl.cli.runner import run_async
 
     keep = (lambda document: document["status"]["subject"] == about) if about else None
     if labels:
-        from infctl.view.labels import carries, labels_of
+        from infctl.view.state.labels import carries, labels_of
 
         chosen = labels_of(labels)
         keep = lambda document: carries(document["status"]["labels"], chosen)  # noqa: E731
     if watch:
-        from infctl.cli.watching import watch_kinds
+        from infctl.cli.watch import watch_kinds
 
         run_async(watch_kinds(kinds, output, no_headers, keep, endpoints, context, cluster))
         return
@@ -86,25 +86,28 @@ async def show_kinds(
     context: str,
     cluster: str,
 ) -> None:
-    """Print the objects asked for; `keep` says which of them. Raises NotFound for those that are not there."""
+    """Print the requested objects that pass `keep`. Raises NotFound for names that do not exist."""
     import gc
 
     from infctl.cli import io
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.listing import first_of, pick, read_snapshot
-    from infctl.view.documents import as_list, documents
+    from infctl.client.query.positions import update_positions
+    from infctl.client.state.read import first_of, pick, read_snapshot, unreadable_warning
+    from infctl.view.documents.build import as_list, documents
 
-    gc.disable()  # nothing read here is garbage before the end, and among 20,000 streams the search takes long
+    gc.disable()  # everything read here lives until exit, and scanning 20,000 streams is slow
     place = find_cluster(endpoints, context, cluster)
     async with open_cluster(place) as (store, keys):
-        snapshot = await read_snapshot(store, keys, kinds)
+        snapshot = await read_snapshot(store, keys, [*kinds, Kind.GATEWAY] if Kind.STREAM in kinds else kinds)
+    for note in await update_positions(snapshot, place, kinds.get(Kind.STREAM, ())):
+        io.err(io.printable(note))
     picked = {kind: pick(documents(snapshot, kind), kind, names) for kind, names in kinds.items()}
     found = {kind: there for kind, (there, _) in picked.items()}
     missing = first_of(error for _, error in picked.values())
     if keep is not None:
         found = {kind: [document for document in there if keep(document)] for kind, there in found.items()}
     for key in snapshot.unreadable:
-        io.err(f"warning: {key} does not hold what its key promises; skipped")
+        io.err(unreadable_warning(key))
     if missing and not any(found.values()):
         raise missing
     if output is Output.JSON or output is Output.YAML:
@@ -133,12 +136,12 @@ async def show_kinds(
 
 
 def _tables(found: dict[Kind, list[Doc]], *, headers: bool, wide: bool) -> None:
-    """One table for each kind; where there are several, names say of which kind they are."""
+    """Print one table per kind. With several kinds, names get their kind as a prefix."""
     from datetime import datetime
 
     from infctl.cli import io
     from infctl.cli.output.table import print_table
-    from infctl.view.columns import rows
+    from infctl.view.documents.columns import rows
 
     now = datetime.now().astimezone()
     for n, (kind, documents) in enumerate(found.items()):

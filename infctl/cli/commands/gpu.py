@@ -1,4 +1,4 @@
-"""`infctl gpu`: the GPUs of the cluster, what is wrong with one, what it led to, and that it was seen to."""
+"""`infctl gpu`: inspect GPUs and their events, and clear their findings."""
 
 from __future__ import annotations
 
@@ -6,32 +6,42 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, Endpoints, Output, Yes
-from infctl.cli.tree import Tree, leaf
+from infctl.cli.options import (
+    Cluster,
+    ContextName,
+    Endpoints,
+    Format,
+    NoHeaders,
+    Output,
+    TableFormat,
+    Yes,
+    check_output,
+)
+from infctl.cli.tree import LazyGroup, leaf
 from infctl.domain.errors import UsageError
 
 if TYPE_CHECKING:
-    from infctl.cli.consent import Given
-    from infctl.view.gpus import Gpu
-    from infctl.view.snapshot import Snapshot
+    from infctl.cli.confirmation import ConfirmFlags
+    from infctl.view.state.gpus import Gpu
+    from infctl.view.state.snapshot import Snapshot
 
-HELP = """Look at the GPUs of the cluster.
+HELP = """Inspect the cluster's GPUs and clear their findings.
 
-A GPU is named by its name (gpu/...), its UUID, the beginning of one, NODE/INDEX, or its PCI address.
+Identify a GPU by its name (gpu/...), its UUID or a prefix of it, NODE/INDEX, or its PCI address.
 """
 SYNONYMS = {"list": "ls", "get": "ls", "describe": "show", "log": "events", "timeline": "events", "reset": "clear"}
 CLEARED_WITHIN = 60.0
 
-LS = """Show every GPU: where it is, how it is and why, and whose ranks use it.
+LS = """List GPUs with their location, health and the groups that use them.
 
 \b
 Examples:
   infctl gpu ls
   infctl gpu ls --node gpu-07 -o wide
 """
-SHOW = """Tell everything about a GPU, and what the daemon of its node sees there now.
+SHOW = """Show a GPU's details and a live sample from its node daemon.
 
-What is kept in etcd is shown also where the daemon cannot be asked; a note then says why the sample is missing.
+If the daemon is unreachable, the data in etcd is still shown, with a note on why the sample is missing.
 
 \b
 Examples:
@@ -39,19 +49,19 @@ Examples:
   infctl gpu show GPU-8a3f21c0
   infctl gpu show 00000000:18:00
 """
-EVENTS = """Show what a fault of a GPU led to, oldest first: GPU, ranks, group, streams.
+EVENTS = """Show the timeline of a GPU's faults and their effects on ranks, groups and streams, oldest first.
 
-Events are those about the GPU, and those that carry the id of one of its findings. They are kept for some minutes.
+It includes events about the GPU and events that carry the ID of one of its findings. Events are kept for a few minutes.
 
 \b
 Examples:
   infctl gpu events gpu-07/3
   infctl gpu events gpu-07/3 --fault gpu-07-f12 -o json
 """
-CLEAR = """Close the findings of a GPU that was seen to. The daemon of its node does it.
+CLEAR = """Tell the node daemon to close the findings of a repaired GPU.
 
-The driver's own verdict, a new boot and a reset that is seen close what they can by themselves. A fault that is still
-there is found again.
+Some findings close automatically after a reboot, a GPU reset or an all-clear from the driver. A fault that persists is
+detected again.
 
 \b
 Examples:
@@ -63,16 +73,16 @@ Word = Annotated[str, typer.Argument(metavar="GPU", show_default=False)]
 
 
 def command() -> Any:
-    return Tree(
+    return LazyGroup(
         "gpu",
         help=HELP,
         synonyms=SYNONYMS,
         sections={
             "Commands": {
-                "ls": ("Show every GPU.", lambda: leaf("ls", ls, LS)),
-                "show": ("Tell everything about a GPU, as it is now.", lambda: leaf("show", show, SHOW)),
-                "events": ("Show what a fault of a GPU led to.", lambda: leaf("events", events, EVENTS)),
-                "clear": ("Close the findings of a GPU that was seen to.", lambda: leaf("clear", clear, CLEAR)),
+                "ls": ("List GPUs.", lambda: leaf("ls", ls, LS)),
+                "show": ("Show a GPU's details and a live sample.", lambda: leaf("show", show, SHOW)),
+                "events": ("Show a GPU's fault timeline.", lambda: leaf("events", events, EVENTS)),
+                "clear": ("Close the findings of a repaired GPU.", lambda: leaf("clear", clear, CLEAR)),
             }
         },
     )
@@ -80,14 +90,14 @@ def command() -> Any:
 
 def ls(
     node: Annotated[str, typer.Option("--node", metavar="NODE", help="Only GPUs of this node.")] = "",
-    output: Annotated[Output, typer.Option("-o", "--output", help="How to print.")] = Output.TABLE,
-    no_headers: Annotated[bool, typer.Option("--no-headers", help="Rows only.")] = False,
+    output: Format = Output.TABLE,
+    no_headers: NoHeaders = False,
     endpoints: Endpoints = "",
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
     from infctl.cli.commands.get import show_kinds
-    from infctl.cli.running import run_async
+    from infctl.cli.runner import run_async
     from infctl.view.kinds import Kind
 
     here = node.removeprefix("node/")
@@ -96,7 +106,7 @@ def ls(
 
 
 def show(gpu: Word, endpoints: Endpoints = "", context: ContextName = "", cluster: Cluster = "") -> None:
-    from infctl.cli.running import run_async
+    from infctl.cli.runner import run_async
 
     run_async(_show(gpu, endpoints, context, cluster))
 
@@ -107,16 +117,16 @@ async def _show(word: str, *find_by: str) -> None:
     from infctl.cli import io
     from infctl.cli.output.page import print_page
     from infctl.client.connect import find_cluster
-    from infctl.client.gpus import live_sample
-    from infctl.client.listing import EVERYTHING
+    from infctl.client.ops.gpus import live_sample
+    from infctl.client.state.read import EVERYTHING
     from infctl.domain.errors import InfctlError
+    from infctl.view.describe.context import PageContext
     from infctl.view.describe.gpu import describe_gpu
-    from infctl.view.describe.look import Look
-    from infctl.view.gpu_live import tell_live
+    from infctl.view.gpu.sample import tell_live
 
     place = find_cluster(*find_by)
     snapshot, gpu = await _find(word, EVERYTHING, *find_by)
-    page = describe_gpu(Look(snapshot, datetime.now().astimezone()), gpu)
+    page = describe_gpu(PageContext(snapshot, datetime.now().astimezone()), gpu)
     try:
         tell_live(page, *await live_sample(snapshot, gpu, place))
     except InfctlError as error:
@@ -127,16 +137,15 @@ async def _show(word: str, *find_by: str) -> None:
 
 def events(
     gpu: Word,
-    fault: Annotated[str, typer.Option("--fault", metavar="ID", help="Only what this finding led to.")] = "",
-    output: Annotated[str, typer.Option("-o", "--output", metavar="table|json|yaml", help="How to print.")] = "table",
-    no_headers: Annotated[bool, typer.Option("--no-headers", help="Rows only.")] = False,
+    fault: Annotated[str, typer.Option("--fault", metavar="ID", help="Only events caused by this finding.")] = "",
+    output: TableFormat = "table",
+    no_headers: NoHeaders = False,
     endpoints: Endpoints = "",
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
-    if output not in ("table", "json", "yaml"):
-        raise UsageError(f"no output {output!r}", hint="one of: table, json, yaml")
-    from infctl.cli.running import run_async
+    check_output(output, "table", "json", "yaml")
+    from infctl.cli.runner import run_async
 
     run_async(_events(gpu, fault, output, no_headers, endpoints, context, cluster))
 
@@ -145,8 +154,8 @@ async def _events(word: str, fault: str, output: str, no_headers: bool, *find_by
     from datetime import datetime
 
     from infctl.cli import io
-    from infctl.view.documents import as_list
-    from infctl.view.gpu_timeline import timeline
+    from infctl.view.documents.build import as_list
+    from infctl.view.gpu.timeline import timeline
     from infctl.view.humanize import clock, reason_and_message
     from infctl.view.kinds import Kind
 
@@ -168,61 +177,63 @@ async def _events(word: str, fault: str, output: str, no_headers: bool, *find_by
     if rows:
         print_cells(("AT", "KIND", "SUBJECT", "MESSAGE"), rows, headers=not no_headers, flex=True)
     else:
-        io.err(f"no events of gpu/{gpu.name}{f' with fault {fault}' if fault else ''}: they are kept for some minutes")
+        io.err(
+            f"no events for gpu/{gpu.name}{f' with fault {fault}' if fault else ''}; events expire after a few minutes"
+        )
 
 
 def clear(
     gpu: Word,
-    reason: Annotated[str, typer.Option("-m", "--reason", metavar="TEXT", help="Why; shown to everybody.")],
-    finding: Annotated[str, typer.Option("--finding", metavar="ID", help="Only this one; default: every one.")] = "",
-    wait: Annotated[bool, typer.Option("--wait/--no-wait", help="Follow it to its end.")] = True,
+    reason: Annotated[str, typer.Option("-m", "--reason", metavar="TEXT", help="Reason, recorded in the audit log.")],
+    finding: Annotated[str, typer.Option("--finding", metavar="ID", help="Close only this finding.")] = "",
+    wait: Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until it finishes.")] = True,
     yes: Yes = False,
     endpoints: Endpoints = "",
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
     if not reason.strip():
-        raise UsageError("--reason is empty", hint="say what was done about it")
-    from infctl.cli.consent import Given
-    from infctl.cli.running import run_async
+        raise UsageError("--reason is empty", hint="describe how the GPU was repaired")
+    from infctl.cli.confirmation import ConfirmFlags
+    from infctl.cli.runner import run_async
 
-    run_async(_clear(gpu, finding, Given(reason, yes), wait, endpoints, context, cluster))
+    run_async(_clear(gpu, finding, ConfirmFlags(reason, yes), wait, endpoints, context, cluster))
 
 
-async def _clear(word: str, finding: str, given: Given, wait: bool, *find_by: str) -> None:
+async def _clear(word: str, finding: str, given: ConfirmFlags, wait: bool, *find_by: str) -> None:
     from infctl.cli import io
-    from infctl.cli.consent import Danger, agree
-    from infctl.cli.follow import warn_unheard, watch_it
+    from infctl.cli.confirmation import Risk, confirm_change
+    from infctl.cli.progress import warn_unresponsive, watch_it
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.gpus import write_clear
-    from infctl.client.intents import unheard
-    from infctl.client.listing import read_prefixes
-    from infctl.view.gpus import find_gpu
+    from infctl.client.ops.gpus import write_clear
+    from infctl.client.ops.intents import unheard
+    from infctl.client.state.read import read_prefixes
+    from infctl.view.state.gpus import find_gpu
 
     place = find_cluster(*find_by)
     async with open_cluster(place) as (store, keys):
         snapshot = await read_prefixes(store, keys, ("nodes",))
         gpu = find_gpu(snapshot, word)
-        reason = agree(f"Clear gpu/{gpu.name}?", Danger.LITTLE, f"gpu/{gpu.name}", given, place)
+        reason = confirm_change(f"Clear gpu/{gpu.name}?", Risk.LOW, f"gpu/{gpu.name}", given, place)
         status = snapshot.node_status.get(gpu.node)
         whole = [one.id for one in status.gpu_findings] if status else []
         written = await write_clear(store, keys, gpu, finding, reason, whole)
-        warn_unheard(await unheard(store, keys, written.executors), written.executors)
+        warn_unresponsive(await unheard(store, keys, written.executors), written.executors)
         if not wait:
-            io.out(f"{written.intent.target} to be cleared (intent {written.intent.intent})")
+            io.out(f"{written.intent.target} clear requested (intent {written.intent.intent})")
             return
         await watch_it(store, keys, written, CLEARED_WITHIN, "clear", "")
 
 
 async def _find(word: str, names: tuple[str, ...], *find_by: str) -> tuple[Snapshot, Gpu]:
-    """The GPU that is meant, in a snapshot of these prefixes. Raises NotFound, UsageError, StoreError."""
+    """Read the prefixes `names` and find the GPU in them. Raises NotFound, UsageError, StoreError."""
     from infctl.cli import io
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.listing import read_prefixes
-    from infctl.view.gpus import find_gpu
+    from infctl.client.state.read import read_prefixes
+    from infctl.view.state.gpus import find_gpu
 
     async with open_cluster(find_cluster(*find_by)) as (store, keys):
         snapshot = await read_prefixes(store, keys, names)
     for key in snapshot.unreadable:
-        io.err(f"warning: {key} does not hold what its key promises; skipped")
+        io.err(f"warning: skipped unreadable record {key}")
     return snapshot, find_gpu(snapshot, word)

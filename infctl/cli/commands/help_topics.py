@@ -1,4 +1,4 @@
-"""`infctl help TOPIC`: pages that belong to no single command."""
+"""`infctl help TOPIC`: help pages that belong to no single command."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from infctl.cli.tree import leaf
 from infctl.domain.errors import UsageError
 from infctl.view.kinds import Kind, nearest
 
-HELP = """Explain a topic (exit-codes, contexts, kinds, changes, variables), or show the help of a command.
+HELP = """Show help on a command or a topic: exit-codes, contexts, kinds, changes, variables.
 
-`infctl help man` prints all of it as a manual page.
+`infctl help man` prints the full reference as a man page.
 
 \b
 Examples:
@@ -23,32 +23,31 @@ Examples:
 TOPICS = ("exit-codes", "contexts", "kinds", "changes", "variables", "man")
 
 _CHANGES = """\
-What is asked before anything is changed:
+Confirmation required before a change:
 
-  taken back by one command (cordon, undrain, apply)   nothing
-  streams move or wait (drain, restart, migrate)       y/N, or --yes
-  gone for good (delete, cancel of a group)            the name, or --confirm NAME
+  easily reversed (cordon, undrain, apply)            none
+  streams migrate or wait (drain, restart, migrate)   y/N, or --yes
+  irreversible (delete, cancel of a whole group)      the name, or --confirm NAME
 
-In a context with `protected = true` each line asks like the next one, and a change needs its reason (-m).
-Without a terminal, or with --no-input, nobody is asked: what would have been is refused with exit code 2 and the flag
-to give.
---yes answers a question and allows nothing more; --force, --now and --allow-below-min allow more and answer nothing.
-Ctrl-C stops following what was asked for, and nothing else."""
+In a context with `protected = true`, each level requires the confirmation of the next, plus a reason (-m).
+Without a terminal, or with --no-input, a command that would prompt exits with code 2 and names the flag to pass.
+--yes only answers prompts. --force, --now and --allow-below-min only lift safety checks.
+Ctrl-C stops watching an operation; the operation itself continues."""
 
 _VARIABLES = """\
-INFCTL_CONTEXT            the context; wins over `current` in the contexts file
-INFCTL_ENDPOINTS          etcd members, HOST:PORT,...; only without a context
-INFCTL_CLUSTER            name of the cluster in etcd
+INFCTL_CONTEXT            context to use; overrides `current` in the contexts file
+INFCTL_ENDPOINTS          etcd endpoints, HOST:PORT,...; ignored with --context or INFCTL_CONTEXT
+INFCTL_CLUSTER            cluster name in etcd
 INFCTL_ETCD_CA, INFCTL_ETCD_CERT, INFCTL_ETCD_KEY, INFCTL_ETCD_SERVER_NAME
-                          files for TLS with the etcd of a flag or of INFCTL_ENDPOINTS
-INFCTL_READ_TOKEN_FILE    a file with the token for the read-only APIs of daemons
-INFCTL_NO_INPUT           1: ask nothing, as with --no-input
-INFCTL_TRACEBACK          1: show where a bug of infctl came from
-NO_COLOR, FORCE_COLOR     no colour at all; colour also where no terminal is
-XDG_CONFIG_HOME           the contexts file is infctl/config.toml below it (~/.config)"""
+                          TLS settings for --endpoints and INFCTL_ENDPOINTS
+INFCTL_READ_TOKEN_FILE    file with the token for the daemons' read-only APIs
+INFCTL_NO_INPUT           1: never prompt, like --no-input
+INFCTL_TRACEBACK          1: print the traceback of an internal error
+NO_COLOR, FORCE_COLOR     disable colour; enable colour without a terminal
+XDG_CONFIG_HOME           base directory of infctl/config.toml (default: ~/.config)"""
 
 _CONTEXTS = """\
-Which cluster a command speaks to, the first one that is given:
+A command selects its cluster from the first of these that is set:
 
   --endpoints HOST:PORT[,HOST:PORT...]
   --context NAME
@@ -60,14 +59,14 @@ Which cluster a command speaks to, the first one that is given:
     endpoints = ["127.0.0.1:2379"]
     cluster = "default"
     # TLS: ca, cert, key (PEM files; relative paths start here), server_name
-    # read_token_file: for the read-only APIs of daemons, where they ask for a token
-    # protected = true: changes are asked about more, and need a reason
+    # read_token_file: for the read-only APIs of daemons, if they require a token
+    # protected = true: changes need stricter confirmation and a reason
 
-A context has its own certificates; for endpoints of a flag or of the environment they come from INFCTL_ETCD_CA,
-INFCTL_ETCD_CERT, INFCTL_ETCD_KEY and INFCTL_ETCD_SERVER_NAME. docs/etcd.md has more. INFCTL_READ_TOKEN_FILE wins over
-the context's read_token_file.
+A context has its own TLS settings. With --endpoints or INFCTL_ENDPOINTS, they come from INFCTL_ETCD_CA,
+INFCTL_ETCD_CERT, INFCTL_ETCD_KEY and INFCTL_ETCD_SERVER_NAME (see docs/operate/etcd.md). INFCTL_READ_TOKEN_FILE
+overrides the context's read_token_file.
 
-`infctl dev up` writes the context `dev`."""
+`infctl dev up` creates the context `dev`."""
 
 
 def command() -> Any:
@@ -107,4 +106,4 @@ def topic(
         io.out(text, end="")
     else:
         near = nearest(name, list(TOPICS))
-        raise UsageError(f"no topic or command {name!r}", hint=f"did you mean {near}?" if near else "infctl help")
+        raise UsageError(f"unknown topic or command {name!r}", hint=f"did you mean {near}?" if near else "infctl help")

@@ -1,4 +1,4 @@
-"""`infctl incident`: what daemons saved when a fault of a GPU was found, and all that is known of any other fault."""
+"""`infctl incident`: list, show and export GPU incident bundles, and export a bundle for any other fault."""
 
 from __future__ import annotations
 
@@ -7,40 +7,40 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, Endpoints
-from infctl.cli.tree import Tree, leaf
+from infctl.cli.options import Cluster, ContextName, Endpoints, NoHeaders, TableFormat, check_output
+from infctl.cli.tree import LazyGroup, leaf
 from infctl.domain.errors import InfctlError, NodeUnreachable, NotFound, PartialFailure, UsageError
 
 if TYPE_CHECKING:
-    from infctl.client.connect import Place
-    from infctl.client.incidents import Answers
+    from infctl.client.connect import ClusterTarget
+    from infctl.client.diagnose.incidents import IncidentResults
     from infctl.store.records import NodeLease
 
-HELP = """Fetch what daemons saved when a fault of a GPU was found.
+HELP = """List and export the diagnostic bundles that node daemons save on a GPU fault.
 
-An incident has the id of its finding. Its bundle holds the kernel's lines, what NVML said before and after, and the end
-of what the engines printed; keys, addresses and prompts are taken out. The last 50 of a node are kept.
+An incident has the ID of its finding. Its bundle contains kernel log lines, NVML samples from before and after, and the
+tail of the engine logs, with keys, addresses and prompts redacted. Each node keeps its last 50 incidents.
 """
 SYNONYMS = {"list": "ls", "get": "ls", "describe": "show", "download": "export", "fetch": "export", "save": "export"}
 
-LS = """Show the incidents of every node, newest first.
+LS = """List the incidents of all nodes, newest first.
 
 \b
 Examples:
   infctl incident ls
   infctl incident ls --node gpu-07 -o json
 """
-SHOW = """Show what an incident is about, and what its bundle holds.
+SHOW = """Show an incident's summary and the contents of its bundle.
 
 \b
 Examples:
   infctl incident show gpu-07-f12
 """
-EXPORT = """Fetch the bundle of an incident, or put together that of any fault: a tar.gz.
+EXPORT = """Download an incident's bundle, or build one for any fault, as a tar.gz.
 
-Of a fault it holds the timeline, notices, the end of what its engines printed, its streams, groups and GPUs, and the
-bundles of GPU incidents behind it. Keys, addresses, names of clients and prompts are taken out. Events are kept for
-some minutes, so ask soon.
+A fault bundle contains the timeline, fault notices, the tail of the engine logs, the affected streams, groups and GPUs,
+and related GPU incident bundles. Keys, addresses, client names and prompts are redacted. Events are kept for only a few
+minutes, so export soon after the fault.
 
 \b
 Examples:
@@ -50,19 +50,19 @@ Examples:
 """
 
 Id = Annotated[str, typer.Argument(metavar="ID", show_default=False)]
-Node = Annotated[str, typer.Option("--node", metavar="NODE", help="Ask this node only.")]
+Node = Annotated[str, typer.Option("--node", metavar="NODE", help="Query only this node.")]
 
 
 def command() -> Any:
-    return Tree(
+    return LazyGroup(
         "incident",
         help=HELP,
         synonyms=SYNONYMS,
         sections={
             "Commands": {
-                "ls": ("Show the incidents of every node.", lambda: leaf("ls", ls, LS)),
-                "show": ("Show what an incident is about.", lambda: leaf("show", show, SHOW)),
-                "export": ("Fetch the bundle of an incident.", lambda: leaf("export", export, EXPORT)),
+                "ls": ("List the incidents of all nodes.", lambda: leaf("ls", ls, LS)),
+                "show": ("Show an incident's summary.", lambda: leaf("show", show, SHOW)),
+                "export": ("Save an incident or fault bundle.", lambda: leaf("export", export, EXPORT)),
             }
         },
     )
@@ -70,15 +70,14 @@ def command() -> Any:
 
 def ls(
     node: Node = "",
-    output: Annotated[str, typer.Option("-o", "--output", metavar="table|json|yaml", help="How to print.")] = "table",
-    no_headers: Annotated[bool, typer.Option("--no-headers", help="Rows only.")] = False,
+    output: TableFormat = "table",
+    no_headers: NoHeaders = False,
     endpoints: Endpoints = "",
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
-    if output not in ("table", "json", "yaml"):
-        raise UsageError(f"no output {output!r}", hint="one of: table, json, yaml")
-    from infctl.cli.running import run_async
+    check_output(output, "table", "json", "yaml")
+    from infctl.cli.runner import run_async
 
     run_async(_ls(node, output, no_headers, endpoints, context, cluster))
 
@@ -89,9 +88,9 @@ async def _ls(node: str, output: str, no_headers: bool, *find_by: str) -> None:
     from infctl.cli import io
     from infctl.cli.output.data import print_json, print_yaml
     from infctl.cli.output.table import print_cells
-    from infctl.view.gpus import short_name
+    from infctl.view.gpu.incidents import as_documents
     from infctl.view.humanize import age, size
-    from infctl.view.incidents import as_documents
+    from infctl.view.state.gpus import short_name
 
     answers, _, place = await _ask(node, *find_by)
     now = datetime.now().astimezone()
@@ -110,7 +109,7 @@ async def _ls(node: str, output: str, no_headers: bool, *find_by: str) -> None:
     if answers.silent:
         io.flush()
         raise PartialFailure(
-            f"{len(answers.silent)} of the nodes did not answer: {', '.join(sorted(answers.silent))}",
+            f"no response from {len(answers.silent)} of the nodes: {', '.join(sorted(answers.silent))}",
             reason="NodesSilent",
             hint="their incidents are not shown",
         )
@@ -119,7 +118,7 @@ async def _ls(node: str, output: str, no_headers: bool, *find_by: str) -> None:
 def show(
     incident: Id, node: Node = "", endpoints: Endpoints = "", context: ContextName = "", cluster: Cluster = ""
 ) -> None:
-    from infctl.cli.running import run_async
+    from infctl.cli.runner import run_async
 
     run_async(_show(incident, node, endpoints, context, cluster))
 
@@ -128,8 +127,8 @@ async def _show(incident: str, node: str, *find_by: str) -> None:
     from datetime import datetime
 
     from infctl.cli.output.page import print_page
-    from infctl.client.incidents import one_of
-    from infctl.view.incidents import describe
+    from infctl.client.diagnose.incidents import one_of
+    from infctl.view.gpu.incidents import describe
 
     answers, _, _ = await _ask(node, *find_by)
     print_page(describe(one_of(answers, incident), datetime.now().astimezone()))
@@ -138,14 +137,14 @@ async def _show(incident: str, node: str, *find_by: str) -> None:
 def export(
     incident: Id,
     file: Annotated[
-        str, typer.Option("-f", "--filename", metavar="FILE", help="Where to; - for stdout. Default: ID.tar.gz here.")
+        str, typer.Option("-f", "--filename", metavar="FILE", help="Output file, or - for stdout. Default: ID.tar.gz.")
     ] = "",
     node: Node = "",
     endpoints: Endpoints = "",
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
-    from infctl.cli.running import run_async
+    from infctl.cli.runner import run_async
 
     run_async(_export(incident, file, node, endpoints, context, cluster))
 
@@ -156,17 +155,17 @@ async def _export(incident: str, file: str, node: str, *find_by: str) -> None:
 
     from infctl.cli import io
     from infctl.client.connect import find_cluster
-    from infctl.client.incidents import fetch, one_of, written_aside
+    from infctl.client.diagnose.incidents import fetch, one_of, written_aside
     from infctl.view.humanize import size
 
     if file == "-" and io.is_tty(sys.stdout):
-        raise UsageError("a tar.gz is nothing for a terminal", hint="give -f FILE, or pipe it")
+        raise UsageError("refusing to write a tar.gz to a terminal", hint="pass -f FILE, or pipe the output")
     if incident.startswith("fault/"):
         await _export_fault(incident[6:], file, find_cluster(*find_by))
         return
     answers, leases, place = await _ask(node, *find_by)
     if not node and all(told.id != incident for told in answers.incidents):
-        # where it is no fault either, what is said below is right
+        # Try the ID as a fault. If that fails too, `one_of` reports the missing incident.
         with suppress(NotFound):
             await _export_fault(incident, file, place)
             return
@@ -185,20 +184,20 @@ async def _export(incident: str, file: str, node: str, *find_by: str) -> None:
     io.out(f"{path}  {size(written)}")
 
 
-async def _export_fault(name: str, file: str, place: Place) -> None:
-    """Raises NotFound, StoreError."""
+async def _export_fault(name: str, file: str, place: ClusterTarget) -> None:
+    """Build and write the bundle of a fault. Raises NotFound, StoreError."""
     import sys
     from pathlib import Path
 
     from infctl.cli import io
-    from infctl.client.bundle import write
-    from infctl.client.fault_bundle import collect_fault
-    from infctl.client.incidents import written_aside
+    from infctl.client.diagnose.fault_bundle import collect_fault
+    from infctl.client.diagnose.incidents import written_aside
+    from infctl.client.diagnose.support_bundle import write
     from infctl.view.humanize import size
 
     files = await collect_fault(place, name)
     for missing in files["about.json"]["missing"]:
-        io.err(f"warning: not in it: {io.printable(missing)}")
+        io.err(f"warning: missing from the bundle: {io.printable(missing)}")
     if file == "-":
         write(files, f"fault-{name}", sys.stdout.buffer)
         sys.stdout.buffer.flush()
@@ -212,12 +211,12 @@ async def _export_fault(name: str, file: str, place: Place) -> None:
     io.out(f"{path}  {size(path.stat().st_size)}")
 
 
-async def _ask(node: str, *find_by: str) -> tuple[Answers, dict[str, NodeLease], Place]:
-    """What the daemons keep; who does not answer is named on stderr. Raises NotFound, NodeUnreachable, StoreError."""
+async def _ask(node: str, *find_by: str) -> tuple[IncidentResults, dict[str, NodeLease], ClusterTarget]:
+    """Fetch the daemons' incidents, warning about those that fail. Raises NotFound, NodeUnreachable, StoreError."""
     from infctl.cli import io
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.incidents import ask_all
-    from infctl.client.listing import read_prefixes
+    from infctl.client.diagnose.incidents import ask_all
+    from infctl.client.state.read import read_prefixes
 
     place, here = find_cluster(*find_by), node.removeprefix("node/")
     async with open_cluster(place) as (store, keys):
@@ -228,8 +227,8 @@ async def _ask(node: str, *find_by: str) -> tuple[Answers, dict[str, NodeLease],
             raise NotFound(f"node/{here} not found", hint="infctl get nodes")
         if here not in leases:
             raise NodeUnreachable(
-                f"the daemon of node/{here} is not heard",
-                hint="bundles lie in incidents/ below stateDir of infctl-noded on that host",
+                f"the daemon on node/{here} is not responding",
+                hint="its bundles are in incidents/ under the stateDir of infctl-noded on that host",
             )
         leases = {here: leases[here]}
     answers = await ask_all(list(leases.values()), place)

@@ -1,4 +1,4 @@
-"""`infctl migrate`: move running streams to other groups; their clients see one answer."""
+"""`infctl migrate`: move running streams to other groups without interrupting their clients."""
 
 from __future__ import annotations
 
@@ -6,34 +6,33 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, Confirm, ContextName, Endpoints, Reason, Yes
+from infctl.cli.options import Cluster, Confirm, ContextName, DryRun, Endpoints, Reason, Yes, check_output
 from infctl.cli.stream_options import (
-    As,
-    AtOnce,
-    DryRun,
-    OfClient,
-    OfContract,
-    OfGroup,
-    OfNode,
-    OfState,
+    ClientFilter,
+    ContractFilter,
+    GroupFilter,
+    MaxConcurrent,
+    NodeFilter,
     Older,
+    StateFilter,
+    TextOrJson,
     Younger,
     at_once_of,
-    check_output,
     chosen_by,
 )
 from infctl.cli.tree import leaf
 
 if TYPE_CHECKING:
-    from infctl.cli.consent import Given
-    from infctl.view.snapshot import Snapshot
-    from infctl.view.stream_filter import StreamFilter
-    from infctl.view.stream_moves import Seat
+    from infctl.cli.confirmation import ConfirmFlags
+    from infctl.view.state.snapshot import Snapshot
+    from infctl.view.streams.filter import StreamFilter
+    from infctl.view.streams.migration import MigrationOptions
 
-HELP = """Move running streams to another group: by name, all of a group or a node, or those that the options choose.
+HELP = """Move running streams to another group, selected by ID, group, node or filter.
 
-Each one goes on with the next token, and spends none of its own migrations. One that nobody else can take stays where
-it is. New requests still come to a group that is not drained. Exit code 7: some moved; 6: none could.
+Each stream continues from its next token, and the move does not count against its migration limit. A stream that no
+other group can take stays where it is. The source group still receives new requests unless it is drained. Exit code 7:
+only some moved; 6: none could move.
 
 \b
 Examples:
@@ -52,17 +51,17 @@ def migrate(
         list[str] | None,
         typer.Argument(metavar="stream/ID...|group/NAME|node/NAME", show_default=False),
     ] = None,
-    to: Annotated[str, typer.Option("--to", metavar="group/NAME", help="Where to. Default: the gateway chooses.")] = "",
-    group: OfGroup = "",
-    node: OfNode = "",
-    state: OfState = "running",
-    contract: OfContract = "",
-    client: OfClient = "",
+    to: Annotated[str, typer.Option("--to", metavar="group/NAME", help="Target group. Default: automatic.")] = "",
+    group: GroupFilter = "",
+    node: NodeFilter = "",
+    state: StateFilter = "running",
+    contract: ContractFilter = "",
+    client: ClientFilter = "",
     older: Older = "",
     younger: Younger = "",
-    at_once: AtOnce = 8,
+    at_once: MaxConcurrent = 8,
     dry_run: DryRun = False,
-    output: As = "text",
+    output: TextOrJson = "text",
     reason: Reason = "",
     yes: Yes = False,
     confirm: Confirm = "",
@@ -70,30 +69,30 @@ def migrate(
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
-    from infctl.cli.consent import Given
-    from infctl.cli.follow import target_of
-    from infctl.cli.running import run_async
+    from infctl.cli.confirmation import ConfirmFlags
+    from infctl.cli.progress import target_of
+    from infctl.cli.runner import run_async
     from infctl.cli.stream_batch import meant_by
 
     meant = meant_by(what or [], chosen_by(group, node, state, contract, client, older, younger))
     into = target_of(to, "group").partition("/")[2] if to else ""
-    check_output(output)
-    given = Given(reason, yes, confirm)
+    check_output(output, "text", "json")
+    given = ConfirmFlags(reason, yes, confirm)
     run_async(_migrate(meant, into, at_once_of(at_once), dry_run, output, given, endpoints, context, cluster))
 
 
 async def _migrate(
-    meant: StreamFilter, to: str, at_once: int, dry_run: bool, output: str, given: Given, *find_by: str
+    meant: StreamFilter, to: str, at_once: int, dry_run: bool, output: str, given: ConfirmFlags, *find_by: str
 ) -> None:
-    from infctl.cli.consent import Danger, agree
+    from infctl.cli.confirmation import Risk, confirm_change
     from infctl.cli.stream_batch import find, run, show_plan, to_confirm
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.listing import read_prefixes
-    from infctl.client.stream_batch import Wish
-    from infctl.domain.bulk import Fate, Outcome
+    from infctl.client.ops.stream_batch import BatchRequest
+    from infctl.client.state.read import read_prefixes
     from infctl.domain.errors import NotFound
-    from infctl.domain.intents import IntentKind
-    from infctl.view.stream_moves import seats
+    from infctl.domain.operations.bulk import Fate, Outcome
+    from infctl.domain.operations.intents import IntentKind
+    from infctl.view.streams.migration import seats
 
     place = find_cluster(*find_by)
     async with open_cluster(place) as (store, keys):
@@ -110,19 +109,19 @@ async def _migrate(
             show_plan(plan, IntentKind.MIGRATE, output)
             return
         count = f"{len(streams)} stream{'' if len(streams) == 1 else 's'}"
-        why = agree(f"Move {count}?", Danger.SOME, to_confirm(meant), given, place)
-        wish = Wish(IntentKind.MIGRATE, at_once, why, {"to": to} if to else {})
+        why = confirm_change(f"Migrate {count}?", Risk.MEDIUM, to_confirm(meant), given, place)
+        wish = BatchRequest(IntentKind.MIGRATE, at_once, why, {"to": to} if to else {})
         await run(store, keys, streams, wish, output, named=bool(meant.names))
 
 
-def _show(snapshot: Snapshot, found: list[Seat]) -> None:
-    """What it costs, and whether there is room."""
+def _show(snapshot: Snapshot, found: list[MigrationOptions]) -> None:
+    """Print the cost of the migration and the capacity of each target group."""
     from infctl.cli import io
-    from infctl.view.stream_moves import places
+    from infctl.view.streams.migration import places
 
     going = [seat for seat in found if seat.groups]
     again = sum(seat.stream.prompt_tokens + seat.stream.committed for seat in going)
-    io.err(f"migrate {len(found)} stream{'' if len(found) == 1 else 's'}: {len(going)} can go, at least {again} tokens "
-           f"to compute again; {len(found) - len(going)} stay")  # fmt: skip
+    io.err(f"migrate {len(found)} stream{'' if len(found) == 1 else 's'}: {len(going)} can move, at least {again} "
+           f"tokens to recompute; {len(found) - len(going)} will stay")  # fmt: skip
     for group in sorted({group for seat in going for group in seat.groups}):
-        io.err(f"  group/{group}: room for {places(snapshot, group)} more at once")
+        io.err(f"  group/{group}: capacity for {places(snapshot, group)} more")

@@ -1,4 +1,4 @@
-"""`infctl node`: the host that one is on. It asks no cluster and no daemon."""
+"""`infctl node`: diagnose the local host. Needs neither a cluster nor a daemon."""
 
 from __future__ import annotations
 
@@ -6,96 +6,121 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.tree import Tree, leaf
+from infctl.cli.options import TableFormat, check_output
+from infctl.cli.tree import LazyGroup, leaf
 from infctl.domain.errors import UsageError
 
 if TYPE_CHECKING:
-    from infctl.client.doctor import Request
-    from infctl.view.doctor import HostReportView
+    from infctl.client.diagnose.host_doctor import DoctorOptions
+    from infctl.view.doctor.host_report import HostReportView
 
-HELP = "Look at the host that you are on, without a cluster."
+HELP = "Diagnose this host. Needs no cluster."
 
-DOCTOR = """Look at the GPUs of this host once, and say what is wrong; works without etcd and without a daemon.
+DOCTOR = """Diagnose the GPUs of this host. Needs neither etcd nor a daemon, and changes nothing.
 
-Driver, NVML (in a process of its own, with a deadline), each GPU, the kernel log since boot, processes that hang
-in the driver, room for logs. Nothing is changed. With --canary each GPU also multiplies known matrices (2), and
-all of them sum tensors together (3): only where nothing runs on them. Exit code 0: nothing is bad; 1: something is.
+Checks the driver, NVML (in a subprocess, with a deadline), each GPU, the kernel log since boot, processes stuck in the
+driver, and disk space for logs. --canary 2 also runs a matrix multiplication on each GPU, and --canary 3 adds an
+all-reduce across all of them; both run only on idle GPUs. Prints each probe's raw result, then the
+checks. Exit code 0: no check is bad; 1: at least one is.
 
 \b
 Examples:
   infctl node doctor
+  infctl node doctor --report gpus.json
   infctl node doctor -o json | jq '.checks[] | select(.answer == "bad")'
   infctl node doctor --canary 3 --python /opt/sglang/bin/python
 """
 
 SYNONYMS = {"check": "doctor", "diag": "doctor", "diagnose": "doctor", "health": "doctor"}
-_AFTER = 1.0  # seconds at one thing before it is said
+_AFTER = 1.0  # seconds before a slow step is reported
 
 
 def command() -> Any:
-    return Tree(
+    return LazyGroup(
         "node",
         help=HELP,
         synonyms=SYNONYMS,
-        sections={
-            "Commands": {"doctor": ("Say what is wrong with this host's GPUs.", lambda: leaf("doctor", doctor, DOCTOR))}
-        },
+        sections={"Commands": {"doctor": ("Diagnose the GPUs of this host.", lambda: leaf("doctor", doctor, DOCTOR))}},
     )
 
 
 def doctor(
-    output: Annotated[str, typer.Option("-o", "--output", metavar="table|json|yaml", help="How to print.")] = "table",
+    output: TableFormat = "table",
     deadline: Annotated[
-        str, typer.Option("--deadline", metavar="TIME", help="How long the driver may take, like 30s.")
+        str, typer.Option("--deadline", metavar="TIME", help="Timeout for driver queries, e.g. 30s.")
     ] = "30s",
     canary: Annotated[
-        int, typer.Option("--canary", metavar="2|3", help="Also let the GPUs work: alone (2), then together (3).")
+        int, typer.Option("--canary", metavar="2|3", help="Also test each GPU (2), then all GPUs together (3).")
     ] = 0,
     canary_deadline: Annotated[
-        str, typer.Option("--canary-deadline", metavar="TIME", help="How long each level may take.")
+        str, typer.Option("--canary-deadline", metavar="TIME", help="Timeout for each canary level.")
     ] = "2m",
     python: Annotated[
-        str, typer.Option("--python", metavar="FILE", help="An interpreter that has torch, like the engine's.")
+        str, typer.Option("--python", metavar="FILE", help="Python with torch installed, such as the engine's.")
     ] = "",
     kernel_log: Annotated[
-        str, typer.Option("--kernel-log", metavar="FILE", help="Instead of /dev/kmsg; text of dmesg will do.")
+        str, typer.Option("--kernel-log", metavar="FILE", help="Read this file instead of /dev/kmsg; dmesg text works.")
     ] = "",
     library: Annotated[
-        str, typer.Option("--nvml-library", metavar="FILE", help="Instead of the libnvidia-ml.so.1 that is found.")
+        str, typer.Option("--nvml-library", metavar="FILE", help="Path to libnvidia-ml.so.1, to override the default.")
+    ] = "",
+    env: Annotated[
+        list[str] | None, typer.Option("--env", metavar="NAME=VALUE", help="Set a variable for the canaries.")
+    ] = None,
+    report: Annotated[
+        str, typer.Option("--report", metavar="FILE", help="Also save everything as JSON, to attach to a bug report.")
     ] = "",
 ) -> None:
-    from infctl.cli.follow import seconds_of
-    from infctl.client.doctor import Request
+    from infctl.cli.progress import seconds_of
+    from infctl.client.diagnose.host_doctor import DoctorOptions
 
-    if output not in ("table", "json", "yaml"):
-        raise UsageError(f"no output {output!r}", hint="one of: table, json, yaml")
+    check_output(output, "table", "json", "yaml")
     if canary not in (0, 2, 3):
-        raise UsageError(f"--canary: {canary} is no level", hint="2: each GPU alone; 3: then all of them together")
-    request = Request(
+        raise UsageError(f"--canary: invalid level {canary}", hint="2 tests each GPU; 3 also tests all GPUs together")
+    if not all(pair.partition("=")[0] and "=" in pair for pair in env or ()):
+        raise UsageError("--env: expected NAME=VALUE", hint="--env NCCL_P2P_DISABLE=1")
+    request = DoctorOptions(
         deadline=seconds_of(deadline),
         canary=canary,
         canary_deadline=seconds_of(canary_deadline),
         python=python,
         kernel_log=kernel_log,
         library=library,
+        more=[f"--env={pair}" for pair in env or ()],
     )
     view = _examine(request)
     if output == "table":
         _show(view)
     else:
         from infctl.cli.output.data import print_json, print_yaml
-        from infctl.view.doctor import document
+        from infctl.view.doctor.host_report import document
 
         (print_json if output == "json" else print_yaml)(document(view))
+    if report:
+        _save(view, report)
     if view.answer == "bad":
         raise typer.Exit(1)
 
 
-def _examine(request: Request) -> HostReportView:
+def _save(view: HostReportView, file: str) -> None:
+    import json
+    from pathlib import Path
+
     from infctl.cli import io
-    from infctl.cli.running import run_async
-    from infctl.client.doctor import examine
-    from infctl.view.doctor import HostCheckView, host_report
+    from infctl.view.doctor.host_report import document
+
+    try:
+        Path(file).write_text(json.dumps(document(view), indent=1) + "\n")
+    except OSError as error:
+        raise UsageError(f"cannot write {file}: {error.strerror}") from None
+    io.err(f"saved {file}; it has the host's name, the GPUs' UUIDs and the driver's log lines")
+
+
+def _examine(request: DoctorOptions) -> HostReportView:
+    from infctl.cli import io
+    from infctl.cli.runner import run_async
+    from infctl.client.diagnose.host_doctor import examine
+    from infctl.view.doctor.host_report import HostCheckView, host_report
 
     def say(words: str) -> None:
         if io.is_tty(io.stderr()):
@@ -112,15 +137,18 @@ def _examine(request: Request) -> HostReportView:
         )
         for told in report.checks
     ]
-    return host_report(report.host, report.took_ms, checks)
+    return host_report(report.host, report.took_ms, checks, report.raw)
 
 
 def _show(view: HostReportView) -> None:
     from infctl.cli import io
     from infctl.cli.output.table import print_cells
-    from infctl.view.doctor import HEADS, hints, rows, summary
-    from infctl.view.hang import hang
+    from infctl.view.doctor.host_report import HEADS, PROBE_HEADS, hints, probe_rows, rows, summary
+    from infctl.view.wrap import hang
 
+    if probes := probe_rows(view):
+        print_cells(PROBE_HEADS, probes, headers=True, flex=True)
+        io.out()
     print_cells(HEADS, rows(view), headers=True, flex=True)
     if todo := hints(view):
         io.out("\nWhat to do")

@@ -1,4 +1,4 @@
-"""`infctl plan`: would the cluster survive the loss of something?"""
+"""`infctl plan`: check whether running streams would survive the loss of groups or nodes."""
 
 from __future__ import annotations
 
@@ -6,20 +6,20 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, Endpoints, Output
+from infctl.cli.options import Cluster, ContextName, Endpoints, Format, NoHeaders, Output
 from infctl.cli.tree import leaf
 from infctl.domain.errors import NotFound, UsageError
 
 if TYPE_CHECKING:
-    from infctl.view.capacity import Loss
-    from infctl.view.snapshot import Snapshot
+    from infctl.view.reports.capacity import Loss
+    from infctl.view.state.snapshot import Snapshot
 
-HELP = """Say whether running streams would survive the loss of groups or nodes, and how long that would take.
+HELP = """Check whether running streams would survive the loss of groups or nodes, and how long recovery would take.
 
-A stream that goes on elsewhere has its prompt and its answer so far computed again; the groups that are left must have
-places and KV cache for it, and prefill fast enough. Without --lose every group and every node is tried, the worst
-first; with --each also all nodes together that share a label, such as those of a rack. Exit code 1: something would not
-survive; 4: nobody has measured how fast the groups are.
+A migrated stream's uncached tokens are recomputed, so the remaining groups need free slots, KV cache and
+enough prefill throughput. Without --lose, each group and each node is evaluated, worst case first. --each also
+evaluates sets of nodes that share a label, such as a rack. Exit code 1: some streams would not survive; 4: the groups'
+throughput has not been measured.
 
 \b
 Examples:
@@ -42,27 +42,27 @@ def plan(
     lose: Annotated[
         str,
         typer.Option(
-            "--lose", metavar="ADDRESS,...", help="group/NAME, node/NAME or LABEL=VALUE; all of them at once."
+            "--lose", metavar="ADDRESS,...", help="Simultaneous losses: group/NAME, node/NAME or LABEL=VALUE."
         ),
     ] = "",
     each: Annotated[
-        str, typer.Option("--each", metavar="LABEL", help="Try the nodes of each value of this label together, too.")
+        str, typer.Option("--each", metavar="LABEL", help="Also evaluate each set of nodes that share this label.")
     ] = "",
-    within: Annotated[str, typer.Option("--within", metavar="TIME", help="Until every stream goes on.")] = "10s",
-    watch: Annotated[bool, typer.Option("-w", "--watch", help="Again every five seconds.")] = False,
-    output: Annotated[Output, typer.Option("-o", "--output", help="How to print.")] = Output.TABLE,
-    no_headers: Annotated[bool, typer.Option("--no-headers", help="Rows only.")] = False,
+    within: Annotated[str, typer.Option("--within", metavar="TIME", help="Recovery time target.")] = "10s",
+    watch: Annotated[bool, typer.Option("-w", "--watch", help="Refresh every five seconds.")] = False,
+    output: Format = Output.TABLE,
+    no_headers: NoHeaders = False,
     endpoints: Endpoints = "",
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
-    from infctl.cli.follow import seconds_of, target_of
-    from infctl.cli.running import run_async
+    from infctl.cli.progress import seconds_of, target_of
+    from infctl.cli.runner import run_async
 
     if watch and output in (Output.YAML, Output.NAME):
-        raise UsageError(f"-w has no {output}", hint="-o jsonl gives the documents of each round as lines")
+        raise UsageError(f"-w does not support -o {output}", hint="-o jsonl prints each refresh as JSON lines")
     if lose and each:
-        raise UsageError("--lose does not go with --each")
+        raise UsageError("--lose cannot be combined with --each")
     words = [word.strip() for word in lose.split(",") if word.strip()]
     targets = [word if "=" in word else target_of(word, "group", "node") for word in words]
     seconds = seconds_of(within, "--within")
@@ -73,13 +73,13 @@ def plan(
 async def _plan(
     targets: list[str], each: str, within: float, watch: bool, output: Output, headers: bool, *find_by: str
 ) -> int:
-    """The exit code."""
+    """Print the plan and return the exit code."""
     import asyncio
 
     from infctl.cli import io
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.listing import read_prefixes
-    from infctl.view.capacity import each_loss, plan, worst_first
+    from infctl.client.state.read import read_prefixes
+    from infctl.view.reports.capacity import each_loss, plan, worst_first
 
     needed = ("nodes", "pools", "groups", "endpoints", "gateways", "streams")
     async with open_cluster(find_cluster(*find_by)) as (store, keys):
@@ -96,12 +96,12 @@ async def _plan(
 
 
 def _loss(s: Snapshot, targets: list[str]) -> Loss:
-    """Raises NotFound."""
-    from infctl.view.capacity import Loss
-    from infctl.view.drains import groups_on
+    """Resolve addresses and labels to the groups that would be lost. Raises NotFound."""
+    from infctl.view.explain.wait_condition import exists
     from infctl.view.kinds import Kind
-    from infctl.view.labels import labels_of, nodes_with
-    from infctl.view.standing import exists
+    from infctl.view.reports.capacity import Loss
+    from infctl.view.state.drains import groups_on
+    from infctl.view.state.labels import labels_of, nodes_with
 
     groups: set[str] = set()
     for target in targets:
@@ -123,8 +123,8 @@ def _show(found: list[dict[str, Any]], revision: int, output: Output, *, watch: 
     from infctl.cli import io
     from infctl.cli.output.data import print_json, print_lines, print_yaml
     from infctl.cli.output.table import print_table
-    from infctl.view.capacity import COLUMNS
-    from infctl.view.documents import as_list
+    from infctl.view.documents.build import as_list
+    from infctl.view.reports.capacity import COLUMNS
 
     if output is Output.JSONL or (watch and output is Output.JSON):
         print_lines(found)
@@ -135,7 +135,7 @@ def _show(found: list[dict[str, Any]], revision: int, output: Output, *, watch: 
         for one in found:
             io.out(one["metadata"]["name"])
     elif not found:
-        io.err("nothing serves here, so nothing can be lost")
+        io.err("no group is serving, so there is nothing to evaluate")
     else:
         now = datetime.now().astimezone()
         if watch:

@@ -1,4 +1,4 @@
-"""`infctl policy`: what the cluster makes of GPU faults, and what faults may cost, as one document."""
+"""`infctl policy`: show or edit the cluster policy, which covers GPU fault handling and SLOs."""
 
 from __future__ import annotations
 
@@ -6,20 +6,20 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, Confirm, ContextName, Endpoints, Reason, Yes
-from infctl.cli.tree import Tree, leaf
+from infctl.cli.options import Cluster, Confirm, ContextName, Endpoints, Reason, Yes, check_output
+from infctl.cli.tree import LazyGroup, leaf
 from infctl.domain.errors import InfctlError, UsageError
 
 if TYPE_CHECKING:
-    from infctl.cli.consent import Given
-    from infctl.client.connect import Place
-    from infctl.client.policy import Shown
+    from infctl.cli.confirmation import ConfirmFlags
+    from infctl.client.connect import ClusterTarget
+    from infctl.client.ops.policy import CurrentPolicy
 
-HELP = """Show and edit the policy of the cluster: what it makes of the driver's errors, whether GPUs are reset, and
-what faults may cost clients (infctl slo).
+HELP = """Show or edit the cluster policy: how driver errors are classified, whether GPUs are reset, and the recovery
+objectives of `infctl slo`.
 """
 
-GET = """Show the policy in force, with every default, as `infctl apply` reads it.
+GET = """Show the effective policy, including defaults, in the format that `infctl apply` reads.
 
 \b
 Examples:
@@ -27,40 +27,39 @@ Examples:
   infctl policy get -o json | jq '.spec.xids'
 """
 
-EDIT = """Edit the policy in your editor (VISUAL, EDITOR, else vi), see what would change, and write it.
+EDIT = """Edit the policy in $VISUAL, $EDITOR or vi, review the diff, and save it.
 
-What is wrong is refused with its line, and your text is kept. So it is when somebody else changed the policy meanwhile:
-exit code 6. To set it from a file: infctl apply -f.
+An invalid policy is rejected with its line number, and a concurrent change by someone else with exit code 6. In both
+cases your edits are kept in a file. To set the policy from a file, use `infctl apply -f`.
 
 \b
 Examples:
   infctl policy edit
-  EDITOR='code --wait' infctl policy edit -m "Xid 94 is ours"
+  EDITOR='code --wait' infctl policy edit -m "reclassify Xid 94"
 """
 
 
 def command() -> Any:
-    return Tree(
+    return LazyGroup(
         "policy",
         help=HELP,
         synonyms={"show": "get", "view": "get", "set": "edit"},
         sections={
             "Commands": {
-                "get": ("Show the policy in force.", lambda: leaf("get", get, GET)),
-                "edit": ("Change it in your editor.", lambda: leaf("edit", edit, EDIT)),
+                "get": ("Show the effective policy.", lambda: leaf("get", get, GET)),
+                "edit": ("Edit the policy in your editor.", lambda: leaf("edit", edit, EDIT)),
             }
         },
     )
 
 
 def get(
-    output: Annotated[str, typer.Option("-o", "--output", metavar="yaml|json", help="How to print.")] = "yaml",
+    output: Annotated[str, typer.Option("-o", "--output", metavar="yaml|json", help="Output format.")] = "yaml",
     endpoints: Endpoints = "",
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
-    if output not in ("yaml", "json"):
-        raise UsageError(f"no output {output!r}", hint="one of: yaml, json")
+    check_output(output, "yaml", "json")
     from infctl.cli import io
     from infctl.cli.output.data import print_json, print_yaml
     from infctl.client.connect import find_cluster
@@ -68,7 +67,7 @@ def get(
     shown = _read(find_cluster(endpoints, context, cluster))
     (print_json if output == "json" else print_yaml)(shown.document())
     if shown.stored is None:
-        io.err("nobody has set a policy: these are the defaults")
+        io.err("no policy is set; showing the defaults")
 
 
 def edit(
@@ -80,45 +79,46 @@ def edit(
     cluster: Cluster = "",
 ) -> None:
     from infctl.cli import io
-    from infctl.cli.consent import Given
+    from infctl.cli.confirmation import ConfirmFlags
     from infctl.client.connect import find_cluster
 
-    if not io.is_answered():
-        raise UsageError("an editor needs a terminal", hint="infctl policy get > FILE; infctl apply -f FILE")
+    if not io.can_prompt():
+        raise UsageError("editing requires a terminal", hint="infctl policy get > FILE; infctl apply -f FILE")
     place = find_cluster(endpoints, context, cluster)
-    _edit(_read(place), Given(reason, yes, confirm), place)
+    _edit(_read(place), ConfirmFlags(reason, yes, confirm), place)
 
 
-def _read(place: Place) -> Shown:
-    from infctl.cli.running import run_async
+def _read(place: ClusterTarget) -> CurrentPolicy:
+    from infctl.cli.runner import run_async
     from infctl.client.connect import open_cluster
-    from infctl.client.policy import read_policy
+    from infctl.client.ops.policy import read_policy
 
-    async def read() -> Shown:
+    async def read() -> CurrentPolicy:
         async with open_cluster(place) as (store, keys):
             return await read_policy(store, keys)
 
     return run_async(read())
 
 
-def _edit(shown: Shown, given: Given, place: Place) -> None:
-    """The editor runs outside the loop: it has the terminal, and its signals, to itself.
+def _edit(shown: CurrentPolicy, given: ConfirmFlags, place: ClusterTarget) -> None:
+    """Edit and write the policy. The editor runs outside the event loop, so it owns the terminal and its signals.
 
-    `place` is where the policy was read: the current context may be another one by the time it is written.
+    It writes to `place`, where the policy was read, even if the current context has changed since.
     """
     from pathlib import Path
 
     from infctl.cli import io
     from infctl.cli.commands.diff import print_diff
-    from infctl.cli.consent import Danger, agree
-    from infctl.cli.editor import edited
-    from infctl.cli.running import run_async
+    from infctl.cli.confirmation import Risk, confirm_change
+    from infctl.cli.editor import edit_document
+    from infctl.cli.runner import run_async
     from infctl.client.connect import open_cluster
-    from infctl.client.policy import parse_policy, write_policy
+    from infctl.client.ops.policy import parse_policy, write_policy
+    from infctl.config.validation.yaml_source import read_file
 
-    file = edited(shown.document(), "infctl-policy-")
+    file = edit_document(shown.document(), "infctl-policy-")
     try:
-        wanted = parse_policy(Path(file).read_text(encoding="utf-8"), file)
+        wanted = parse_policy(read_file(Path(file)), file)
         lines = shown.diff(wanted)
         if not lines:
             Path(file).unlink()
@@ -126,7 +126,7 @@ def _edit(shown: Shown, given: Given, place: Place) -> None:
             return
         print_diff(lines)
         io.flush()
-        reason = agree("Write it?", Danger.SOME, "policy/default", given, place)
+        reason = confirm_change("Save these changes?", Risk.MEDIUM, "policy/default", given, place)
 
         async def write() -> None:
             async with open_cluster(place) as (store, keys):
@@ -134,7 +134,7 @@ def _edit(shown: Shown, given: Given, place: Place) -> None:
 
         run_async(write())
     except (InfctlError, typer.Abort, typer.Exit, KeyboardInterrupt):
-        io.err(f"your text is kept in {file}")
+        io.err(f"your edits are saved in {file}")
         raise
     Path(file).unlink()
     io.out("policy/default configured")

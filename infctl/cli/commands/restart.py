@@ -1,4 +1,4 @@
-"""`infctl restart`: a new launch of a group, after its streams have finished."""
+"""`infctl restart`: drain groups one at a time, and start a new launch of each."""
 
 from __future__ import annotations
 
@@ -8,18 +8,23 @@ import typer
 
 from infctl.cli.options import Cluster, Confirm, ContextName, Endpoints, Reason, Yes
 from infctl.cli.tree import leaf
+from infctl.domain.errors import InfctlError
 
 if TYPE_CHECKING:
-    from infctl.cli.consent import Given
+    from infctl.cli.confirmation import ConfirmFlags
 
-HELP = """Start a group anew: its streams finish as in a drain, then it stops and starts. Also clears `failed`.
+HELP = """Restart a group: let its streams finish as in a drain, then stop and start it. Also clears the `failed` state.
 
-With --now its processes are killed at once and no rule is waited for; streams move to other groups of the pool.
+Several groups restart in the order given, each after the one before is ready again. A failure stops the sequence.
+With --no-wait all are requested at once, and the pool's disruption budget sets the pace.
+
+With --now, its processes are killed immediately, without waiting for minReady or the disruption budget; its streams
+migrate to other groups in the pool.
 
 \b
 Examples:
   infctl restart group/llama-a
-  infctl restart group/llama-a --deadline 2m --yes
+  infctl restart group/llama-a group/llama-b --deadline 2m --yes
   infctl restart group/llama-a --now --yes
 """
 
@@ -29,35 +34,37 @@ def command() -> Any:
 
 
 def restart(
-    target: Annotated[str, typer.Argument(metavar="group/NAME", show_default=False)],
+    target: Annotated[list[str], typer.Argument(metavar="group/NAME...", show_default=False)],
     deadline: Annotated[
-        str, typer.Option("--deadline", metavar="TIME", help="Until it is stopped, like 90s or 15m; else as it says.")
+        str,
+        typer.Option("--deadline", metavar="TIME", help="Time to stop, e.g. 90s or 15m. Default: the group's setting."),
     ] = "",
     reason: Reason = "",
-    now: Annotated[bool, typer.Option("--now", help="Kill it at once.")] = False,
+    now: Annotated[bool, typer.Option("--now", help="Kill it without draining.")] = False,
     below_min: Annotated[
-        bool, typer.Option("--allow-below-min", help="Even if fewer groups than minReady are left.")
+        bool, typer.Option("--allow-below-min", help="Proceed even if the pool drops below minReady.")
     ] = False,
-    wait: Annotated[bool, typer.Option("--wait/--no-wait", " /--detach", help="Follow it until it serves.")] = True,
+    wait: Annotated[bool, typer.Option("--wait/--no-wait", " /--detach", help="Wait until it is ready.")] = True,
     yes: Yes = False,
     confirm: Confirm = "",
     endpoints: Endpoints = "",
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
-    from infctl.cli.consent import Given
-    from infctl.cli.follow import seconds_of, target_of
-    from infctl.cli.running import run_async
+    from infctl.cli.confirmation import ConfirmFlags
+    from infctl.cli.multi_target import targets_of
+    from infctl.cli.progress import seconds_of
+    from infctl.cli.runner import run_async
 
-    address, seconds = target_of(target, "group"), seconds_of(deadline) if deadline else 0.0
-    given = Given(reason, yes, confirm)
-    run_async(_restart(address, seconds, given, now, below_min, wait, endpoints, context, cluster))
+    targets, seconds = targets_of(target, "group"), seconds_of(deadline) if deadline else 0.0
+    given = ConfirmFlags(reason, yes, confirm)
+    run_async(_restart(targets, seconds, given, now, below_min, wait, endpoints, context, cluster))
 
 
 async def _restart(
-    target: str,
+    targets: list[str],
     deadline: float,
-    given: Given,
+    given: ConfirmFlags,
     now: bool,
     below_min: bool,
     wait: bool,
@@ -66,28 +73,36 @@ async def _restart(
     cluster: str,
 ) -> None:
     from infctl.cli import io
-    from infctl.cli.consent import Danger, agree
-    from infctl.cli.follow import show_plan, watch_it
+    from infctl.cli.confirmation import Risk, confirm_change
+    from infctl.cli.multi_target import run_each, together
+    from infctl.cli.progress import show_plan, watch_it
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.drain_plan import make_plan
-    from infctl.client.intents import write_intent
-    from infctl.domain.intents import IntentKind
+    from infctl.client.ops.drain_plan import make_plan
+    from infctl.client.ops.intents import write_intent
+    from infctl.domain.operations.intents import IntentKind
     from infctl.store.codec import decode
     from infctl.store.records import GroupSpec
 
     place = find_cluster(endpoints, context, cluster)
     async with open_cluster(place) as (store, keys):
-        plan = await make_plan(store, keys, target, deadline, below_min=below_min)
-        show_plan(plan, "restart", at_once=now)
-        deadline = plan.instants.kill
-        question = f"Restart {target}{' by a kill' if now else ''}?"
-        reason = agree(question, Danger.SOME, target, given, place)
-        parameters = {"deadline_s": deadline, "below_min": below_min, "now": now}
-        written = await write_intent(store, keys, IntentKind.RESTART, target, reason=reason, parameters=parameters)
-        if not wait:
-            io.out(f"{target} to be restarted (intent {written.intent.intent})")
-            return
-        kv = await store.get(keys.group_spec(target.partition("/")[2]))
-        start = decode(GroupSpec, kv.value).restart if kv else None
-        load = start.load_deadline + start.canary_deadline if start else 0.0
-        await watch_it(store, keys, written, deadline + load, "restart", f"infctl undrain {target}")
+        plans = {target: await make_plan(store, keys, target, deadline, below_min=below_min) for target in targets}
+        for n, plan in enumerate(plans.values()):
+            show_plan(plan, "restart", at_once=now, later=wait and n > 0)
+        question = f"Restart {', '.join(targets)}{' without draining' if now else ''}?"
+        reason = confirm_change(question, Risk.MEDIUM, together(targets), given, place)
+        if wait and len(targets) > 1:
+            io.err("Keep this command running: after Ctrl-C, no further group is restarted.")
+
+        async def one(target: str) -> None:
+            stop = plans[target].instants.kill
+            parameters = {"deadline_s": stop, "below_min": below_min, "now": now}
+            written = await write_intent(store, keys, IntentKind.RESTART, target, reason=reason, parameters=parameters)
+            if not wait:
+                io.out(f"{target} restart requested (intent {written.intent.intent})")
+                return
+            kv = await store.get(keys.group_spec(target.partition("/")[2]))
+            start = decode(GroupSpec, kv.value).restart if kv else None
+            load = start.load_deadline + start.canary_deadline if start else 0.0
+            await watch_it(store, keys, written, stop + load, "restart", f"infctl undrain {target}")
+
+        await run_each(targets, one, stop_on=InfctlError)

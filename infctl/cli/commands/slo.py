@@ -1,22 +1,22 @@
-"""`infctl slo`: what faults cost clients, beside what they may."""
+"""`infctl slo`: compare the impact of faults on clients with the objectives."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Any
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, Endpoints, Output
+from infctl.cli.options import Cluster, ContextName, Endpoints, Format, NoHeaders, Output
 from infctl.cli.tree import leaf
 
 if TYPE_CHECKING:
-    from infctl.client.slo import Measured
+    from infctl.client.query.slo import SloMeasurement
 
-HELP = """Say what faults cost clients, how much of each budget is spent, and which faults spent it.
+HELP = """Show the recovery SLOs, how much of each error budget is spent, and which faults spent it.
 
-The objectives are in the policy (infctl policy edit): how soon new requests avoid a dead group, how long a client hears
-nothing, tokens that were lost, and streams that went on in time. Planned moves cost nothing. Gateways write down what
-each fault did, which is kept for seven days. Exit code 1: a budget is spent; 4: nothing is known.
+The objectives are set in the policy (`infctl policy edit`): time until new requests avoid a failed group, the pause
+that a client sees, lost tokens, and streams resumed in time. Planned migrations do not count. Gateways record the
+impact of each fault, which is kept for seven days. Exit code 1: a budget is exhausted; 4: no data.
 
 \b
 Examples:
@@ -30,13 +30,13 @@ def command() -> Any:
 
 
 def slo(
-    output: Annotated[Output, typer.Option("-o", "--output", help="How to print.")] = Output.TABLE,
-    no_headers: Annotated[bool, typer.Option("--no-headers", help="Rows only.")] = False,
+    output: Format = Output.TABLE,
+    no_headers: NoHeaders = False,
     endpoints: Endpoints = "",
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
-    from infctl.cli.running import run_async
+    from infctl.cli.runner import run_async
 
     found = run_async(_read(endpoints, context, cluster))
     _show(found, output, headers=not no_headers)
@@ -45,22 +45,22 @@ def slo(
     raise typer.Exit(0 if all(one.kept for one in found.standings) else 1)
 
 
-async def _read(*find_by: str) -> Measured:
+async def _read(*find_by: str) -> SloMeasurement:
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.slo import read_slo
+    from infctl.client.query.slo import read_slo
 
     async with open_cluster(find_cluster(*find_by)) as (store, keys):
         return await read_slo(store, keys)
 
 
-def _show(found: Measured, output: Output, *, headers: bool) -> None:
+def _show(found: SloMeasurement, output: Output, *, headers: bool) -> None:
     from datetime import datetime
 
     from infctl.cli import io
     from infctl.cli.output.data import print_json, print_lines, print_yaml
     from infctl.cli.output.table import print_cells, print_table
-    from infctl.view.documents import as_list
-    from infctl.view.slo import COLUMNS, SPENDERS, covered, explained, objectives, spenders
+    from infctl.view.documents.build import as_list
+    from infctl.view.reports.slo import COLUMNS, SPENDERS, covered, explained, objectives, spenders
 
     documents = objectives(found.standings, found.since_ms, found.now_ms)
     if output is Output.JSONL:
@@ -79,10 +79,10 @@ def _show(found: Measured, output: Output, *, headers: bool) -> None:
             print_cells(SPENDERS, rows, headers=headers, flex=True)
             if named := explained(documents):
                 io.out("")
-                io.out(f"What a fault did: infctl explain fault/{named}")
+                io.out(f"Details of a fault: infctl explain fault/{named}")
         io.flush()
         bound = sum(one.bound for one in found.damages)
         if bound:
-            io.err(f"{bound} more streams ended whose clients were told that they could not be gone on with")
+            io.err(f"not counted: {bound} failed streams whose clients had been told that they were not recoverable")
         if said := covered(found.since_ms, found.now_ms, max(one.objective.window for one in found.standings)):
             io.err(said)

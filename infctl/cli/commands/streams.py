@@ -1,4 +1,4 @@
-"""`infctl streams`: running answers one by one: which there are, where they stand, and whether they can be repeated."""
+"""`infctl streams`: list, inspect and follow individual streams."""
 
 from __future__ import annotations
 
@@ -6,23 +6,33 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, Endpoints, Output
-from infctl.cli.stream_options import OfClient, OfContract, OfGroup, OfNode, OfState, Older, Younger, chosen_by
-from infctl.cli.tree import Tree, leaf
+from infctl.cli.arguments import id_of
+from infctl.cli.options import Cluster, ContextName, Endpoints, Format, NoHeaders, Output, TextFormat, check_output
+from infctl.cli.stream_options import (
+    ClientFilter,
+    ContractFilter,
+    GroupFilter,
+    NodeFilter,
+    Older,
+    StateFilter,
+    Younger,
+    chosen_by,
+)
+from infctl.cli.tree import LazyGroup, leaf
 from infctl.domain.errors import UsageError
 
 if TYPE_CHECKING:
-    from infctl.view.documents import Doc
-    from infctl.view.stream_filter import StreamFilter
+    from infctl.view.documents.build import Doc
+    from infctl.view.streams.filter import StreamFilter
 
-HELP = """Look at running answers: which there are, where each one stands, and what would follow elsewhere.
+HELP = """List, inspect, follow and replay streams.
 
-Positions, attempts and budgets come from the gateway that owns the stream, over its read-only API (a token for it:
-INFCTL_READ_TOKEN_FILE, or read_token_file in the context). To move or end streams: infctl migrate, infctl cancel.
+Positions, attempts and budgets come from the read-only API of the gateway that owns the stream. Set its token with
+INFCTL_READ_TOKEN_FILE or the context's read_token_file. See also `infctl migrate` and `infctl cancel`.
 """
 SYNONYMS = {"list": "ls", "get": "ls", "describe": "show", "inspect": "show", "follow": "tail", "watch": "tail",
             "save": "export", "run": "replay"}  # fmt: skip
-LS = """Show streams, the oldest first: the running ones, unless --state says otherwise.
+LS = """List streams, oldest first. Only running streams are shown unless --state is set.
 
 \b
 Examples:
@@ -32,18 +42,18 @@ Examples:
   infctl streams ls --state ended --sort-by tokens
   infctl streams ls --group llama-a -w
 """
-SHOW = """Show where a stream stands: contract, attempts, positions, budgets.
+SHOW = """Show a stream's recovery contract, attempts, token positions and budgets.
 
-With --tokens also what its client got so far; that asks the gateway for its admin token and leaves an event.
+--tokens adds the output so far. It requires the admin token, and the access is recorded as an event.
 
 \b
 Examples:
   infctl streams show r2al5f53qngelmatlhozgahjxy4
   infctl streams show r2al5f53qngelmatlhozgahjxy4 -o json
 """
-TAIL = """Follow a stream until it ends, through every worker and gateway that it goes over.
+TAIL = """Follow a stream until it ends, across worker and gateway failovers.
 
-With --tokens its text goes to stdout as it comes; that asks for the admin token and leaves an event.
+--tokens prints its text to stdout as it arrives. It requires the admin token, and the access is recorded as an event.
 
 \b
 Examples:
@@ -52,53 +62,53 @@ Examples:
 """
 
 Id = Annotated[str, typer.Argument(metavar="stream/ID", show_default=False)]
-Tokens = Annotated[bool, typer.Option("--tokens", help="Also what the client got; the reading is recorded.")]
-LOOK_AGAIN = 1.0  # seconds: a stream that tells nothing new gets older all the same
+Tokens = Annotated[bool, typer.Option("--tokens", help="Include the output; the access is recorded.")]
+LOOK_AGAIN = 1.0  # seconds between re-evaluations of --older and --younger
 SORTS = ("age", "tokens", "moves", "group", "state", "client")
 
 
 def command() -> Any:
     from infctl.cli.commands import stream_replay as replay
 
-    return Tree(
+    return LazyGroup(
         "streams",
         help=HELP,
         synonyms=SYNONYMS,
         sections={
             "Commands": {
-                "ls": ("Show streams.", lambda: leaf("ls", ls, LS)),
-                "show": ("Show where a stream stands.", lambda: leaf("show", show, SHOW)),
+                "ls": ("List streams.", lambda: leaf("ls", ls, LS)),
+                "show": ("Show a stream's details.", lambda: leaf("show", show, SHOW)),
                 "tail": ("Follow a stream until it ends.", lambda: leaf("tail", tail, TAIL)),
-                "export": ("Save a stream for a replay.", lambda: leaf("export", replay.export, replay.EXPORT)),
-                "replay": ("Compare it with what a group says.", lambda: leaf("replay", replay.replay, replay.REPLAY)),
+                "export": ("Save a stream for replay.", lambda: leaf("export", replay.export, replay.EXPORT)),
+                "replay": ("Replay a saved stream and compare.", lambda: leaf("replay", replay.replay, replay.REPLAY)),
             }
         },
     )
 
 
 def ls(
-    group: OfGroup = "",
-    node: OfNode = "",
-    state: OfState = "running",
-    contract: OfContract = "",
-    client: OfClient = "",
+    group: GroupFilter = "",
+    node: NodeFilter = "",
+    state: StateFilter = "running",
+    contract: ContractFilter = "",
+    client: ClientFilter = "",
     older: Older = "",
     younger: Younger = "",
-    watch: Annotated[bool, typer.Option("-w", "--watch", help="Go on with what changes.")] = False,
-    sort_by: Annotated[str, typer.Option("--sort-by", metavar="|".join(SORTS), help="The order.")] = "age",
-    output: Annotated[Output, typer.Option("-o", "--output", help="How to print.")] = Output.TABLE,
-    no_headers: Annotated[bool, typer.Option("--no-headers", help="Rows only.")] = False,
+    watch: Annotated[bool, typer.Option("-w", "--watch", help="Keep printing changes.")] = False,
+    sort_by: Annotated[str, typer.Option("--sort-by", metavar="|".join(SORTS), help="Sort key.")] = "age",
+    output: Format = Output.TABLE,
+    no_headers: NoHeaders = False,
     endpoints: Endpoints = "",
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
     if sort_by not in SORTS:
-        raise UsageError(f"no order {sort_by!r}", hint=f"one of: {', '.join(SORTS)}")
+        raise UsageError(f"unknown sort key {sort_by!r}", hint=f"one of: {', '.join(SORTS)}")
     chosen = chosen_by(group, node, state, contract, client, older, younger)
     if watch and sort_by != "age":
-        raise UsageError("--sort-by does not go with -w: changes come as they happen",
-                         hint="leave one out; infctl dashboard sorts what it follows")  # fmt: skip
-    from infctl.cli.running import run_async
+        raise UsageError("--sort-by cannot be combined with -w",
+                         hint="infctl dashboard can sort a live list")  # fmt: skip
+    from infctl.cli.runner import run_async
 
     if watch:
         run_async(_watch(chosen, output, no_headers, endpoints, context, cluster))
@@ -109,11 +119,11 @@ def ls(
 async def _watch(chosen: StreamFilter, output: Output, no_headers: bool, *find_by: str) -> None:
     from datetime import datetime
 
-    from infctl.cli.watching import watch_kinds
+    from infctl.cli.watch import watch_kinds
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.listing import read_prefixes
+    from infctl.client.state.read import read_prefixes
     from infctl.view.kinds import Kind
-    from infctl.view.snapshot import Snapshot
+    from infctl.view.state.snapshot import Snapshot
 
     snapshot = Snapshot()
     if chosen.nodes:
@@ -136,15 +146,18 @@ async def _ls(chosen: StreamFilter, sort_by: str, output: Output, no_headers: bo
     from infctl.cli.output.data import print_json, print_lines, print_names, print_yaml
     from infctl.cli.output.table import print_table
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.listing import read_prefixes
-    from infctl.view.columns import rows
-    from infctl.view.documents import as_document, as_list, stream_view
+    from infctl.client.query.positions import update_positions
+    from infctl.client.state.read import read_prefixes
+    from infctl.view.documents.build import as_document, as_list, stream_view
+    from infctl.view.documents.columns import rows
     from infctl.view.kinds import Kind
 
     gc.disable()  # as in `get`
     place, now = find_cluster(*find_by), datetime.now().astimezone()
     async with open_cluster(place) as (store, keys):
-        snapshot = await read_prefixes(store, keys, ("groups", "streams") if chosen.nodes else ("streams",))
+        snapshot = await read_prefixes(store, keys, ("streams", "gateways", *(("groups",) if chosen.nodes else ())))
+    for note in await update_positions(snapshot, place):
+        io.err(io.printable(note))
     found = chosen.chosen(snapshot, now)
     if sort_by in ("tokens", "moves"):
         found.sort(key=lambda r: -(r.committed if sort_by == "tokens" else r.migrations))
@@ -161,20 +174,19 @@ async def _ls(chosen: StreamFilter, sort_by: str, output: Output, no_headers: bo
         columns, cells = rows(Kind.STREAM, documents, now, wide=output is Output.WIDE)
         print_table(columns, cells, headers=not no_headers)
     else:
-        io.err(f"no such streams in cluster {place.cluster} ({place.origin})")
+        io.err(f"no matching streams in cluster {place.cluster} ({place.origin})")
 
 
 def show(
     stream: Id,
     tokens: Tokens = False,
-    output: Annotated[str, typer.Option("-o", "--output", metavar="text|json|yaml", help="How to print.")] = "text",
+    output: TextFormat = "text",
     endpoints: Endpoints = "",
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
-    if output not in ("text", "json", "yaml"):
-        raise UsageError(f"no output {output!r}", hint="one of: text, json, yaml")
-    from infctl.cli.running import run_async
+    check_output(output, "text", "json", "yaml")
+    from infctl.cli.runner import run_async
 
     run_async(_show(id_of(stream), tokens, output, endpoints, context, cluster))
 
@@ -186,19 +198,19 @@ async def _show(stream: str, tokens: bool, output: str, *find_by: str) -> None:
     from infctl.cli.output.data import print_json, print_yaml
     from infctl.cli.output.page import print_page
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.listing import read_prefixes
-    from infctl.client.streams import ask
-    from infctl.view.describe.look import Look
-    from infctl.view.models import API_VERSION
-    from infctl.view.stream_report import as_document, page_of
+    from infctl.client.query.streams import ask
+    from infctl.client.state.read import read_prefixes
+    from infctl.view.describe.context import PageContext
+    from infctl.view.models.resources import API_VERSION
+    from infctl.view.streams.report import as_document, page_of
 
     place = find_cluster(*find_by)
     async with open_cluster(place) as (store, keys):
         found = await ask(store, keys, place, stream, content=tokens)
-        look = Look(await read_prefixes(store, keys, ("events",)), datetime.now().astimezone())
+        look = PageContext(await read_prefixes(store, keys, ("events",)), datetime.now().astimezone())
     for told in found:
         if told.silent is not None:
-            io.err(io.printable(f"note: only what the store has: {told.silent.message}"))
+            io.err(io.printable(f"note: showing data from etcd only: {told.silent.message}"))
     if output != "text":
         items = [as_document(told.record, told.word) for told in found]
         listed = {"apiVersion": API_VERSION, "kind": "StreamReportList", "metadata": {"revision": None}, "items": items}
@@ -216,19 +228,19 @@ async def _show(stream: str, tokens: bool, output: str, *find_by: str) -> None:
 def tail(
     stream: Id, tokens: Tokens = False, endpoints: Endpoints = "", context: ContextName = "", cluster: Cluster = ""
 ) -> None:
-    from infctl.cli.running import run_async
+    from infctl.cli.runner import run_async
 
     run_async(_tail(id_of(stream), tokens, endpoints, context, cluster))
 
 
 async def _tail(stream: str, tokens: bool, *find_by: str) -> None:
-    """Changes are talk where the text is asked for, else they are the data."""
+    """Print state changes: to stderr if the text goes to stdout, otherwise to stdout."""
     from contextlib import aclosing
     from datetime import datetime
 
     from infctl.cli import io
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.streams import follow
+    from infctl.client.query.streams import follow
 
     place, before, say = find_cluster(*find_by), "", io.err if tokens else io.out
     async with (
@@ -246,11 +258,3 @@ async def _tail(stream: str, tokens: bool, *find_by: str) -> None:
                 io.flush()
             before = line
     say(io.printable(f"ended: {now.error or now.finish_reason}"))
-
-
-def id_of(word: str) -> str:
-    """The id in `stream/ID`, or the id itself."""
-    kind, slash, name = word.rpartition("/")
-    if slash and kind not in ("stream", "streams", "s"):
-        raise UsageError(f"{word!r} is no stream", hint="write stream/ID, or the id alone")
-    return name

@@ -1,4 +1,4 @@
-"""`infctl top`: what uses the cluster now."""
+"""`infctl top`: show the current load on the cluster."""
 
 from __future__ import annotations
 
@@ -6,18 +6,18 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, ContextName, Endpoints, Output
+from infctl.cli.options import Cluster, ContextName, Endpoints, Format, NoHeaders, Output
 from infctl.cli.tree import leaf
 from infctl.domain.errors import UsageError
 
 if TYPE_CHECKING:
-    from infctl.client.top import Round
-    from infctl.view.top import What
+    from infctl.client.query.top import TopSample
+    from infctl.view.top.loads import TopKind
 
-HELP = """Show what nodes, groups, gpus or gateways carry now: streams, tokens a second, times, memory, power.
+HELP = """Show the current load on nodes, groups, GPUs or gateways: streams, tokens per second, latency, memory, power.
 
-Streams and times come from the gateways, which write them every two seconds; times are of the last minute, and those
-of the slowest gateway. What GPUs do comes from the daemons of their nodes.
+Gateways publish stream counts and latencies every two seconds. Latencies cover the last minute and are those of the
+slowest gateway. GPU figures come from the node daemons.
 
 \b
 Examples:
@@ -36,24 +36,24 @@ def command() -> Any:
 
 def top(
     what: Annotated[str, typer.Argument(metavar="nodes|groups|gpus|gateways", show_default=False)],
-    watch: Annotated[bool, typer.Option("-w", "--watch", help="Again every two seconds.")] = False,
-    output: Annotated[Output, typer.Option("-o", "--output", help="How to print.")] = Output.TABLE,
-    no_headers: Annotated[bool, typer.Option("--no-headers", help="Rows only.")] = False,
+    watch: Annotated[bool, typer.Option("-w", "--watch", help="Refresh every two seconds.")] = False,
+    output: Format = Output.TABLE,
+    no_headers: NoHeaders = False,
     endpoints: Endpoints = "",
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
-    from infctl.cli.running import run_async
+    from infctl.cli.runner import run_async
     from infctl.view.kinds import WORDS, nearest
 
     plural = kind.plural if (kind := WORDS.get(what)) else what
     if plural not in WHAT:
         near = nearest(what, list(WHAT))
         raise UsageError(
-            f"no loads of {what!r}", hint=f"did you mean {near}?" if near else f"one of: {', '.join(WHAT)}"
+            f"top does not support {what!r}", hint=f"did you mean {near}?" if near else f"one of: {', '.join(WHAT)}"
         )
     if watch and output in (Output.YAML, Output.NAME):
-        raise UsageError(f"-w has no {output}", hint="-o jsonl gives the documents of each round as lines")
+        raise UsageError(f"-w does not support -o {output}", hint="-o jsonl prints each refresh as JSON lines")
     run_async(_top(plural, watch, output, no_headers, endpoints, context, cluster))
 
 
@@ -63,10 +63,10 @@ async def _top(word: str, watch: bool, output: Output, no_headers: bool, *find_b
 
     from infctl.cli import io
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.top import rounds
-    from infctl.view.top import What
+    from infctl.client.query.top import rounds
+    from infctl.view.top.loads import TopKind
 
-    place, what = find_cluster(*find_by), What(word)
+    place, what = find_cluster(*find_by), TopKind(word)
     said: set[str] = set()
     in_place = watch and io.is_tty(sys.stdout) and output in (Output.TABLE, Output.WIDE)
     async with open_cluster(place) as (store, keys), aclosing(rounds(store, keys, place, what, EVERY)) as found:
@@ -76,23 +76,23 @@ async def _top(word: str, watch: bool, output: Output, no_headers: bool, *find_b
             _show(one, what, output, watch=watch, headers=not no_headers)
             for node, why in sorted(one.silent.items()):
                 if node not in said:
-                    io.err(io.printable(f"note: no sample of node/{node}: {why}"))
+                    io.err(io.printable(f"note: no sample from node/{node}: {why}"))
             said |= set(one.silent)
             if one.away:
-                io.err(f"etcd is not heard ({one.away}): this is of before")
+                io.err(f"etcd is unreachable ({one.away}); showing stale data")
             io.flush()
             if not watch:
                 return
 
 
-def _show(one: Round, what: What, output: Output, *, watch: bool, headers: bool) -> None:
+def _show(one: TopSample, what: TopKind, output: Output, *, watch: bool, headers: bool) -> None:
     from datetime import datetime
 
     from infctl.cli import io
     from infctl.cli.output.data import print_json, print_lines, print_yaml
     from infctl.cli.output.table import print_table
-    from infctl.view.documents import as_list
-    from infctl.view.top_columns import COLUMNS
+    from infctl.view.documents.build import as_list
+    from infctl.view.top.columns import COLUMNS
 
     if output is Output.JSONL or (watch and output is Output.JSON):
         print_lines(one.items)

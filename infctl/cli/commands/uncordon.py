@@ -1,4 +1,4 @@
-"""`infctl uncordon`: let a node start launches again."""
+"""`infctl uncordon`: allow new launches on a node again."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from infctl.cli.options import Cluster, ContextName, Endpoints, Labels, Reason, 
 from infctl.cli.tree import leaf
 
 if TYPE_CHECKING:
-    from infctl.cli.consent import Given
+    from infctl.cli.confirmation import ConfirmFlags
 
-HELP = """Let a node start launches again.
+HELP = """Allow new launches on a node again.
 
-Groups that a drain of the node has stopped stay so: `infctl undrain` brings back both.
+Groups stopped by a drain of the node stay stopped; `infctl undrain` restarts them and uncordons the node.
 
 \b
 Examples:
@@ -31,7 +31,7 @@ def uncordon(
     nodes: Annotated[list[str] | None, typer.Argument(metavar="node/NAME...", show_default=False)] = None,
     labels: Labels = "",
     after_check: Annotated[
-        bool, typer.Option("--after-check", help="Only if its daemon is heard and none of its GPUs is held.")
+        bool, typer.Option("--after-check", help="Only if its daemon responds and none of its GPUs is on hold.")
     ] = False,
     reason: Reason = "",
     yes: Yes = False,
@@ -39,31 +39,33 @@ def uncordon(
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
-    from infctl.cli.consent import Given
-    from infctl.cli.running import run_async
-    from infctl.cli.several import targets_of
+    from infctl.cli.confirmation import ConfirmFlags
+    from infctl.cli.multi_target import targets_of
+    from infctl.cli.runner import run_async
 
     run_async(
-        _uncordon(targets_of(nodes or [], "node"), labels, after_check, Given(reason, yes), endpoints, context, cluster)
+        _uncordon(
+            targets_of(nodes or [], "node"), labels, after_check, ConfirmFlags(reason, yes), endpoints, context, cluster
+        )
     )
 
 
 async def _uncordon(
-    nodes: list[str], labels: str, after_check: bool, given: Given, endpoints: str, context: str, cluster: str
+    nodes: list[str], labels: str, after_check: bool, given: ConfirmFlags, endpoints: str, context: str, cluster: str
 ) -> None:
     from infctl.cli import io
-    from infctl.cli.consent import agree
-    from infctl.cli.several import chosen, danger_of, one_by_one, together
+    from infctl.cli.confirmation import confirm_change
+    from infctl.cli.multi_target import chosen, risk_of, run_each, together
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.intents import set_cordon
-    from infctl.client.listing import read_prefixes
+    from infctl.client.ops.intents import set_cordon
+    from infctl.client.state.read import read_prefixes
     from infctl.domain.errors import Conflict
-    from infctl.view.node_fit import unfit
+    from infctl.view.state.node_readiness import unfit
 
     place = find_cluster(endpoints, context, cluster)
     async with open_cluster(place) as (store, keys):
         nodes = await chosen(store, keys, nodes, labels)
-        reason = agree(f"Uncordon {', '.join(nodes)}?", danger_of(nodes, labels), together(nodes), given, place)
+        reason = confirm_change(f"Uncordon {', '.join(nodes)}?", risk_of(nodes, labels), together(nodes), given, place)
 
         async def one(node: str) -> None:
             name = node.partition("/")[2]
@@ -74,4 +76,4 @@ async def _uncordon(
             if done.drained:
                 io.err(f"its groups stay drained: infctl undrain {node}")
 
-        await one_by_one(nodes, one)
+        await run_each(nodes, one)

@@ -1,4 +1,4 @@
-"""`infctl undrain`: take a drain back, or bring what was drained into service again."""
+"""`infctl undrain`: cancel a drain, or restart what was drained."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from infctl.cli.options import Cluster, ContextName, Endpoints, Reason, Yes
 from infctl.cli.tree import leaf
 
 if TYPE_CHECKING:
-    from infctl.cli.consent import Given
+    from infctl.cli.confirmation import ConfirmFlags
 
-HELP = """Take a drain back, or start again what was drained. A node is uncordoned with it.
+HELP = """Cancel a drain, or restart what was drained. Undraining a node also uncordons it.
 
-Before the engine got its SIGTERM nothing is lost: new requests come again. After that the group is started anew.
+If the engine has not received SIGTERM yet, it simply gets new requests again. Otherwise the group is restarted.
 
 \b
 Examples:
   infctl undrain group/llama-a
-  infctl undrain node/gpu-07 -m "fan changed"
+  infctl undrain node/gpu-07 -m "fan replaced"
 """
 
 
@@ -30,36 +30,38 @@ def command() -> Any:
 def undrain(
     target: Annotated[str, typer.Argument(metavar="group/NAME|node/NAME", show_default=False)],
     reason: Reason = "",
-    wait: Annotated[bool, typer.Option("--wait/--no-wait", " /--detach", help="Follow it to its end.")] = True,
+    wait: Annotated[bool, typer.Option("--wait/--no-wait", " /--detach", help="Wait until it finishes.")] = True,
     yes: Yes = False,
     endpoints: Endpoints = "",
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
-    from infctl.cli.consent import Given
-    from infctl.cli.follow import target_of
-    from infctl.cli.running import run_async
+    from infctl.cli.confirmation import ConfirmFlags
+    from infctl.cli.progress import target_of
+    from infctl.cli.runner import run_async
 
-    run_async(_undrain(target_of(target, "group", "node"), Given(reason, yes), wait, endpoints, context, cluster))
+    run_async(
+        _undrain(target_of(target, "group", "node"), ConfirmFlags(reason, yes), wait, endpoints, context, cluster)
+    )
 
 
-async def _undrain(target: str, given: Given, wait: bool, endpoints: str, context: str, cluster: str) -> None:
+async def _undrain(target: str, given: ConfirmFlags, wait: bool, endpoints: str, context: str, cluster: str) -> None:
     from infctl.cli import io
-    from infctl.cli.consent import Danger, agree
-    from infctl.cli.follow import warn_unheard, watch_it
+    from infctl.cli.confirmation import Risk, confirm_change
+    from infctl.cli.progress import warn_unresponsive, watch_it
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.intents import unheard, write_intent
-    from infctl.domain.intents import IntentKind
+    from infctl.client.ops.intents import unheard, write_intent
     from infctl.domain.model import Limits
+    from infctl.domain.operations.intents import IntentKind
 
     place = find_cluster(endpoints, context, cluster)
     async with open_cluster(place) as (store, keys):
-        reason = agree(f"Undrain {target}?", Danger.LITTLE, target, given, place)
+        reason = confirm_change(f"Undrain {target}?", Risk.LOW, target, given, place)
         written = await write_intent(store, keys, IntentKind.UNDRAIN, target, reason=reason, parameters={})
-        warn_unheard(await unheard(store, keys, written.executors), written.executors)
+        warn_unresponsive(await unheard(store, keys, written.executors), written.executors)
         if not wait:
-            io.out(f"{target} to be undrained (intent {written.intent.intent})")
+            io.out(f"{target} undrain requested (intent {written.intent.intent})")
             return
-        # an engine that already got its SIGTERM has to end first
+        # an engine that has already received SIGTERM must exit first
         limits = Limits()
         await watch_it(store, keys, written, limits.drain_deadline, "undrain", "")

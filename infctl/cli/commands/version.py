@@ -1,4 +1,4 @@
-"""`infctl version`; the plain forms are answered in `cli.entry` before anything else is loaded."""
+"""`infctl version`. `cli.entry` answers the plain forms itself, before this module is imported."""
 
 from __future__ import annotations
 
@@ -6,10 +6,11 @@ from typing import Annotated, Any
 
 import typer
 
+from infctl.cli.options import TextFormat
 from infctl.cli.tree import leaf
 from infctl.domain.errors import UsageError
 
-HELP = """Print the version of this program.
+HELP = """Print the infctl version.
 
 \b
 Examples:
@@ -24,8 +25,8 @@ def command() -> Any:
 
 
 def version(
-    output: Annotated[str, typer.Option("-o", "--output", metavar="text|json|yaml", help="How to print.")] = "text",
-    short: Annotated[bool, typer.Option("--short", help="The number only.")] = False,
+    output: TextFormat = "text",
+    short: Annotated[bool, typer.Option("--short", help="Print only the version number.")] = False,
 ) -> None:
     from infctl import __version__
     from infctl.cli import io
@@ -37,7 +38,7 @@ def version(
     elif output in ("text", "table"):
         io.out(__version__ if short else f"infctl {__version__}")
     else:
-        raise UsageError(f"no output {output!r}", hint="one of: text, json, yaml")
+        raise UsageError(f"unknown output format {output!r}", hint="one of: text, json, yaml")
 
 
 def document() -> dict[str, Any]:

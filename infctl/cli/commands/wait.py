@@ -1,4 +1,4 @@
-"""`infctl wait`: until something is as it is wanted, for scripts."""
+"""`infctl wait`: block until objects meet a condition, for scripts."""
 
 from __future__ import annotations
 
@@ -6,19 +6,19 @@ from typing import Annotated, Any
 
 import typer
 
+from infctl.cli.arguments import wanted
 from infctl.cli.options import Cluster, ContextName, Endpoints
 from infctl.cli.tree import leaf
-from infctl.cli.words import wanted
 from infctl.domain.errors import UsageError
 
-HELP = """Wait until something is as it is wanted. Exit code 4 when time is up, 1 when it will not happen any more.
+HELP = """Wait until all objects meet a condition. Exit code 4: timed out; 1: the condition can no longer be met.
 
-A group is Ready when it gets new requests; Live, Progressing, ModelServed and AnswersRight are what its daemon
-says of its health. Nodes, pools, endpoints, gpus and gateways have Ready alone.
+A group is Ready when it is healthy and serving; Live, Progressing, ModelServed and AnswersRight are health conditions
+reported by its daemon. Nodes, pools, endpoints, GPUs and gateways have only Ready.
 
 \b
 Examples:
-  infctl wait group/llama-a --for=condition=Ready --timeout 10m
+  infctl wait group/llama-a group/llama-b --for ready --timeout 10m
   infctl wait node/gpu-07 --for=drained
   infctl wait group/llama-a --for=condition=Ready=False
   infctl wait group/llama-a --for=deleted
@@ -30,37 +30,44 @@ def command() -> Any:
 
 
 def wait(
-    what: Annotated[str, typer.Argument(metavar="KIND/NAME", show_default=False)],
+    what: Annotated[list[str], typer.Argument(metavar="KIND/NAME...", show_default=False)],
     condition: Annotated[
-        str, typer.Option("--for", metavar="WHAT", help="condition=NAME[=False], drained or deleted.")
+        str, typer.Option("--for", metavar="WHAT", help="ready, condition=NAME[=False], drained or deleted.")
     ] = "condition=Ready",
-    timeout: Annotated[str, typer.Option("--timeout", metavar="TIME", help="How long, like 90s or 15m.")] = "5m",
+    timeout: Annotated[str, typer.Option("--timeout", metavar="TIME", help="Timeout, e.g. 90s or 15m.")] = "5m",
     generation: Annotated[
-        int, typer.Option("--generation", metavar="N", min=0, help="Ready counts from this generation of a group on.")
+        int, typer.Option("--generation", metavar="N", min=0, help="Minimum group generation that counts as Ready.")
     ] = 0,
     endpoints: Endpoints = "",
     context: ContextName = "",
     cluster: Cluster = "",
 ) -> None:
-    ((kind, names),) = wanted([what]).items()
-    if not names:
-        raise UsageError(f"{what!r} is not an address", hint=f"write {kind.value}/NAME")
+    kinds = wanted(what)
+    for kind, names in kinds.items():
+        if not names:
+            raise UsageError(f"name the {kind.plural} to wait for", hint=f"use {kind.value}/NAME")
     from dataclasses import replace
 
-    from infctl.cli.follow import seconds_of
-    from infctl.cli.running import run_async
-    from infctl.view.standing import parse
+    from infctl.cli.progress import seconds_of
+    from infctl.cli.runner import run_async
+    from infctl.view.explain.wait_condition import parse
 
-    want, seconds = replace(parse(condition, kind), generation=generation), seconds_of(timeout, "--timeout")
+    seconds = seconds_of(timeout, "--timeout")
+    wants = {
+        (kind, name): replace(parse(condition, kind), generation=generation)
+        for kind, names in kinds.items()
+        for name in names
+    }
 
     async def waited() -> None:
         from infctl.cli import io
-        from infctl.cli.follow import say_now
+        from infctl.cli.progress import print_progress
         from infctl.client.connect import find_cluster, open_cluster
-        from infctl.client.wait import wait_for
+        from infctl.client.query.wait import wait_for
 
         async with open_cluster(find_cluster(endpoints, context, cluster)) as (store, keys):
-            await wait_for(store, keys, kind, names[0], want, seconds, say_now)
-        io.out(f"{kind.value}/{names[0]} {want}")
+            await wait_for(store, keys, wants, seconds, print_progress)
+        for (kind, name), want in wants.items():
+            io.out(f"{kind.value}/{name} {want}")
 
     run_async(waited())

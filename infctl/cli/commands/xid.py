@@ -1,4 +1,4 @@
-"""`infctl xid`: what the driver's error numbers mean. It asks no cluster and no GPU."""
+"""`infctl xid`: explain NVIDIA driver error codes. Needs neither a cluster nor a GPU."""
 
 from __future__ import annotations
 
@@ -6,18 +6,19 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.tree import Tree, leaf
+from infctl.cli.options import TableFormat, check_output
+from infctl.cli.tree import LazyGroup, leaf
 from infctl.domain.errors import UsageError
 
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager
     from typing import BinaryIO
 
-    from infctl.client.xid_log import Row, Summary
+    from infctl.client.diagnose.xid_log import LogEntry, Summary, SummaryRow
 
-HELP = "Tell what the NVIDIA driver's error numbers (Xid, SXid) mean."
+HELP = "Explain NVIDIA driver error codes (Xid, SXid)."
 
-EXPLAIN = """Tell what an Xid means, and what infctl makes of it.
+EXPLAIN = """Explain an Xid and how infctl handles it.
 
 \b
 Examples:
@@ -26,10 +27,11 @@ Examples:
   infctl xid explain sxid-12028 -o json
 """
 
-PARSE = """Find the lines of a kernel log that concern GPUs, and tell what they mean.
+PARSE = """Find and explain GPU errors in a kernel log.
 
-The log is what dmesg or journalctl -k prints, or raw records of /dev/kmsg. Equal lines are one row of the table; JSON
-is one document for each line of the log, as it comes.
+Accepts the output of dmesg or journalctl -k, or raw /dev/kmsg records, also coloured, in UTF-16, or compressed with
+gzip, bzip2 or xz. The table merges repeated errors into one row; JSON output streams one document per matching line.
+Exit code 2: the log, or a line that may report a fault, cannot be read.
 
 \b
 Examples:
@@ -43,14 +45,14 @@ _SHOWN_PIDS = 3
 
 
 def command() -> Any:
-    return Tree(
+    return LazyGroup(
         "xid",
         help=HELP,
         synonyms=SYNONYMS,
         sections={
             "Commands": {
-                "explain": ("Tell what a number means.", lambda: leaf("explain", explain, EXPLAIN)),
-                "parse": ("Find the lines of a kernel log.", lambda: leaf("parse", parse, PARSE)),
+                "explain": ("Explain an error code.", lambda: leaf("explain", explain, EXPLAIN)),
+                "parse": ("Find GPU errors in a kernel log.", lambda: leaf("parse", parse, PARSE)),
             }
         },
     )
@@ -58,12 +60,12 @@ def command() -> Any:
 
 def explain(
     number: Annotated[str, typer.Argument(metavar="NUMBER", show_default=False)],
-    sxid: Annotated[bool, typer.Option("--sxid", help="The number is an SXid, of an NVSwitch.")] = False,
-    output: Annotated[str, typer.Option("-o", "--output", metavar="table|json|yaml", help="How to print.")] = "table",
+    sxid: Annotated[bool, typer.Option("--sxid", help="The number is an NVSwitch SXid.")] = False,
+    output: TableFormat = "table",
 ) -> None:
-    _check(output, ("table", "json", "yaml"))
-    from infctl.client.xid import explain as look_up
-    from infctl.view.xid import xid_document
+    check_output(output, "table", "json", "yaml")
+    from infctl.client.diagnose.xid import explain as look_up
+    from infctl.view.gpu.xid import xid_document
 
     catalogue, meaning = look_up(number, sxid=sxid)
     document = xid_document(catalogue, meaning)
@@ -77,34 +79,36 @@ def explain(
 
 def parse(
     file: Annotated[str, typer.Argument(metavar="[FILE]", show_default=False)] = "-",
-    output: Annotated[str, typer.Option("-o", "--output", metavar="table|json", help="How to print.")] = "table",
+    output: Annotated[str, typer.Option("-o", "--output", metavar="table|json", help="Output format.")] = "table",
 ) -> None:
-    _check(output, ("table", "json"))
-    from infctl.client.xid_log import Summary, read_log
+    check_output(output, "table", "json")
+    from infctl.adapters.saved_kernel_log import SavedKernelLog
+    from infctl.cli import io
+    from infctl.client.diagnose.xid_log import Summary, read_log
 
-    summary = Summary()
-    with _open(file) as log:
-        if output == "json":
-            found = _print_lines(log)
-        else:
+    summary, name = Summary(), "the input" if file == "-" else file
+    try:
+        with _open(file) as stream:
+            log = SavedKernelLog(stream, name)
             for seen in read_log(log):
                 summary.add(seen)
-            found = bool(summary.rows)
-    if not found:
-        from infctl.cli import io
-
-        io.err("no line of the log concerns a GPU")
-    elif output == "table":
-        _print_summary(summary)
-
-
-def _check(output: str, known: tuple[str, ...]) -> None:
-    if output not in known:
-        raise UsageError(f"no output {output!r}", hint=f"one of: {', '.join(known)}")
+                if output == "json":
+                    _print_line(seen)
+    finally:  # what precedes the damage in a compressed file still counts
+        if summary.rows and output == "table":
+            _print_summary(summary)
+    if log.doubt and not summary.rows:
+        raise UsageError(f"cannot check {name}: {log.doubt}", hint="save it again: sudo dmesg > kernel.log")
+    if log.doubt:
+        io.err(f"warning: the result may be incomplete: {io.printable(log.doubt)}")
+    elif log.empty:
+        io.err("the log is empty, so nothing was checked; dmesg may need root")
+    elif not summary.rows:
+        io.err("no GPU errors found in the log")
 
 
 def _open(file: str) -> AbstractContextManager[BinaryIO]:
-    """The log. Raises UsageError for a terminal, and typed errors for a file that cannot be read."""
+    """Open the log. Raises UsageError if stdin is a terminal, or a typed error if the file is unreadable."""
     import sys
     from contextlib import nullcontext
 
@@ -113,44 +117,41 @@ def _open(file: str) -> AbstractContextManager[BinaryIO]:
 
     if file == "-":
         if io.is_tty(sys.stdin):
-            raise UsageError("there is no log to read", hint="dmesg | infctl xid parse")
+            raise UsageError("no log to read: pass a file or pipe one in", hint="dmesg | infctl xid parse")
         return nullcontext(sys.stdin.buffer)
     try:
         return open(file, "rb")
     except PermissionError:
-        raise PermissionDenied(f"{file} may not be read", hint="dmesg and /dev/kmsg may need root") from None
+        raise PermissionDenied(
+            f"cannot read {file}: permission denied", hint="dmesg and /dev/kmsg may need root"
+        ) from None
     except FileNotFoundError:
-        raise NotFound(f"there is no file {file}", reason="NoFile") from None
+        raise NotFound(f"{file}: no such file", reason="NoFile") from None
     except OSError as error:
-        raise UsageError(f"{file} cannot be read: {error.strerror}") from None
+        raise UsageError(f"cannot read {file}: {error.strerror}") from None
 
 
-def _print_lines(log: BinaryIO) -> bool:
-    """One document a line, out at once: the log may be one that still grows."""
+def _print_line(seen: LogEntry) -> None:
+    """Print one document and flush it, because the log may still be growing."""
     import json
 
     from infctl.cli import io
-    from infctl.client.xid_log import read_log
-    from infctl.view.xid import line_document
+    from infctl.view.gpu.xid import line_document
 
-    found = False
-    for seen in read_log(log):
-        found = True
-        io.out(json.dumps(line_document(seen.number, seen.time, seen.line, seen.meaning), ensure_ascii=False))
-        io.flush()
-    return found
+    io.out(json.dumps(line_document(seen.number, seen.time, seen.line, seen.meaning), ensure_ascii=False))
+    io.flush()
 
 
 def _page(document: dict[str, Any]) -> None:
     from infctl.cli import io
-    from infctl.view.hang import hang
+    from infctl.view.wrap import hang
 
     io.out(io.paint(f"{'SXid' if document['switch'] else 'Xid'} {document['number']}: {document['name']}", "bold"))
-    driver = "its recovery action decides; the class above is for a driver that has none"
+    driver = "its recovery action takes precedence; the class above applies if it reports none"
     facts = [
         ("Class", f"{document['class']}: {_CLASSES[document['class']]}"),
         ("Driver", driver if document["followDriver"] else ""),
-        ("Derived", "nearly always the result of another fault" if document["derived"] else ""),
+        ("Derived", "almost always caused by another fault" if document["derived"] else ""),
         ("What to do", document["advice"]),
         ("Sources", ", ".join(document["sources"])),
         ("Catalogue", document["catalogueVersion"]),
@@ -171,14 +172,14 @@ def _page(document: dict[str, Any]) -> None:
 
 
 _CLASSES = {
-    "ignore": "nothing is done",
-    "info": "it is counted and shown",
-    "unknown": "kept and warned about",
-    "app": "what ran in the named process is restarted; the GPU stays in use",
-    "drain_reset": "the GPU finishes its work, then needs a reset",
-    "hw": "the GPU finishes its work, then the hardware needs a look",
-    "reset": "what runs on the GPU is stopped; it needs a reset",
-    "reboot": "what runs on the GPU is stopped; the node needs a reboot",
+    "ignore": "ignored",
+    "info": "counted and reported",
+    "unknown": "recorded with a warning",
+    "app": "the workload of the named process is restarted; the GPU stays in service",
+    "drain_reset": "the GPU is drained, then needs a reset",
+    "hw": "the GPU is drained, then needs a hardware inspection",
+    "reset": "workloads on the GPU are stopped; it needs a reset",
+    "reboot": "workloads on the GPU are stopped; the node needs a reboot",
 }
 
 
@@ -194,12 +195,12 @@ def _print_summary(summary: Summary) -> None:
     io.out()
     many = f"{summary.lines} line{'s' if summary.lines != 1 else ''}"
     gpus = f"{summary.gpus} GPU{'s' if summary.gpus != 1 else ''}"
-    io.out(f"{many} on {gpus}; the worst asks for {summary.worst}: {_CLASSES[summary.worst]}")
+    io.out(f"{many} on {gpus}; the most severe class is {summary.worst}: {_CLASSES[summary.worst]}")
     if summary.left_out:
-        io.err(f"{summary.left_out} lines are not in the table: it has {len(rows)} rows")
+        io.err(f"{summary.left_out} lines omitted: the table is limited to {len(rows)} rows")
 
 
-def _cells(row: Row) -> list[str]:
+def _cells(row: SummaryRow) -> list[str]:
     line, meaning = row.first.line, row.first.meaning
     number = "-" if line.xid is None else f"{'SXid ' if meaning.switch else ''}{line.xid}"
     pids = ",".join(map(str, list(row.pids)[:_SHOWN_PIDS]))

@@ -1,4 +1,4 @@
-"""Documents for programs: JSON and YAML of the same data, and plain addresses."""
+"""Machine-readable output: JSON, JSON Lines, YAML and addresses."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from infctl.view.kinds import Kind
 
 
 def print_json(document: Any) -> None:
-    """Indented. msgspec needs a fifth of the time and half the memory; who has records has it loaded already."""
+    """Print indented JSON. Uses msgspec if it is already loaded: a fifth of the time and half the memory."""
     if "msgspec" not in sys.modules:
         io.out(json.dumps(document, indent=2, ensure_ascii=False))
         return
@@ -23,7 +23,7 @@ def print_json(document: Any) -> None:
 
 
 def print_lines(documents: Iterable[Any]) -> None:
-    """JSON Lines: one document on each."""
+    """Print one JSON document per line."""
     import msgspec
 
     for document in documents:

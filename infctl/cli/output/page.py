@@ -1,10 +1,10 @@
-"""A description as text. On a terminal lines are broken between words to its width; in a pipe nothing is."""
+"""Prints a `describe` page, word-wrapped on a terminal and unwrapped in a pipe."""
 
 from __future__ import annotations
 
 from infctl.cli import io
-from infctl.view.describe.lines import page_lines
 from infctl.view.describe.page import Page
+from infctl.view.describe.render import page_lines
 
 
 def print_page(page: Page) -> None:

@@ -1,7 +1,6 @@
-"""Aligned columns without boxes, the same on a terminal and in a pipe: nothing is wrapped and nothing cut in a pipe.
+"""Prints tables as aligned columns. In a pipe nothing is wrapped or dropped.
 
-On a terminal the last columns are left out when the line would not fit; the first two always stay. A column of
-sentences at the end is broken between words instead.
+On a terminal, trailing columns that do not fit are dropped (never the first two), and a final text column is wrapped.
 """
 
 from __future__ import annotations
@@ -10,10 +9,10 @@ import sys
 from collections.abc import Collection, Sequence
 
 from infctl.cli import io
-from infctl.view.columns import Column
-from infctl.view.hang import goes_below, hang_beside
+from infctl.view.documents.columns import Column
 from infctl.view.printable import flat
 from infctl.view.tones import Tone, tone_of
+from infctl.view.wrap import goes_below, wrap_beside
 
 _GAP = "   "
 _STYLE = {Tone.GOOD: "green", Tone.WARN: "yellow", Tone.BAD: "red"}
@@ -33,9 +32,9 @@ def print_cells(
     flex: bool = False,
     least: Sequence[int] = (),
 ) -> list[int]:
-    """Rows of text under their titles; the columns in `right` are numbers, the last one is sentences if `flex`.
+    """Print rows and return the column widths. `right` lists right-aligned columns; `flex` wraps the last one.
 
-    `least` are the widths of rows that stand above already; returns those of all of them.
+    `least` gives minimum widths, to line up with rows printed earlier.
     """
     rows = [[text if text.isprintable() else flat(text) for text in row] for row in rows]
     shown = [titles, *rows] if headers else rows
@@ -54,7 +53,7 @@ def print_cells(
         cells = [row[i].rjust(widths[i]) if i in right else row[i].ljust(widths[i]) for i in range(keep)]
         lines = [_GAP.join(cells).rstrip()]
         if sentences:
-            lines = hang_beside(_GAP.join([*cells, ""]), row[-1], width, below=below and not title)
+            lines = wrap_beside(_GAP.join([*cells, ""]), row[-1], width, below=below and not title)
         for line in lines:
             if colour:
                 line = io.paint(line, "bold") if title else _coloured(line, row)
@@ -63,7 +62,7 @@ def print_cells(
 
 
 def _fitting(widths: list[int], limit: int) -> int:
-    """How many columns fit into `limit` (0: all)."""
+    """Return how many columns fit into `limit`. 0 means unlimited."""
     if not limit:
         return len(widths)
     used = 0

@@ -1,0 +1,1 @@
+"""`infctl demo`: injects one fault into one stream and verifies its tokens."""

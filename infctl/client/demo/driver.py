@@ -1,7 +1,7 @@
-"""The demo: a cluster of its own, a stream, a fault in the middle, and the verdict of a separate client process.
+"""Runs the demo: starts a temporary cluster, injects a fault mid-stream and reports the client's verdict.
 
-Kept true: whatever happens, Ctrl-C included, the cluster and its folder are gone at the end; the driver makes the
-fault and reads clocks, but tokens are counted only by the witness (`witness.py`), which knows nothing of the fault.
+Invariant: the cluster and its folder are removed on every exit, including Ctrl-C. The driver injects the fault and
+measures time; only the witness process, which knows nothing of the fault, counts tokens.
 """
 
 from __future__ import annotations
@@ -21,25 +21,25 @@ from pathlib import Path
 from typing import Any
 
 from infctl.adapters.etcd import EtcdStore
-from infctl.client.demo.fault import Fault, Struck, Target
-from infctl.client.demo.findings import Seen, Side, assemble
-from infctl.client.demo.report import Arrivals, Outcome, first
-from infctl.client.demo.traffic import Tally, dispatches, flush_cache, small_requests
-from infctl.client.local.cluster import LocalCluster, Running, Say
+from infctl.client.demo.fault import Fault, InjectedFault, Target
+from infctl.client.demo.report import Arrivals, DemoOutcome, first
+from infctl.client.demo.traffic import RequestCounts, dispatches, flush_cache, small_requests
+from infctl.client.demo.verdict import GroupLaunch, Observations, assemble
+from infctl.client.local.cluster import ClusterAddresses, LocalCluster, Say
 from infctl.client.local.observer import Observer
 from infctl.client.local.plan import GROUPS, MODEL, Engine, Layout
 from infctl.domain.errors import DeadlineExceeded, InfctlError, NotReady, StoreError, UsageError
 from infctl.store.codec import decode
 from infctl.store.records import EndpointRecord, Generation, GroupStatus, Secret, StreamRecord
 
-# begins unlike the canary's prompt and the small requests: nothing of it is in any cache
+# shares no prefix with the canary or the background requests, so it is not cached
 _PROMPT = "Every client follows one stream, and the worker"
-_QUESTION = "Explain in detail, step by step, how bread is made."  # it has a long answer
+_QUESTION = "Explain in detail, step by step, how bread is made."  # yields a long response
 
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """Times are seconds. `at`: the fault comes when this many tokens have arrived."""
+    """Demo settings. The fault is injected after `at` tokens have arrived."""
 
     engine: Engine
     fault: Fault
@@ -47,30 +47,29 @@ class Options:
     at: int = 127
     streams: int = 1
     keep: bool = False
-    model: str = ""  # a real model, which is asked in a chat
+    model: str = ""  # a real model, queried through the chat API
 
     def check(self) -> None:
         """Raises UsageError."""
         if self.tokens < 2 or self.streams < 1:
             raise UsageError("--tokens must be at least 2 and --streams at least 1")
         if not 0 < self.at < self.tokens:
-            raise UsageError(f"--at must be between 1 and {self.tokens - 1}, so that something is left to generate")
+            raise UsageError(f"--at must be between 1 and {self.tokens - 1}, so that tokens remain after the fault")
 
     @property
     def reference_first(self) -> bool:
-        """Real arithmetic depends on what is cached: the reference runs while both groups are equally fresh."""
+        """Whether the reference runs first. A real engine's output depends on its cache, so both start cold."""
         return self.engine is Engine.SGLANG
 
     @property
     def stream_deadline(self) -> float:
-        """For stream and reference together: generous, a slow machine is not a lost token."""
+        """Timeout for stream and reference together; generous, so that a slow machine does not fail the demo."""
         a_token = 0.05 if self.engine is Engine.SIM else 0.5
         return 120.0 + 4 * self.tokens * a_token
 
 
 class Demo:
-    """One run. `say` gets progress (a line that begins with a line break interrupts the text), `text` what the
-    model says, as it comes."""
+    """One demo run. `say` receives progress (a leading newline interrupts the text), `text` the model's output."""
 
     def __init__(self, options: Options, say: Say, text: Callable[[str], None]) -> None:
         options.check()
@@ -81,10 +80,10 @@ class Demo:
         self._verdict: list[dict[str, Any]] = []
         self._reached = asyncio.Event()
         self._opened = asyncio.Event()
-        self._referred = asyncio.Event()
+        self._reference_done = asyncio.Event()
 
-    async def run(self) -> Outcome:
-        """Raises InfctlError when the cluster does not come up or the witness does not answer in time."""
+    async def run(self) -> DemoOutcome:
+        """Run the demo. Raises InfctlError if the cluster does not start or the witness times out."""
         root = Path(tempfile.mkdtemp(prefix="infctl-demo-"))
         cluster = LocalCluster(Layout(root), self._say)
         try:
@@ -98,9 +97,9 @@ class Demo:
             await asyncio.shield(self._clean(cluster, root))
 
     async def _clean(self, cluster: LocalCluster, root: Path) -> None:
-        """Bounded, and not to be interrupted: a second Ctrl-C here would leave engines behind."""
+        """Stop the cluster, ignoring SIGINT: a second Ctrl-C would leave engines running."""
         self._say("cleaning up")
-        with _deaf():
+        with _ignore_sigint():
             try:
                 await cluster.stop(hurry=True)
             finally:
@@ -109,24 +108,24 @@ class Demo:
                 else:
                     await asyncio.to_thread(shutil.rmtree, root, True)
 
-    async def _play(self, cluster: LocalCluster, running: Running, store: EtcdStore) -> Outcome:
+    async def _play(self, cluster: LocalCluster, running: ClusterAddresses, store: EtcdStore) -> DemoOutcome:
         observer = Observer(store, cluster.keys)
         await observer.start()
         group, other = GROUPS
-        tally = Tally()
+        tally = RequestCounts()
         try:
             async with (
                 self._witness(running.gateway, group, other) as (reading, go),
                 asyncio.timeout(self.options.stream_deadline),
             ):
                 if self.options.reference_first:
-                    await self._wait(self._referred, reading)
+                    await self._wait(self._reference_done, reading)
                     await self._flush(store, cluster, other)
                     go()
                 await self._wait(self._opened, reading)
                 record = await self._stream_record(store, cluster, reading)
-                before = await self._side(store, cluster, record.group)
-                struck = await self._strike(store, cluster, record.group, reading)
+                before = await self._current_launch(store, cluster, record.group)
+                struck = await self._inject(store, cluster, record.group, reading)
                 every = 0.025 if self.options.engine is Engine.SIM else 1.0 if self.options.model else 0.2
                 traffic = asyncio.create_task(small_requests(running.gateway, every, tally))
                 try:
@@ -139,7 +138,7 @@ class Demo:
             seen.after, seen.dispatched = after, await dispatches(running.admin)
         except TimeoutError:
             raise DeadlineExceeded(
-                f"the streams did not end within {self.options.stream_deadline:.0f} s",
+                f"the streams did not finish within {self.options.stream_deadline:.0f} s",
                 hint=f"gateway log:\n{cluster.log_tail('gateway')}",
             ) from None
         finally:
@@ -148,9 +147,9 @@ class Demo:
         seen.tally = tally
         return assemble(self.options.engine.value, self.options.fault.value, self.options.tokens, seen)
 
-    async def _strike(
+    async def _inject(
         self, store: EtcdStore, cluster: LocalCluster, group: str, reading: asyncio.Task[None]
-    ) -> Struck | None:
+    ) -> InjectedFault | None:
         if self.options.fault is Fault.NONE:
             return None
         status = await store.get(cluster.keys.group_status(group))
@@ -162,9 +161,11 @@ class Demo:
         self._say(f"\n{struck.what} of group/{group}")
         return struck
 
-    async def _after(self, observer: Observer, running: Running, before: Side, struck: Struck | None) -> Seen:
-        """Let the small requests run until the first stream has moved, and a moment longer."""
-        seen = Seen(self._arrivals, self._verdict, before, struck)
+    async def _after(
+        self, observer: Observer, running: ClusterAddresses, before: GroupLaunch, struck: InjectedFault | None
+    ) -> Observations:
+        """Wait until the first stream has migrated, and a second longer, while background requests run."""
+        seen = Observations(self._arrivals, self._verdict, before, struck)
         if struck is not None:
             subject = f"stream/{self._arrivals[0].id}"
             await observer.until(lambda: before.launch in observer.noticed, 30.0)
@@ -174,31 +175,31 @@ class Demo:
         return seen
 
     async def _flush(self, store: EtcdStore, cluster: LocalCluster, group: str) -> None:
-        """Empty the group's KV cache: a replay that finds the reference's would look faster than it is."""
+        """Flush the group's KV cache, so that the replay does not benefit from the reference run."""
         endpoint = await store.get(cluster.keys.endpoint(group))
         secret = await store.get(cluster.keys.secret(group))
         if endpoint is not None and secret is not None:
             url, key = decode(EndpointRecord, endpoint.value).url, decode(Secret, secret.value).api_key
             if await flush_cache(url, key):
                 return
-        self._say(f"could not empty the cache of group/{group}: prefill_ms will be too good")
+        self._say(f"could not flush the cache of group/{group}: prefill_ms will be too low")
 
-    async def _side(self, store: EtcdStore, cluster: LocalCluster, group: str) -> Side:
+    async def _current_launch(self, store: EtcdStore, cluster: LocalCluster, group: str) -> GroupLaunch:
         found = await store.get(cluster.keys.group_generation(group))
         if found is None:
             raise NotReady(f"group/{group} has no generation")
         generation = decode(Generation, found.value)
-        return Side(group, generation.launch, generation.generation)
+        return GroupLaunch(group, generation.launch, generation.generation)
 
     async def _relaunched(
-        self, store: EtcdStore, cluster: LocalCluster, group: str, before: Side, struck: Struck | None
-    ) -> Side:
-        """The group's registration at the end; after a fault it is waited for."""
+        self, store: EtcdStore, cluster: LocalCluster, group: str, before: GroupLaunch, struck: InjectedFault | None
+    ) -> GroupLaunch:
+        """Return the group's registration, waiting for a new launch if a fault was injected."""
         loop = asyncio.get_running_loop()
         until = loop.time() + (30.0 if struck is not None else 0.0)
         while True:
             with contextlib.suppress(StoreError):
-                side = await self._side(store, cluster, group)
+                side = await self._current_launch(store, cluster, group)
                 if side.launch != before.launch or loop.time() >= until:
                     return side
             if loop.time() >= until:
@@ -208,7 +209,7 @@ class Demo:
     async def _stream_record(
         self, store: EtcdStore, cluster: LocalCluster, reading: asyncio.Task[None]
     ) -> StreamRecord:
-        """What the gateway recorded about the first stream: which group has it."""
+        """Wait until the first stream's record names its group."""
         async with asyncio.timeout(10.0):
             while not reading.done():
                 found = await store.get(cluster.keys.stream(self._arrivals[0].id))
@@ -218,13 +219,13 @@ class Demo:
         raise NotReady("the stream ended before it was recorded", hint=self._arrivals[0].error)
 
     async def _wait(self, event: asyncio.Event, reading: asyncio.Task[None]) -> None:
-        """Wait for `event`, but no longer than the witness lives."""
+        """Wait for `event`; fail if the witness exits first."""
         waiting = asyncio.create_task(event.wait())
         try:
             await asyncio.wait({waiting, reading}, return_when=asyncio.FIRST_COMPLETED)
             if not event.is_set():
-                await reading  # its own error, where it has one
-                why = next((a.error for a in self._arrivals if a.error), "the witness ended")
+                await reading  # raises the witness's own error, if any
+                why = next((a.error for a in self._arrivals if a.error), "the witness exited")
                 raise InfctlError(f"the stream ended before the fault: {why}", reason="StreamFailed")
         finally:
             waiting.cancel()
@@ -233,7 +234,7 @@ class Demo:
     async def _witness(
         self, url: str, group: str, other: str
     ) -> AsyncIterator[tuple[asyncio.Task[None], Callable[[], None]]]:
-        """The witness process, killed at the end if it still runs: the task that reads its lines, and its start."""
+        """Run the witness; yield the task that reads its output and a function that starts its streams."""
         o = self.options
         argv = [sys.executable, "-m", "infctl.client.demo.witness", "--url", url, "--model", MODEL]
         argv += ["--chat", "--prompt", _QUESTION] if o.model else ["--prompt", _PROMPT]
@@ -246,7 +247,7 @@ class Demo:
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             limit=1 << 24,
-            start_new_session=True,  # Ctrl-C is ours to handle
+            start_new_session=True,  # the driver handles Ctrl-C
         )
         reading = asyncio.create_task(self._read(process))
         assert process.stdin is not None
@@ -266,13 +267,13 @@ class Demo:
     async def _read(self, process: asyncio.subprocess.Process) -> None:
         assert process.stdout is not None and process.stderr is not None
         async for line in process.stdout:
-            self._heard(json.loads(line))
+            self._on_message(json.loads(line))
         errors = (await process.stderr.read()).decode(errors="replace").strip()
         await process.wait()
         if not self._verdict:
-            raise InfctlError(f"the witness gave no verdict: {errors[-1000:] or 'no word from it'}", reason="NoVerdict")
+            raise InfctlError(f"the witness gave no verdict: {errors[-1000:] or 'no output'}", reason="NoVerdict")
 
-    def _heard(self, line: dict[str, Any]) -> None:
+    def _on_message(self, line: dict[str, Any]) -> None:
         match line:
             case {"kind": "opened", "stream": n, "id": name}:
                 self._arrivals[n].id = name
@@ -290,9 +291,9 @@ class Demo:
                 if n == 0:
                     self._text("\n")
             case {"kind": "reference", "group": group}:
-                self._say(f"the witness asks group/{group} for an uninterrupted run")
+                self._say(f"the witness requests an uninterrupted reference run from group/{group}")
             case {"kind": "referred"}:
-                self._referred.set()
+                self._reference_done.set()
             case {"kind": "note", "text": text}:
                 self._say(text)
             case {"kind": "verdict", "streams": streams}:
@@ -300,8 +301,8 @@ class Demo:
 
 
 @contextlib.contextmanager
-def _deaf() -> Any:
-    """Ignore Ctrl-C for a while; the loop's own handler comes back afterwards."""
+def _ignore_sigint() -> Any:
+    """Ignore SIGINT, then restore the previous handler."""
     before = signal.getsignal(signal.SIGINT)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:

@@ -1,4 +1,4 @@
-"""The faults that the demo makes, on processes found below a launch's main process."""
+"""The faults that the demo injects into a launch's processes."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ class Fault(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Struck:
-    """What was done, and when: `at` monotonic seconds, `at_ms` epoch milliseconds, taken before the system call."""
+class InjectedFault:
+    """The fault and its time, taken before the system call: `at` in monotonic seconds, `at_ms` since the epoch."""
 
     what: str
     at: float
@@ -30,24 +30,24 @@ class Struck:
 
 
 class Target:
-    """The processes of one launch, looked up before the moment so that the fault itself is one system call."""
+    """A launch's processes, resolved in advance so that injecting the fault is a single system call."""
 
     def __init__(self, main_pid: int) -> None:
         self._tree = tree(main_pid)
 
-    def strike(self, fault: Fault) -> Struck:
+    def strike(self, fault: Fault) -> InjectedFault:
         """Kill or freeze; psutil checks the start time, so no other process is hit."""
         rank, title = self._tree.ranks[-1]
         if fault is Fault.FREEZE_RANK:
             at, at_ms = time.monotonic(), time.time() * 1000.0
             rank.send_signal(signal.SIGSTOP)
-            return Struck(f"SIGSTOP to {title} (pid {rank.pid})", at, at_ms)
+            return InjectedFault(f"SIGSTOP to {title} (pid {rank.pid})", at, at_ms)
         if fault is Fault.KILL_RANK:
             at, at_ms = time.monotonic(), time.time() * 1000.0
             rank.send_signal(signal.SIGKILL)
-            return Struck(f"SIGKILL to {title} (pid {rank.pid})", at, at_ms)
+            return InjectedFault(f"SIGKILL to {title} (pid {rank.pid})", at, at_ms)
         at, at_ms = time.monotonic(), time.time() * 1000.0
         for process in self._tree.every:
             with contextlib.suppress(psutil.Error):
                 process.send_signal(signal.SIGKILL)
-        return Struck(f"SIGKILL to all {len(self._tree.every)} processes", at, at_ms)
+        return InjectedFault(f"SIGKILL to all {len(self._tree.every)} processes", at, at_ms)

@@ -1,4 +1,4 @@
-"""The demo's findings as one object with a fixed set of keys, and as lines of a timeline. Pure."""
+"""The demo's result types and timing calculations. No I/O."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from infctl.store.records import EventRecord
 
 
 @dataclass(slots=True)
-class Report:
-    """`--json` prints exactly these; milliseconds are null where the fault did not concern them."""
+class DemoReport:
+    """The fields that `--json` prints. Timings are null if they do not apply to the fault."""
 
     engine: str
     fault: str
@@ -37,10 +37,10 @@ class Report:
 
 
 @dataclass(slots=True)
-class Outcome:
-    """A report, what speaks against it (empty: the promise was kept), and the timeline in words."""
+class DemoOutcome:
+    """The report, any problems (none means success) and the formatted timeline."""
 
-    report: Report
+    report: DemoReport
     problems: list[str] = field(default_factory=list)
     timeline: list[str] = field(default_factory=list)
 
@@ -51,22 +51,22 @@ class Outcome:
 
 @dataclass(slots=True)
 class Arrivals:
-    """When the tokens of one stream arrived: (total tokens so far, monotonic seconds)."""
+    """Arrival times of one stream's frames, as (total tokens, monotonic seconds)."""
 
     id: str = ""
     frames: list[tuple[int, float]] = field(default_factory=list)
     error: str = ""
 
     def spacing(self, until: float) -> float:
-        """Median seconds between two frames before the fault."""
+        """Return the median interval between frames up to `until`, in seconds."""
         times = [t for _, t in self.frames if t <= until]
         steps = [b - a for a, b in itertools.pairwise(times)]
         return statistics.median(steps) if steps else 0.0
 
     def gap_ms(self, fault_at: float, committed: int) -> float | None:
-        """Arrival of the first token after the fault, less the last before it, less the median spacing.
+        """Return the pause that the fault caused, minus the median frame interval.
 
-        `committed` is how far the dead worker had got: its last tokens may still arrive after the fault.
+        The pause starts at token `committed`, because the dead worker's last tokens may arrive after the fault.
         """
         before = [t for total, t in self.frames if total <= committed]
         after = [t for total, t in self.frames if total > committed]
@@ -80,7 +80,7 @@ def first(events: Sequence[EventRecord], kind: str, subject: str) -> EventRecord
 
 
 def number(event: EventRecord | None, name: str) -> float | None:
-    """A number out of an event's fields; None when it is not there."""
+    """Return a numeric field of an event, or None."""
     value = event.fields.get(name) if event is not None else None
     return float(value) if isinstance(value, (int, float)) and not isinstance(value, bool) else None
 

@@ -1,5 +1,5 @@
-"""Requests of the driver's own: small ones all through the fault, which show whether new work still reaches the dead
-launch, and a few words with the gateway's operator API and the engines.
+"""The demo driver's own HTTP requests: admin calls, and background traffic that shows whether new work still reaches
+the dead launch.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from infctl.client.local.plan import MODEL
 
 
 @dataclass(slots=True)
-class Tally:
+class RequestCounts:
     sent: int = 0
     served: int = 0
 
 
-async def small_requests(url: str, every: float, tally: Tally) -> None:
-    """One token every `every` seconds until cancelled; answers are counted, nothing waits for them."""
+async def small_requests(url: str, every: float, tally: RequestCounts) -> None:
+    """Send a one-token request every `every` seconds until cancelled, and count the responses."""
     body = {"model": MODEL, "prompt": "Say", "max_tokens": 1, "temperature": 0}
     async with httpx.AsyncClient(base_url=url, timeout=30.0, trust_env=False) as http:
 
@@ -46,7 +46,7 @@ async def small_requests(url: str, every: float, tally: Tally) -> None:
 
 
 async def flush_cache(url: str, api_key: str) -> bool:
-    """Ask an engine to forget its KV cache; it refuses while requests run, so this asks a few times."""
+    """Flush an engine's KV cache, retrying because it refuses while requests are running."""
     headers = {"authorization": f"Bearer {api_key}"}
     async with httpx.AsyncClient(timeout=10.0, trust_env=False, headers=headers) as http:
         for _ in range(10):
@@ -60,7 +60,7 @@ async def flush_cache(url: str, api_key: str) -> bool:
 
 
 async def dispatches(admin: str) -> dict[str, tuple[int, float]]:
-    """Of each launch: requests ever sent to it, and when the last one was (epoch ms). Empty without an answer."""
+    """Return (requests sent, epoch ms of the last) by launch; empty if the gateway does not respond."""
     try:
         async with httpx.AsyncClient(timeout=5.0, trust_env=False) as http:
             found = (await http.get(f"{admin}/v1/launches")).json()

@@ -1,9 +1,9 @@
-"""The demo's witness: a client process that knows only the bytes it received and an uninterrupted run.
+"""The demo's witness: a client process that judges streams only by the bytes it receives.
 
-It streams N completions through the gateway, pinned to one group at admission, prints a JSON line for each frame with
-its arrival time, then asks the other group for the same completions in one piece and prints its verdict.
-`--reference-first` turns the order round: real arithmetic gives equal tokens only where both groups start with equal
-caches; the streams then wait for a line on stdin. No other word from the driver reaches it, none its counting.
+It streams N completions pinned to one group and prints a JSON line per frame, then requests the same completions from
+the other group as a reference and prints its verdict. With `--reference-first` the reference runs first, since a real
+engine's output depends on its cache, and the streams wait for a line on stdin. It receives nothing else from the
+driver.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from typing import Any, TextIO
 
 import httpx
 
-from infctl.client.received import Received, compare
+from infctl.client.token_check import Received, compare
 
 _READ_S = 120.0
 
 
 class Witness:
-    """All streams of one run. Lines go out as they come: the driver acts on them."""
+    """Runs all streams, and prints each event at once for the driver."""
 
     def __init__(self, args: argparse.Namespace, out: TextIO) -> None:
         self._args = args
@@ -33,7 +33,7 @@ class Witness:
         self._received = [Received() for _ in range(args.streams)]
 
     def body(self, stream: int) -> dict[str, Any]:
-        """The request of one stream: greedy, of a fixed length, its prompt unlike the others'."""
+        """Build a stream's request: greedy, of fixed length, with a unique prompt."""
         prompt = self._args.prompt if stream == 0 else f"{self._args.prompt} {stream}"
         return {
             "model": self._args.model,
@@ -61,16 +61,16 @@ class Witness:
             if error:
                 count["faults"] = [*count["faults"], error]
             if reference is None:
-                count["faults"] = [*count["faults"], "no uninterrupted run to compare with"]
+                count["faults"] = [*count["faults"], "no reference run to compare with"]
                 count["exact"] = False
             counts.append(count)
         self._say(kind="verdict", streams=counts)
         return all(c["exact"] and not c["lost"] and not c["repeated"] and not c["faults"] for c in counts)
 
     async def _stream(self, http: httpx.AsyncClient, stream: int) -> str:
-        """Read one stream to its end; returns what went wrong with it, "" when it ended as it should."""
+        """Read a stream to its end; return an error message, or "" on success."""
         body = {**self.body(stream), "stream": True}
-        headers = {"x-infctl-group": self._args.group}
+        headers = {"x-infctl-group": self._args.group, "x-infctl-stream-ids": "on"}
         done = False
         finish = ""
         try:
@@ -102,7 +102,7 @@ class Witness:
         if not done:
             return self._end(stream, "the stream ended without [DONE]")
         if finish != "length":
-            return self._end(stream, f"finish_reason {finish!r} where the limit should end it")
+            return self._end(stream, f"finish_reason is {finish!r}, expected 'length'")
         return self._end(stream, "")
 
     def _frame(self, stream: int, choice: dict[str, Any], event_id: str, now: float) -> None:
@@ -127,11 +127,11 @@ class Witness:
         return list(found)
 
     async def _reference(self, http: httpx.AsyncClient, stream: int) -> list[int] | None:
-        """The same request, in one piece, by the other group."""
+        """Send the same request, without streaming, to the other group."""
         headers = {"x-infctl-group": self._args.reference}
         for _ in range(3):
             try:
-                # it comes in one piece, however long that takes; the driver has the deadline
+                # no timeout here: the driver enforces the deadline
                 response = await http.post(self._path, json=self.body(stream), headers=headers, timeout=None)
                 if response.status_code == 200:
                     ids: list[int] = response.json()["choices"][0]["token_ids"]
@@ -155,8 +155,8 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument("--chat", action="store_true", help="send the prompt as a user's message")
     parser.add_argument("--tokens", type=int, required=True)
     parser.add_argument("--streams", type=int, default=1)
-    parser.add_argument("--group", required=True, help="the group that gets the streams")
-    parser.add_argument("--reference", required=True, help="the group of the uninterrupted run")
+    parser.add_argument("--group", required=True, help="the group that serves the streams")
+    parser.add_argument("--reference", required=True, help="the group that serves the reference run")
     parser.add_argument("--reference-first", action="store_true")
     return 0 if asyncio.run(Witness(parser.parse_args(argv), sys.stdout).run()) else 1
 

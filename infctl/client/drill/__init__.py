@@ -1,0 +1,1 @@
+"""Runs fault drills: load generation, fault injection and cleanup."""

@@ -1,14 +1,14 @@
-"""The clients of a drill: a process of its own, so that nobody who breaks something also counts what came of it.
+"""A drill's load generator. It is a separate process, so that measurement is independent of fault injection.
 
-Reads JSON lines on stdin: first what to ask for, then `leave`, `burst` and `end`. Writes JSON lines: `flowing` once
-streams have tokens, a `beat` each half second, an `answer` for each request that ended, and `ended`. When its stdin
-closes, it ends.
+Input (JSON lines): the options, then `leave`, `burst` and `end`. Output: `flowing` once streams have tokens, a `beat`
+every half second, an `answer` per finished request, and `ended`. It exits when its stdin closes.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import ssl
 import sys
 import time
 from collections import Counter
@@ -17,7 +17,7 @@ from typing import Any
 
 import httpx
 
-from infctl.client.drill.client import Client, Wish
+from infctl.client.drill.load_client import LoadClient, LoadOptions
 
 PROMPTS = 4
 BUCKET_S = 0.25
@@ -25,25 +25,29 @@ TICK_S = 0.05
 _FLOWING = 3  # streams with tokens
 
 
-class Crowd:
-    """`per_second` new clients, at most `most` at once, until the end."""
+class LoadGenerator:
+    """Starts `per_second` clients per second, with at most `most` running at once."""
 
-    def __init__(self, wish: Wish, per_second: float, most: int, commands: asyncio.StreamReader) -> None:
+    def __init__(self, wish: LoadOptions, per_second: float, most: int, commands: asyncio.StreamReader) -> None:
         self._wish = wish
         self._commands = commands
         self._every = 1.0 / per_second
         self._most = most
-        self._running: dict[asyncio.Task[None], Client] = {}
+        self._running: dict[asyncio.Task[None], LoadClient] = {}
         self._references: list[list[int] | None] = [None] * PROMPTS
         self._rate: Counter[int] = Counter()
         self._number = 0
         self._late = 0.0
         self._flowing = False
+        self._leaving = 0  # clients that are still to disconnect
 
     async def run(self) -> None:
         limits = httpx.Limits(max_connections=None)
         timeout = httpx.Timeout(None, connect=3.0)
-        async with httpx.AsyncClient(timeout=timeout, limits=limits, trust_env=False) as self._http:
+        trust = ssl.create_default_context()
+        if self._wish.ca:
+            trust.load_verify_locations(self._wish.ca)
+        async with httpx.AsyncClient(timeout=timeout, limits=limits, verify=trust, trust_env=False) as self._http:
             commands = asyncio.create_task(self._listen())
             ticks = asyncio.create_task(self._tick())
             try:
@@ -62,7 +66,7 @@ class Crowd:
         say(kind="ended", late=round(self._late, 3), rate=[self._rate[n] for n in range(last + 1)], every=BUCKET_S)
 
     async def _arrive(self) -> None:
-        """New clients at fixed moments, however long the earlier ones take and however late this process is."""
+        """Start clients on a fixed schedule (open loop), catching up after delays."""
         due = time.monotonic()
         while True:
             while due <= time.monotonic():
@@ -73,12 +77,12 @@ class Crowd:
 
     def _begin(self) -> None:
         number, self._number = self._number, self._number + 1
-        client = Client(self._wish, number, _prompt(number % PROMPTS), self._count)
+        client = LoadClient(self._wish, number, _prompt(number % PROMPTS), self._count)
         task = asyncio.create_task(self._serve(client, self._references[number % PROMPTS]))
         self._running[task] = client
         task.add_done_callback(lambda done: self._running.pop(done, None))
 
-    async def _serve(self, client: Client, reference: list[int] | None) -> None:
+    async def _serve(self, client: LoadClient, reference: list[int] | None) -> None:
         say(kind="answer", **asdict(await client.run(self._http, reference)))
 
     def _count(self, tokens: int) -> None:
@@ -88,23 +92,24 @@ class Crowd:
             say(kind="flowing")
 
     async def _tick(self) -> None:
-        """How late this process is: what a busy machine does to every time that is noted here."""
+        """Send heartbeats and measure event loop lag, which distorts all recorded times."""
         told = 0.0
         while True:
             before = time.monotonic()
             await asyncio.sleep(TICK_S)
             now = time.monotonic()
             self._late = max(self._late, now - before - TICK_S)
+            self._leave()
             if now - told >= 0.5:
                 told = now
                 say(kind="beat", running=len(self._running), asked=self._number, tokens=self._rate.total())
 
     async def _listen(self) -> float:
-        """Carry out commands until `end`, which says how long to wait for the rest; 0: nobody is there any more."""
+        """Run commands until `end` and return its grace period in seconds; 0 if stdin closes first."""
         async for line in self._commands:
             match json.loads(line):
                 case {"do": "leave", "count": count}:
-                    self._leave(count)
+                    self._leaving += count
                 case {"do": "burst", "count": count}:
                     for _ in range(count):
                         self._begin()
@@ -112,15 +117,16 @@ class Crowd:
                     return float(patience)
         return 0.0
 
-    def _leave(self, count: int) -> None:
-        """The clients that have the most left to get, among those whose answers have begun."""
-        begun = [(client.tokens, task) for task, client in self._running.items() if client.tokens]
-        for _, task in sorted(begun, key=lambda pair: pair[0])[:count]:
+    def _leave(self) -> None:
+        """Disconnect the streaming clients with the fewest tokens. If too few are streaming, later ones follow."""
+        begun = [(one.tokens, task) for task, one in self._running.items() if one.tokens and not task.cancelling()]
+        for _, task in sorted(begun, key=lambda pair: pair[0])[: self._leaving]:
+            self._leaving -= 1
             self._running[task].leave()
             task.cancel()
 
     async def _reference(self, prompt: int) -> list[int] | None:
-        """The same request in one piece, before anything is broken."""
+        """Run the request without streaming, before any fault is injected."""
         wish = self._wish
         for n in range(3):
             address = wish.gateways[n % len(wish.gateways)]
@@ -146,19 +152,18 @@ def say(**fields: Any) -> None:
 
 
 async def serve() -> None:
-    """What comes on stdin is carried out."""
     commands = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(commands), sys.stdin)
     asked = json.loads(await commands.readline())
-    wish = Wish(**{**asked["wish"], "gateways": tuple(asked["wish"]["gateways"])})
-    await Crowd(wish, asked["per_second"], asked["most"], commands).run()
+    wish = LoadOptions(**{**asked["wish"], "gateways": tuple(asked["wish"]["gateways"])})
+    await LoadGenerator(wish, asked["per_second"], asked["most"], commands).run()
 
 
 def main() -> int:
     try:
         asyncio.run(serve())
     except BrokenPipeError:
-        return 1  # nobody hears us any more
+        return 1  # the parent has exited
     return 0
 
 

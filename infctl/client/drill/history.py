@@ -1,7 +1,6 @@
-"""Reports of drills, kept under the state folder, and who runs one now.
+"""Stores drill reports in the state folder, and locks it while a drill runs.
 
-Kept true: at most `KEPT` reports stay, the newest of them; at most one drill runs at a time here, which a lock says
-that goes with its process.
+Invariant: only the newest `KEPT` reports are retained. The lock is released when its process exits.
 """
 
 from __future__ import annotations
@@ -17,11 +16,11 @@ from pathlib import Path
 import msgspec
 
 from infctl.adapters.etcd_server import start_ticks
-from infctl.client.local.processes import Recorded, boot_id
+from infctl.client.local.processes import ProcessRecord, boot_id
 from infctl.config.context import state_home
 from infctl.config.replace_file import replace_file
 from infctl.domain.errors import Conflict, NotFound
-from infctl.view.drill_report import DrillReportView
+from infctl.view.drill.report import DrillReportView
 
 KEPT = 200
 
@@ -31,7 +30,7 @@ def folder() -> Path:
 
 
 def keep(report: DrillReportView) -> Path:
-    """Write the report and forget the oldest ones beyond `KEPT`. Raises ConfigError."""
+    """Write the report and delete the oldest beyond `KEPT`. Raises ConfigError."""
     path = folder() / f"{report.metadata.name}.json"
     replace_file(path, msgspec.json.encode(report).decode())
     for old in sorted(folder().glob("*-*.json"), key=lambda one: one.stat().st_mtime)[:-KEPT]:
@@ -40,7 +39,7 @@ def keep(report: DrillReportView) -> Path:
 
 
 def kept() -> list[DrillReportView]:
-    """Every report, the oldest first; a file that is not one is left out."""
+    """Return all readable reports, oldest first."""
     found = []
     for path in folder().glob("*-*.json"):
         with contextlib.suppress(OSError, msgspec.MsgspecError):
@@ -49,36 +48,38 @@ def kept() -> list[DrillReportView]:
 
 
 def last_of_each(reports: Iterable[DrillReportView]) -> list[DrillReportView]:
-    """The last run of each drill, in the order in which those were."""
+    """Return the latest run of each drill, oldest first."""
     last = {report.spec.drill: report for report in reports}
     return sorted(last.values(), key=lambda report: report.metadata.created_at or "")
 
 
 def one(reports: Sequence[DrillReportView], name: str) -> DrillReportView:
-    """The report of that name, or the last one of a drill. Raises NotFound."""
+    """Find a report by name, or the latest report of a drill. Raises NotFound."""
     found = [r for r in reports if r.metadata.name == name] or [r for r in reports if r.spec.drill == name]
     if not found:
-        raise NotFound(f"no report of {name!r}", hint="infctl drill report lists what there is")
+        raise NotFound(f"no report for {name!r}", hint="run infctl drill report to list them")
     return found[-1]
 
 
 @dataclass(frozen=True, slots=True)
 class Runner:
-    """Who runs a drill now."""
+    """The running drill and its process."""
 
     drill: str
-    process: Recorded
+    process: ProcessRecord
 
 
 @contextlib.contextmanager
 def alone(drill: str) -> Iterator[None]:
-    """Be the one who runs drills here. Raises Conflict where somebody else is."""
+    """Hold the drill lock. Raises Conflict if another drill has it."""
     folder().mkdir(mode=0o700, parents=True, exist_ok=True)
     with open(folder() / "running", "a+", encoding="utf-8") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise Conflict("another drill runs here", reason="DrillRuns", hint="infctl drill abort ends it") from None
+            raise Conflict(
+                "another drill is running", reason="DrillRuns", hint="stop it with infctl drill abort"
+            ) from None
         file.truncate(0)
         process = {"name": drill, "pid": os.getpid(), "start": start_ticks(os.getpid()), "boot": boot_id()}
         file.write(json.dumps(process))
@@ -90,13 +91,13 @@ def alone(drill: str) -> Iterator[None]:
 
 
 def running() -> Runner | None:
-    """Who holds the lock."""
+    """Return the holder of the drill lock, if any."""
     try:
         with open(folder() / "running", encoding="utf-8") as file:
             try:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
             except BlockingIOError:
-                process = Recorded(**json.loads(file.read()))
+                process = ProcessRecord(**json.loads(file.read()))
                 return Runner(process.name, process)
     except (OSError, ValueError, TypeError):
         return None

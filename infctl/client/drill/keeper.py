@@ -1,10 +1,9 @@
-"""Takes back what a drill has done: a process of its own, told of each fault before it is made.
+"""The keeper: a separate process that reverts a drill's faults, each registered before it is injected.
 
-Kept true: it undoes when it is told to, when the fault's time is over, and when whoever made the fault is gone, which
-it sees by the end of its stdin. So nothing stays frozen or missing, whichever other process dies at whatever step.
-Undoing what never happened changes nothing.
+Invariant: it reverts on request, on a timeout, and when the drill dies (its stdin closes), so nothing stays frozen or
+stopped. Reverting a fault that was never injected is harmless.
 
-JSON lines. In: the cluster, then `hold` (id, undo, processes, seconds) and `undo` (id). Out: `ready`, `held`, `undone`.
+Input (JSON lines): the cluster, then `hold` and `undo`. Output: `ready`, `held` and `undone`.
 """
 
 from __future__ import annotations
@@ -22,17 +21,17 @@ from typing import Any
 from infctl.client.local import wires
 from infctl.client.local.cluster import LocalCluster
 from infctl.client.local.plan import Layout
-from infctl.client.local.processes import Recorded, boot_id, send, wait_gone
-from infctl.domain.drill_plan import Undo
+from infctl.client.local.processes import ProcessRecord, boot_id, send, wait_gone
+from infctl.domain.drill.plan import Undo
 from infctl.domain.errors import InfctlError
 
 
 @dataclass(frozen=True, slots=True)
-class Held:
-    """One fault that is to be taken back at `until` (the loop's clock) at the latest."""
+class PendingUndo:
+    """A fault to revert by `until`, on the event loop's clock."""
 
     undo: Undo
-    processes: tuple[Recorded, ...]
+    processes: tuple[ProcessRecord, ...]
     lines: tuple[str, ...]
     until: float
 
@@ -40,10 +39,10 @@ class Held:
 class Keeper:
     def __init__(self, cluster: LocalCluster) -> None:
         self._cluster = cluster
-        self._held: dict[int, Held] = {}
+        self._held: dict[int, PendingUndo] = {}
 
     async def run(self, commands: asyncio.StreamReader) -> None:
-        """Until nobody is there any more and nothing is left to undo."""
+        """Handle commands until stdin closes, then revert all remaining faults."""
         loop = asyncio.get_running_loop()
         asking = asyncio.create_task(commands.readline())
         while True:
@@ -53,22 +52,22 @@ class Keeper:
                 line = asking.result()
                 if not line:
                     break
-                await self._told(json.loads(line), loop.time())
+                await self._handle(json.loads(line), loop.time())
                 asking = asyncio.create_task(commands.readline())
             for number, held in list(self._held.items()):
                 if loop.time() >= held.until:
-                    await self._undo(number, "its time was over")
+                    await self._undo(number, "timed out")
         for number in sorted(self._held, reverse=True):
-            await self._undo(number, "the drill is gone")
+            await self._undo(number, "the drill exited")
 
-    async def _told(self, line: dict[str, Any], now: float) -> None:
+    async def _handle(self, line: dict[str, Any], now: float) -> None:
         number = line["id"]
         if line["do"] == "undo":
             await self._undo(number, "")
             return
         boot = boot_id()
-        processes = tuple(Recorded(title, pid, start, boot) for title, pid, start in line["processes"])
-        self._held[number] = Held(Undo(line["undo"]), processes, tuple(line["lines"]), now + line["seconds"])
+        processes = tuple(ProcessRecord(title, pid, start, boot) for title, pid, start in line["processes"])
+        self._held[number] = PendingUndo(Undo(line["undo"]), processes, tuple(line["lines"]), now + line["seconds"])
         say(kind="held", id=number)
 
     async def _undo(self, number: int, why: str) -> None:
@@ -76,12 +75,12 @@ class Keeper:
         problem = ""
         if held is not None:
             try:
-                await self._take_back(held)
+                await self._revert(held)
             except (InfctlError, OSError, ValueError) as error:
                 problem = str(error)
         say(kind="undone", id=number, why=why, problem=problem)
 
-    async def _take_back(self, held: Held) -> None:
+    async def _revert(self, held: PendingUndo) -> None:
         match held.undo:
             case Undo.THAW:
                 for process in held.processes:
@@ -106,7 +105,7 @@ class Keeper:
 
 
 def say(**fields: Any) -> None:
-    """Nobody has to hear it: the work goes on."""
+    """Write a message, ignoring errors: reverting must continue even if the drill has died."""
     try:
         sys.stdout.write(json.dumps(fields) + "\n")
         sys.stdout.flush()
@@ -118,7 +117,7 @@ async def serve() -> None:
     commands = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(commands), sys.stdin)
     if not (line := await commands.readline()):
-        return  # a live cluster takes back by itself
+        return  # on a live cluster, daemons revert their own faults
     asked = json.loads(line)
     layout = Layout(Path(asked["folder"]))
     has = {word: asked[word] for word in ("etcd_members", "gateways", "gpus", "wired")}
@@ -129,6 +128,6 @@ async def serve() -> None:
 
 if __name__ == "__main__":
     if os.fork():
-        os._exit(0)  # a child of nobody: no end of a drill, however sudden, ends it
+        os._exit(0)  # detach, so that the keeper survives however the drill dies
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     asyncio.run(serve())

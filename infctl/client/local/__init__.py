@@ -1,1 +1,1 @@
-"""A whole cluster on this machine, made of the processes of a real one: what `dev` keeps and `demo` removes."""
+"""A complete cluster on the local machine, for `infctl dev`, the demo and drills."""

@@ -1,7 +1,7 @@
-"""Starts, watches and stops one cluster on this machine: etcd, a daemon, gateways, two groups of two ranks.
+"""Starts and stops a local cluster: etcd, node daemons, gateways and groups.
 
-Kept true: whatever was started is stopped by `stop`, from this process or a later one, and nothing else is; every
-wait has a deadline and says what it waits for; a process that ends early is reported with the end of its log.
+Invariant: `stop` stops exactly what was started, even from a later process. Every wait has a deadline and reports its
+progress. A process that exits early is reported with the tail of its log.
 """
 
 from __future__ import annotations
@@ -13,18 +13,20 @@ import os
 import shlex
 import signal
 import socket
+import ssl
 import subprocess
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
 
 from infctl.adapters.etcd import EtcdStore
 from infctl.adapters.etcd_cluster import EmbeddedCluster
-from infctl.adapters.etcd_server import start_ticks
-from infctl.client.apply import apply_specs
 from infctl.client.local import wires
 from infctl.client.local.containers import remove_containers
+from infctl.client.local.group_watch import GroupWatch, tail
 from infctl.client.local.plan import (
     GATEWAY,
     GROUPS,
@@ -32,32 +34,30 @@ from infctl.client.local.plan import (
     RANKS,
     Engine,
     Layout,
-    Profile,
     breakable,
     documents,
     profile,
     read_json,
     write_json,
 )
-from infctl.client.local.processes import ProcessBook, launched, send, wait_gone
-from infctl.client.specs import to_specs
-from infctl.config.load import load_documents
+from infctl.client.local.processes import ProcessRegistry, launched, send, wait_gone
+from infctl.client.ops.apply import apply_specs
+from infctl.client.ops.specs import Spec, to_specs
+from infctl.config.documents.load import load_documents
 from infctl.domain.errors import DeadlineExceeded, StartFailed, StoreError
 from infctl.store.codec import BadRecord, decode
 from infctl.store.keys import Keys
-from infctl.store.records import EndpointRecord, GatewayRecord, GroupStatus
-from infctl.store.stamp import now_text
+from infctl.store.records import GatewayRecord
 
 Say = Callable[[str], None]
 
 _POLL = 0.1
-_TELL_EVERY = 5.0
 NODED, GATEWAYD, RELAY = "noded", "gateway", "relay"
 
 
 @dataclass(frozen=True, slots=True)
-class Running:
-    """Where a cluster that runs can be reached."""
+class ClusterAddresses:
+    """The addresses of a running cluster."""
 
     endpoints: tuple[str, ...]
     gateway: str
@@ -65,15 +65,25 @@ class Running:
 
     @property
     def endpoint(self) -> str:
-        """One member that is as good as any."""
+        """Any one etcd endpoint."""
         return self.endpoints[0]
 
 
-class LocalCluster:
-    """One cluster over one folder. `say` gets a line for everything that takes longer than a moment.
+@dataclass(frozen=True, slots=True)
+class DaemonOptions:
+    """More arguments for the daemons. Engines inherit `cwd`. Without `any_port`, a taken client port is an error."""
 
-    `gpus`: its daemon watches a simulated GPU for each rank, and may be asked to let one fail. `wired`: it has two
-    nodes with a daemon and a group each, and its processes reach each other over lines that can be cut.
+    gateway: tuple[str, ...] = ("--media-url-hosts", "")
+    node: tuple[str, ...] = ()
+    cwd: Path | None = None
+    any_port: bool = True
+
+
+class LocalCluster:
+    """A cluster in one folder. `say` receives progress messages.
+
+    With `gpus`, each rank gets a simulated GPU that drills can fail. With `wired`, there are two nodes with one group
+    each, and all connections pass through a relay that can block them.
     """
 
     def __init__(
@@ -87,50 +97,69 @@ class LocalCluster:
         gateways: int = 1,
         gpus: bool = False,
         wired: bool = False,
+        options: DaemonOptions = DaemonOptions(),
     ) -> None:
         self.layout = layout
         self.keys = Keys(cluster)
-        self.book = ProcessBook(layout.book)
+        self.book = ProcessRegistry(layout.book)
         self.etcd = EmbeddedCluster(layout.etcd(etcd_members), etcd_members)
-        # the process of each gateway, and the gateway's own name
+        # gateway name by process name
         self.gateways = {f"{GATEWAYD}{n}": f"{GATEWAY}{n}" for n in ("", *(f"-{i}" for i in range(2, gateways + 1)))}
         self.nodes = {NODED: NODE} | ({f"{NODED}-2": f"{NODE}-2"} if wired else {})
         self.gpus = gpus
         self.wired = wired
         self._listen = listen
-        self._displaced: set[str] = set()  # gateways whose port was taken between our look and their bind
+        self._options = options
+        self._displaced: set[str] = set()  # gateways whose port was taken between our check and their bind
         self._say = say
 
-    async def start(self, engine: Engine, *, streams: int = 1, model: str = "") -> Running:
-        """Bring up what does not run yet and wait until both groups serve. Raises StartFailed and the like."""
+    async def start(self, engine: Engine, *, streams: int = 1, model: str = "") -> ClusterAddresses:
+        """Start any missing processes and wait until the demo pool's two groups serve. Raises InfctlError."""
         chosen = profile(engine, self.layout, streams=streams, model=model)
+        endpoints = await self.start_etcd()
+        if engine is Engine.SIM:
+            await self.write_sim_model()
+        if self.wired:
+            wires.lay(self.layout.root, endpoints, (*self.nodes, *self.gateways), GROUPS)
+        ports = wires.ports_of(self.layout.root) if self.wired else None
+        made = documents(chosen, gpus=self.gpus, nodes=tuple(self.nodes.values()), ports=ports)
+        store = EtcdStore(endpoints)
+        try:
+            if self.gpus and await store.get(self.keys.policy) is None:  # keep an existing policy
+                made.insert(0, breakable())
+            groups = GroupWatch(store, self.keys, self.layout, GROUPS, self._say, chosen.start_deadline)
+            return await self.launch(store, endpoints, specs_of(made), groups)
+        finally:
+            await store.close()
+
+    async def start_etcd(self) -> tuple[str, ...]:
+        """Start etcd unless it is running, and return its endpoints. Raises InfctlError."""
         self.layout.root.mkdir(mode=0o700, parents=True, exist_ok=True)
         members = await self.etcd.start()
         endpoints = tuple(member.endpoint for member in members)
         how = "joined" if self.etcd.attached else "started"
         self._say(f"etcd {members[0].version} {how} at {', '.join(endpoints)}")
-        if engine is Engine.SIM:
-            await self._write_sim_model()
-        if self.wired:
-            wires.lay(self.layout.root, endpoints, (*self.nodes, *self.gateways), GROUPS)
+        return endpoints
+
+    async def launch(
+        self, store: EtcdStore, endpoints: tuple[str, ...], specs: Sequence[Spec], groups: GroupWatch
+    ) -> ClusterAddresses:
+        """Apply the specs, start any missing daemons and wait until `groups` serve. Raises InfctlError."""
+        # specs first, or a daemon would launch those of the previous run
+        async for applied in apply_specs(store, self.keys, specs):
+            self._say(f"{applied.address} {applied.outcome}")
         self._spawn(endpoints)
-        store = EtcdStore(endpoints)
-        try:
-            await self._apply(store, chosen)
-            return await self._wait_ready(store, endpoints, chosen)
-        finally:
-            await store.close()
+        return await self._wait_ready(store, endpoints, groups)
 
     async def revive(self) -> None:
-        """Start what does not run, as it was started before; waits only for members of etcd that it had to start, so
-        that a daemon comes back beside an etcd that stands still."""
+        """Restart stopped processes. Waits for etcd only if it had to be started, so a frozen etcd does not block."""
         running = list(self.etcd.running.values())
         if len(running) < self.etcd.size:
             running = await self.etcd.start()
         self._spawn(tuple(member.endpoint for member in running))
 
     async def stop(self, *, hurry: bool = False) -> list[str]:
-        """Stop everything of this cluster; returns the names of what ran. Safe to call again."""
+        """Stop the cluster and return the names of what was running. Idempotent."""
         stopped: list[str] = []
         states = [self._state(name) for name in self.nodes]
         engines = [r for state in states for r in launched(state) if r.alive]
@@ -143,7 +172,7 @@ class LocalCluster:
         )
         await self.book.stop(RELAY, timeout=5.0)
         stopped += [name for name, ran in zip(names, done, strict=True) if ran]
-        # the daemon ends its groups; what it could not end any more is ended here
+        # daemons stop their own groups; kill whatever they left
         left = [r for r in {*engines, *(one for state in states for one in launched(state))} if r.alive]
         for record in left:
             send(record, signal.SIGKILL)
@@ -157,11 +186,7 @@ class LocalCluster:
         return stopped
 
     def log_tail(self, name: str, lines: int = 12) -> str:
-        try:
-            text = (self.layout.logs / f"{name}.log").read_bytes()[-4000:].decode(errors="replace")
-        except OSError:
-            return ""
-        return "\n".join(text.splitlines()[-lines:])
+        return tail(self.layout.logs / f"{name}.log", lines)
 
     def _spawn(self, endpoints: tuple[str, ...]) -> None:
         root = self.layout.root
@@ -181,30 +206,31 @@ class LocalCluster:
             argv += ["--run-dir", str(self.layout.node_run) + process.removeprefix(NODED)]
             argv += ["--simulated-gpus", str(RANKS * len(GROUPS))] if self.gpus else []
             argv += ["--advertise", wires.FAR] if self.wired else []
-            self.book.spawn(process, argv, self.layout.logs / f"{process}.log")
+            argv += self._options.node
+            self.book.spawn(process, argv, self.layout.logs / f"{process}.log", self._options.cwd)
         for process, name in self.gateways.items():
             if self.book.alive(process) is not None:
                 continue
             state = self.layout.gateway_state
             argv = [*program("infctl-gateway", "infctl_daemon.gateway.main"), *common(process), "--name", name]
-            argv += ["--listen", self._address(process), "--admin", "127.0.0.1:0", "--media-url-hosts", ""]
+            argv += ["--listen", self._address(process), "--admin", "127.0.0.1:0", *self._options.gateway]
             argv += ["--state-dir", str(state.with_name(state.name + name.removeprefix(GATEWAY)))]
-            self.book.spawn(process, argv, self.layout.logs / f"{process}.log")
+            self.book.spawn(process, argv, self.layout.logs / f"{process}.log", self._options.cwd)
 
     def _state(self, process: str) -> Path:
-        """Of a daemon."""
+        """Return a daemon's state folder."""
         return self.layout.node_state.with_name(self.layout.node_state.name + process.removeprefix(NODED))
 
     def _address(self, process: str) -> str:
-        """Where a gateway is to listen: as asked for the first one, else where it did before, if that is free."""
+        """Choose a gateway's address: the requested one for the first gateway, else its previous port if free."""
         if process in self._displaced:
             return "127.0.0.1:0"
-        if process == GATEWAYD and not self._listen.endswith(":0"):
+        if process == GATEWAYD and self._listen != "127.0.0.1:0":
             return self._listen
         kept = str(read_json(self.layout.ports).get(process, ""))
         return free_or_any(int(kept.rpartition(":")[2])) if kept else "127.0.0.1:0"
 
-    async def _write_sim_model(self) -> None:
+    async def write_sim_model(self) -> None:
         if (self.layout.sim_model / "tokenizer.json").exists():
             return
         argv = [sys.executable, "-m", "infctl_daemon.engine.sim.model", str(self.layout.sim_model)]
@@ -219,104 +245,60 @@ class LocalCluster:
         if process.returncode:
             raise StartFailed(f"cannot write the simulated engine's model: {err.decode(errors='replace')[-500:]}")
 
-    async def _apply(self, store: EtcdStore, chosen: Profile) -> None:
-        # JSON is YAML: the same road as `infctl apply -f`
-        ports = wires.ports_of(self.layout.root) if self.wired else None
-        made = documents(chosen, gpus=self.gpus, nodes=tuple(self.nodes.values()), ports=ports)
-        if self.gpus and await store.get(self.keys.policy) is None:  # somebody's own stays
-            made.insert(0, breakable())
-        sources = [(f"<{d['kind'].lower()} {d['metadata']['name']}>", json.dumps(d)) for d in made]
-        async for applied in apply_specs(store, self.keys, to_specs(load_documents(sources))):
-            self._say(f"{applied.address} {applied.outcome}")
-
-    async def _wait_ready(self, store: EtcdStore, endpoints: tuple[str, ...], chosen: Profile) -> Running:
-        loop = asyncio.get_running_loop()
-        began = told = loop.time()
-        shown: dict[str, str] = {}
-        since = now_text()
+    async def _wait_ready(self, store: EtcdStore, endpoints: tuple[str, ...], groups: GroupWatch) -> ClusterAddresses:
         while True:
             self._check_alive(endpoints)
-            phases, gateways = await self._look(store, since)
-            waited = loop.time() - began
-            for name, phase in phases.items():
-                if shown.get(name) != phase:
-                    shown[name] = phase
-                    self._say(f"group/{name} {phase} ({waited:.1f} s)")
-                    told = loop.time()
-            if all(phases[g] == "ready" for g in GROUPS) and await self._served(gateways):
-                write_json(self.layout.ports, {n: g.url.removeprefix("http://") for n, g in gateways.items()})
+            ready = await groups.poll()
+            gateways = await self._read_gateways(store)
+            if ready and await self._served(gateways):
+                write_json(self.layout.ports, {n: g.url.partition("://")[2] for n, g in gateways.items()})
                 gateway = gateways[GATEWAYD]
-                return Running(endpoints, gateway.url, str(gateway.stats.get("admin", "")))
-            if waited > chosen.start_deadline:
-                raise DeadlineExceeded(
-                    f"the groups are not ready after {chosen.start_deadline:.0f} s: "
-                    + ", ".join(f"group/{g} {phases[g]}" for g in GROUPS),
-                    hint=f"logs are in {self.layout.logs} and {self.layout.node_state}",
-                )
-            if loop.time() - told >= _TELL_EVERY:
-                told = loop.time()
-                waiting = ", ".join(f"group/{g} {p}" for g, p in phases.items() if p != "ready") or "the gateway"
-                self._say(f"waiting for {waiting} ({waited:.0f} s)")
+                return ClusterAddresses(endpoints, gateway.url, str(gateway.stats.get("admin", "")))
+            groups.check_start()
             await asyncio.sleep(_POLL)
 
-    async def _look(self, store: EtcdStore, since: str) -> tuple[dict[str, str], dict[str, GatewayRecord]]:
-        """Return each group's phase, `ready` once its endpoint is published, and each gateway's record by process.
-
-        Raises StartFailed for a group that the daemon gave up on after `since`.
-        """
-        phases = dict.fromkeys(GROUPS, "waiting")
+    async def _read_gateways(self, store: EtcdStore) -> dict[str, GatewayRecord]:
+        """Return each gateway's record by process name."""
         gateways: dict[str, GatewayRecord] = {}
         with contextlib.suppress(StoreError, BadRecord):
-            for group in GROUPS:
-                found = await store.get(self.keys.group_status(group))
-                endpoint = await store.get(self.keys.endpoint(group))
-                if found is None:
-                    continue
-                status = decode(GroupStatus, found.value)
-                if status.phase == "failed" and status.updated_at > since:
-                    raise StartFailed(f"group/{group} did not start: {status.message}", hint=status.hint)
-                published = decode(EndpointRecord, endpoint.value) if endpoint is not None else None
-                if (
-                    published is not None
-                    and published.state == "ready"
-                    and published.launch == status.launch
-                    # an endpoint may outlive a killed cluster by its lease: the process must be there, too
-                    and start_ticks(status.pid) is not None
-                ):
-                    phases[group] = "ready"
-                elif status.phase != "ready":
-                    phases[group] = status.phase + (f": {status.message}" if status.message else "")
             for process, name in self.gateways.items():
                 found = await store.get(self.keys.gateway(name))
                 if found is not None:
                     gateways[process] = decode(GatewayRecord, found.value)
-        return phases, gateways
+        return gateways
 
     async def _served(self, gateways: Mapping[str, GatewayRecord]) -> bool:
-        """Every gateway is there and ready."""
+        """Return whether every gateway is registered and ready."""
         if len(gateways) < len(self.gateways):
             return False
         return all(await asyncio.gather(*(_ready(gateway.url) for gateway in gateways.values())))
 
     def _check_alive(self, endpoints: tuple[str, ...]) -> None:
-        """Raises StartFailed for a process that ended; a gateway that lost its port gets another one, once."""
+        """Raise StartFailed if a process has exited. A gateway that lost its port is restarted once on another."""
         for name in (*self.nodes, *self.gateways):
             if self.book.alive(name) is not None:
                 continue
             said = self.log_tail(name)
-            if name in self.gateways and "reason: PortTaken" in said and name not in self._displaced:
+            taken = name in self.gateways and "reason: PortTaken" in said
+            if taken and self._options.any_port and name not in self._displaced:
                 self._displaced.add(name)
                 self._spawn(endpoints)
                 continue
             raise StartFailed(
-                f"the {name} process ended:\n{said}",
+                f"the {name} process exited:\n{said}",
                 reason="ProcessEnded",
-                hint=f"the whole log: {self.layout.logs / name}.log",
+                hint=f"full log: {self.layout.logs / name}.log",
             )
 
 
+def specs_of(documents: Sequence[Mapping[str, Any]]) -> list[Spec]:
+    """Validate documents as `infctl apply -f` does, and return their specs. Raises ConfigError."""
+    sources = [(f"<{d['kind'].lower()} {d['metadata']['name']}>", json.dumps(d, ensure_ascii=False)) for d in documents]
+    return to_specs(load_documents(sources))
+
+
 def program(script: str, module: str) -> list[str]:
-    """How a daemon is started: `INFCTL_<NAME>_COMMAND`, the console script beside our interpreter, or its module."""
+    """Return a daemon's command: `INFCTL_<NAME>_COMMAND`, the console script beside Python, or `-m module`."""
     named = os.environ.get(f"{script.upper().replace('-', '_')}_COMMAND")
     if named:
         return shlex.split(named)
@@ -325,7 +307,7 @@ def program(script: str, module: str) -> list[str]:
 
 
 def free_or_any(port: int) -> str:
-    """`127.0.0.1:port` when nobody listens there, else port 0: the gateway takes a free one and publishes it."""
+    """Return `127.0.0.1:port` if the port is free, else port 0 to let the gateway choose."""
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         with contextlib.suppress(OSError):
@@ -335,13 +317,16 @@ def free_or_any(port: int) -> str:
 
 
 async def _ready(url: str) -> bool:
-    """GET /ready says 200."""
-    host, _, port = url.removeprefix("http://").partition(":")
+    """Return whether GET /ready returns 200."""
+    parts, tls = urlsplit(url), None
+    if parts.scheme == "https":  # our own child, whose certificate names its public address; nothing secret is sent
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
     try:
         async with asyncio.timeout(2.0):
-            reader, writer = await asyncio.open_connection(host, int(port))
+            reader, writer = await asyncio.open_connection(parts.hostname, parts.port, ssl=tls)
             try:
-                writer.write(f"GET /ready HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n".encode())
+                writer.write(f"GET /ready HTTP/1.1\r\nHost: {parts.netloc}\r\nConnection: close\r\n\r\n".encode())
                 return (await reader.readline()).split()[1:2] == [b"200"]
             finally:
                 writer.close()

@@ -1,7 +1,7 @@
-"""What held the processes of a launch and is empty now: removed where no daemon is left that would do it.
+"""Removes the empty cgroups and systemd units that a stopped daemon left behind.
 
-Only what the daemon's own state files name, and only when it is empty: the kernel refuses to remove another cgroup, and
-a unit is stopped only where its name is one of ours.
+Only containers named in the daemon's state files and starting with `infctl-` are touched. The kernel refuses to remove
+a cgroup that is not empty.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _SYSTEMCTL_S = 10.0
 
 
 async def remove_containers(state_dir: Path) -> None:
-    """After every process of the launches has ended. Best effort: an empty container costs nothing."""
+    """Remove containers after all their processes have exited. Best effort."""
     for path in state_dir.rglob("*.json"):
         name = ""
         with contextlib.suppress(OSError, ValueError, TypeError, AttributeError):

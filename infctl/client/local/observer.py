@@ -1,4 +1,4 @@
-"""What is seen of a cluster while something is broken in it: events and fault notices, watched as they are written."""
+"""Records events and fault notices while the demo or a drill runs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from infctl.store.records import EventRecord, FaultNotice
 
 
 class Observer:
-    """Collects from the revision it was started at. `noticed` maps a launch to (notice, epoch ms when we saw it)."""
+    """Collects from `start` onwards. `noticed` maps a launch to (notice, epoch ms when it was received)."""
 
     def __init__(self, store: Store, keys: Keys) -> None:
         self._store = store
@@ -35,7 +35,7 @@ class Observer:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     async def until(self, condition: Callable[[], bool], timeout: float) -> bool:
-        """Whether `condition` came true within `timeout` seconds; looked at whenever something was seen."""
+        """Wait up to `timeout` seconds for `condition`; return whether it holds."""
         try:
             async with asyncio.timeout(timeout):
                 while not condition():

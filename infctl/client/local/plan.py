@@ -1,4 +1,4 @@
-"""What a cluster on one machine is made of: its folders, its model, and the documents that are applied to it."""
+"""The definition of a local cluster: its folders, engine profile and specs."""
 
 from __future__ import annotations
 
@@ -11,8 +11,9 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any
 
+from infctl.client.local.interpreter import candidates, executables, has_sglang, sglang_python
 from infctl.config.context import cache_home
-from infctl.config.policy import THE_ONE
+from infctl.config.documents.policy import THE_ONE
 from infctl.domain.errors import ConfigError
 
 POOL = "demo"
@@ -21,7 +22,6 @@ NODE = "local"
 GATEWAY = "local"
 GROUPS = ("a", "b")
 RANKS = 2
-SGLANG_VERSION = "1.0.1"
 
 # the real engine without a GPU; --sleep-on-idle: two idle groups would burn both cores of a small machine
 _CPU_ARGS = (
@@ -37,12 +37,12 @@ class Engine(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """Every path below one root, so that all of it can be removed at once."""
+    """A cluster's paths, all under one root so that they can be removed together."""
 
     root: Path
 
     def etcd(self, members: int) -> Path:
-        """One member and three are different clusters with data of their own."""
+        """Return etcd's data folder; each cluster size has its own."""
         return self.root / ("etcd" if members == 1 else f"etcd{members}")
 
     @property
@@ -71,7 +71,7 @@ class Layout:
 
     @property
     def ports(self) -> Path:
-        """Where each gateway listened last: it comes back there."""
+        """The file with each gateway's last address, reused on restart."""
         return self.root / "ports.json"
 
     @property
@@ -81,7 +81,7 @@ class Layout:
 
 @dataclass(frozen=True, slots=True)
 class Profile:
-    """How the two groups run. `real_model`: the user's model, with one rank a group, and warmed up."""
+    """Engine settings of both groups. `real_model`: a user's model, run with one rank per group and warmed up."""
 
     engine: Engine
     python: str
@@ -94,12 +94,6 @@ class Profile:
     real_model: bool = False
 
 
-def sglang_python() -> Path:
-    """Return the interpreter that `make sglang` installs; the variable SGLANG selects the version."""
-    built = cache_home() / f"sglang-{os.environ.get('SGLANG') or SGLANG_VERSION}"
-    return Path(os.environ.get("INFCTL_SGLANG_ENV") or built) / "bin" / "python"
-
-
 def profile(engine: Engine, layout: Layout, *, streams: int = 1, model: str = "") -> Profile:
     """Return the profile of an engine; `model` replaces SGLang's tiny one. Raises ConfigError if SGLang is missing."""
     if engine is Engine.SIM:
@@ -107,10 +101,12 @@ def profile(engine: Engine, layout: Layout, *, streams: int = 1, model: str = ""
             engine=engine,
             python=sys.executable,
             model_path=str(layout.sim_model),
-            # a survivor carries its own streams and those of the dead group
+            # a surviving group must fit its own streams and those of the failed group
             max_running=max(64, 2 * streams + 16),
         )
     python = sglang_python()
+    if not python.exists():
+        python = Path(next(filter(has_sglang, executables(candidates())), python))
     tiny = cache_home() / "models" / "tiny-llama"
     needed = [python] if model else [python, tiny / "config.json"]
     missing = [str(p) for p in needed if not p.exists()]
@@ -118,7 +114,7 @@ def profile(engine: Engine, layout: Layout, *, streams: int = 1, model: str = ""
         raise ConfigError(
             f"the real engine is not installed: {', '.join(missing)} not found",
             reason="EngineNotInstalled",
-            hint="make sglang builds SGLang's environment and a tiny model (minutes, about 7 GB)",
+            hint="activate an environment that has SGLang and pass --model, or use --engine sim",
         )
     return Profile(
         engine=engine,
@@ -130,7 +126,7 @@ def profile(engine: Engine, layout: Layout, *, streams: int = 1, model: str = ""
             "SGLANG_USE_CPU_ENGINE": "1",
             "HF_HUB_OFFLINE": "1",
             "TOKENIZERS_PARALLELISM": "false",
-            # each rank on a core of its own; there is no NCCL to look for
+            # bind each rank to its own core; there is no NCCL
             "SGLANG_NCCL_SO_PATH": "/nonexistent",
             "SGLANG_CPU_OMP_THREADS_BIND": "0|1",
         },
@@ -144,9 +140,9 @@ def profile(engine: Engine, layout: Layout, *, streams: int = 1, model: str = ""
 def documents(
     profile: Profile, *, gpus: bool = False, nodes: Sequence[str] = (NODE,), ports: Mapping[str, int] | None = None
 ) -> list[dict[str, Any]]:
-    """The pool and its two groups, as `infctl apply` reads them.
+    """Return the documents of the pool and its two groups.
 
-    `gpus`: each rank has a GPU of its own; `nodes` have the groups in turn; `ports`: of engines, where they are fixed.
+    `gpus` gives each rank a GPU, groups are spread over `nodes`, and `ports` fixes the engines' ports.
     """
     pool = {
         "apiVersion": "infctl/v1",
@@ -170,9 +166,9 @@ def documents(
                 "maxRunning": profile.max_running,
                 "maxQueued": profile.max_queued,
                 "engineArgs": list(profile.args),
-                "env": profile.env | (_own_cores(number) if profile.real_model else {}),
+                "env": profile.env | (own_cores(number, len(GROUPS)) if profile.real_model else {}),
                 "health": {"warmup": profile.real_model},
-                # it is there to be broken: who kills the same group ten times wants it back each time, and soon
+                # this cluster exists to be broken: restart quickly and often
                 "restart": {"maxDelaySeconds": 4.0, "attempts": 100},
             },
         }
@@ -181,21 +177,25 @@ def documents(
     return [pool, *groups]
 
 
-def _own_cores(number: int) -> dict[str, str]:
-    """Bind group `number` to its share of the cores that this process may use."""
+def own_cores(number: int, groups: int, ranks: int = 1) -> dict[str, str]:
+    """Bind each rank of group `number` to its share of the cores that this process may use."""
     cores = sorted(os.sched_getaffinity(0))
-    return {"SGLANG_CPU_OMP_THREADS_BIND": ",".join(map(str, cores[number :: len(GROUPS)] or cores))}
+    each = max(1, len(cores) // (groups * ranks))
+    firsts = [(number * ranks + rank) * each % len(cores) for rank in range(ranks)]
+    shares = [",".join(map(str, cores[first : first + each])) for first in firsts]
+    # Without SGLang's CPU kernels the binding has no effect, and idle OpenMP threads would spin on the other cores.
+    return {"SGLANG_CPU_OMP_THREADS_BIND": "|".join(shares), "OMP_NUM_THREADS": str(each)}
 
 
 def _place(node: str, number: int | None) -> dict[str, Any]:
-    """Where a group runs: with the GPUs of the node's group `number`, or without any."""
+    """Return a group's placement: with the node's `number`th set of GPUs, or with none."""
     if number is None:
         return {"node": node}
     return {"hosts": [{"node": node, "gpus": [str(number * RANKS + rank) for rank in range(RANKS)]}]}
 
 
 def breakable() -> dict[str, Any]:
-    """The policy of a cluster whose daemon may be asked for faults."""
+    """Return a policy that enables drills."""
     return {
         "apiVersion": "infctl/v1",
         "kind": "Policy",
@@ -219,7 +219,7 @@ def write_json(path: Path, content: dict[str, Any]) -> None:
 
 
 def read_json(path: Path) -> dict[str, Any]:
-    """The object in a file of ours; an empty one where there is none."""
+    """Read a JSON object; return {} if the file is missing or invalid."""
     try:
         found = json.loads(path.read_bytes())
     except (OSError, ValueError):

@@ -1,7 +1,6 @@
-"""Processes that we started, remembered on disk by pid and start time, and nobody else's ever signalled.
+"""Tracks the processes that infctl started, on disk, so that no other process is ever signalled.
 
-A record is written right after its process starts; a pid that was given to another process meanwhile no longer
-matches its start time, and a record from before a reboot counts for nothing.
+A process is identified by pid, start time and boot id, which guards against pid reuse and reboots.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ _POLL = 0.05
 
 
 @dataclass(frozen=True, slots=True)
-class Recorded:
+class ProcessRecord:
     """`start` is in clock ticks since boot (field 22 of /proc/<pid>/stat)."""
 
     name: str
@@ -43,28 +42,28 @@ def boot_id() -> str:
         return ""
 
 
-class ProcessBook:
-    """The records of one cluster, in one file."""
+class ProcessRegistry:
+    """The process records of one cluster, stored in one file."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._children: dict[int, subprocess.Popen[bytes]] = {}
 
-    def read(self) -> dict[str, Recorded]:
+    def read(self) -> dict[str, ProcessRecord]:
         try:
             found = json.loads(self._path.read_bytes())
-            return {entry["name"]: Recorded(**entry) for entry in found}
+            return {entry["name"]: ProcessRecord(**entry) for entry in found}
         except (OSError, ValueError, TypeError, KeyError):
             return {}
 
-    def alive(self, name: str) -> Recorded | None:
+    def alive(self, name: str) -> ProcessRecord | None:
         record = self.read().get(name)
         if record is not None:
             self._reap(record.pid)
         return record if record is not None and record.alive else None
 
-    def spawn(self, name: str, argv: Sequence[str], log: Path, env: dict[str, str] | None = None) -> Recorded:
-        """Start a process in a session of its own, its output in `log`, and write its record."""
+    def spawn(self, name: str, argv: Sequence[str], log: Path, cwd: Path | None = None) -> ProcessRecord:
+        """Start a process in its own session with its output in `log`, and record it."""
         log.parent.mkdir(parents=True, exist_ok=True)
         with open(log, "ab") as out:
             process = subprocess.Popen(
@@ -73,11 +72,10 @@ class ProcessBook:
                 stdout=out,
                 stderr=out,
                 start_new_session=True,
-                cwd=self._path.parent,
-                env=env,
+                cwd=cwd or self._path.parent,
             )
         self._children[process.pid] = process
-        record = Recorded(name, process.pid, start_ticks(process.pid) or 0, boot_id())
+        record = ProcessRecord(name, process.pid, start_ticks(process.pid) or 0, boot_id())
         self._write([*(r for r in self.read().values() if r.name != name), record])
         return record
 
@@ -85,7 +83,7 @@ class ProcessBook:
         self._path.unlink(missing_ok=True)
 
     async def stop(self, name: str, *, timeout: float, again_after: float = 0.0) -> bool:
-        """SIGTERM, a second one after `again_after` (0: none), SIGKILL after `timeout`; False when none ran."""
+        """Send SIGTERM, again after `again_after` (0: never), and SIGKILL after `timeout`; False if not running."""
         record = self.alive(name)
         if record is None:
             return False
@@ -111,20 +109,20 @@ class ProcessBook:
         if child is not None and child.poll() is not None:
             del self._children[pid]
 
-    def _write(self, records: Iterable[Recorded]) -> None:
+    def _write(self, records: Iterable[ProcessRecord]) -> None:
         fresh = self._path.with_name(f".{self._path.name}.{os.getpid()}")
         fresh.write_text(json.dumps([asdict(r) for r in records], indent=1), encoding="utf-8")
         os.replace(fresh, self._path)
 
 
-def send(record: Recorded, number: signal.Signals) -> bool:
+def send(record: ProcessRecord, number: signal.Signals) -> bool:
     """Signal exactly the recorded process; False when it is gone."""
     try:
         fd = pidfd_open(record.pid)
     except ProcessLookupError:
         return False
     try:
-        if not record.alive:  # checked after opening: from here on the descriptor cannot mean another process
+        if not record.alive:  # checked after opening, when the pidfd can no longer refer to another process
             return False
         with contextlib.suppress(ProcessLookupError):
             pidfd_send_signal(fd, number)
@@ -133,8 +131,8 @@ def send(record: Recorded, number: signal.Signals) -> bool:
         os.close(fd)
 
 
-async def wait_gone(records: Sequence[Recorded], timeout: float) -> bool:
-    """True when none of them lives; waits at most `timeout` seconds."""
+async def wait_gone(records: Sequence[ProcessRecord], timeout: float) -> bool:
+    """Wait up to `timeout` seconds; return whether all processes have exited."""
     loop = asyncio.get_running_loop()
     until = loop.time() + timeout
     while any(r.alive for r in records):
@@ -144,12 +142,14 @@ async def wait_gone(records: Sequence[Recorded], timeout: float) -> bool:
     return True
 
 
-def launched(state_dir: Path) -> list[Recorded]:
-    """What the daemon's own state files say it started: the engines that a killed daemon leaves behind."""
-    found: list[Recorded] = []
+def launched(state_dir: Path) -> list[ProcessRecord]:
+    """Return the engine processes listed in a daemon's state files, which outlive a killed daemon."""
+    found: list[ProcessRecord] = []
     for path in state_dir.rglob("*.json"):
         with contextlib.suppress(OSError, ValueError, TypeError, KeyError, AttributeError):
             state = json.loads(path.read_bytes())
             for process in state.get("processes", ()):
-                found.append(Recorded(f"group/{state['group']}", process["pid"], process["start"], state["boot_id"]))
+                found.append(
+                    ProcessRecord(f"group/{state['group']}", process["pid"], process["start"], state["boot_id"])
+                )
     return found

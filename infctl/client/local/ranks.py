@@ -1,4 +1,4 @@
-"""The processes of a launch on this machine, found below its main process by the names that engines give themselves."""
+"""Finds a local launch's ranks among its main process's descendants, by process title."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _RANK = "::scheduler"  # `sglang::scheduler_TP0`, `sim::scheduler_TP0`
 
 @dataclass(frozen=True, slots=True)
 class Tree:
-    """`main` first among `every`; `ranks` in order. psutil checks start times, so no signal hits another process."""
+    """All processes (main first) and the ranks in order. psutil checks start times, so signals are safe."""
 
     every: tuple[psutil.Process, ...]
     ranks: tuple[tuple[psutil.Process, str], ...]

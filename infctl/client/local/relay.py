@@ -1,9 +1,9 @@
-"""A relay between processes of one machine, over which a drill cuts them off from each other without being root.
+"""A TCP relay with which drills simulate network partitions without root.
 
-    python -m infctl.client.local.relay FOLDER      # with the lines that `wires` wrote there
+Usage: `python -m infctl.client.local.relay FOLDER`, with the links that `wires` wrote to FOLDER.
 
-Kept true: a cut is silence and no end. What comes is neither passed on nor refused, connections stay open, and new ones
-are taken and hear nothing; when it is over all goes on where it stood, as after lost packets that are sent again.
+Invariant: a cut only withholds data. Connections stay open and new ones are accepted; afterwards traffic resumes where
+it stopped, as after packet loss.
 """
 
 from __future__ import annotations
@@ -18,24 +18,24 @@ from pathlib import Path
 from typing import Any
 
 from infctl.client.local.wires import CONTROL, Line, read_lines
-from infctl.domain.drill_plan import DOWN, UP
+from infctl.domain.drill.plan import DOWN, UP
 
 
 class End(asyncio.Protocol):
-    """One side of a connection. What it reads goes `way`."""
+    """One side of a relayed connection. The data it reads travels in direction `way`."""
 
     def __init__(self, pair: Pair, way: str) -> None:
         self._pair = pair
         self.way = way
         self.transport: asyncio.Transport | None = None
-        self.full = False  # takes no more for now
+        self.full = False  # its write buffer is full
         self.gone = False
         self.reset = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self.transport = transport
-        # not at once: before 3.11.4 Python began to read after this, also from whom was paused here
+        # deferred: before 3.11.4, Python starts reading after this call even if it was paused here
         asyncio.get_running_loop().call_soon(self._pair.look)
 
     def data_received(self, data: bytes) -> None:
@@ -57,7 +57,7 @@ class End(asyncio.Protocol):
 
 
 class Pair:
-    """A connection to the relay, and the one that it makes for it, which begins when nothing is cut."""
+    """An accepted connection and its upstream connection, which is opened once the link is not cut."""
 
     def __init__(self, wire: Wire) -> None:
         self._wire = wire
@@ -72,7 +72,7 @@ class Pair:
         return self.ends[end is self.ends[0]]
 
     def look(self) -> None:
-        """Pass on, or hold back, as things are now: data, and the news that one side is gone."""
+        """Forward or withhold data and closes, according to the current state."""
         silent = self._wire.silent
         caller, called = self.ends
         if called.transport is None:
@@ -97,7 +97,7 @@ class Pair:
     async def _call(self) -> None:
         try:
             await asyncio.get_running_loop().create_connection(lambda: self.ends[1], *self._wire.line.to)
-        except OSError:  # nobody listens there: the caller is told so at once
+        except OSError:  # nothing is listening: reset the caller
             if self.caller.transport is not None:
                 self.caller.transport.abort()
             return
@@ -106,7 +106,7 @@ class Pair:
 
 
 class Wire:
-    """One listener. `silent` are the ways on which nothing passes."""
+    """One listener. `silent` holds the blocked directions."""
 
     def __init__(self, line: Line) -> None:
         self.line = line
@@ -114,23 +114,23 @@ class Wire:
         self.pairs: set[Pair] = set()
 
     async def listen(self) -> asyncio.Server:
-        return await asyncio.get_running_loop().create_server(self._taken, *self.line.listen)
+        return await asyncio.get_running_loop().create_server(self._accept, *self.line.listen)
 
-    def _taken(self) -> End:
+    def _accept(self) -> End:
         pair = Pair(self)
         self.pairs.add(pair)
         return pair.caller
 
     def cut(self, ways: Collection[str]) -> int:
-        """From now on, none: nothing is cut any more. Returns how many connections that is about."""
+        """Block exactly these directions; return the number of connections on the link."""
         self.silent = frozenset(ways)
         for pair in tuple(self.pairs):
             pair.look()
         return len(self.pairs)
 
 
-async def _told(wires: dict[str, Wire], reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """One wish, one answer."""
+async def _handle_control(wires: dict[str, Wire], reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """Handle one control request."""
     with contextlib.suppress(OSError, ValueError, KeyError):
         asked: dict[str, Any] = json.loads(await reader.readline())
         count = sum(wires[name].cut(asked["ways"]) for name in asked["lines"])
@@ -140,11 +140,11 @@ async def _told(wires: dict[str, Wire], reader: asyncio.StreamReader, writer: as
 
 
 async def serve(folder: Path) -> None:
-    """Until it is ended."""
+    """Serve until the process is terminated."""
     wires = {line.name: Wire(line) for line in read_lines(folder)}
     servers = [await wire.listen() for wire in wires.values()]
     (folder / CONTROL).unlink(missing_ok=True)
-    servers.append(await asyncio.start_unix_server(partial(_told, wires), folder / CONTROL))
+    servers.append(await asyncio.start_unix_server(partial(_handle_control, wires), folder / CONTROL))
     await asyncio.gather(*(server.serve_forever() for server in servers))
 
 

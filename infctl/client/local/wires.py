@@ -1,7 +1,7 @@
-"""The lines between the processes of a cluster on one machine, where they lead over a relay: for drills that cut them.
+"""The relayed links of a local cluster, which drills can cut.
 
-Gateways reach engines at `FAR`, where the relay listens on the engine's own port; daemons and gateways each reach etcd
-at ports of their own.
+Gateways reach engines at `FAR`, where the relay listens on the engine's port. Each daemon and gateway reaches etcd
+through its own relay ports.
 """
 
 from __future__ import annotations
@@ -21,13 +21,12 @@ from infctl.domain.errors import InfctlError, StartFailed
 FILE, CONTROL = "lines.json", "relay.sock"
 NEAR, FAR = "127.0.0.1", "127.0.0.2"
 ANSWER_S = 10.0
-_ENGINES = range(12000, 21900, 300)  # an engine takes ports above its own, too
+_ENGINES = range(12000, 21900, 300)  # an engine also uses ports above its own
 
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """What comes to `listen` goes to `to`; both are host and port. `end`: the process that it leads from, or the group
-    that it leads to."""
+    """A relayed link from `listen` to `to`. `end` is its source process or its destination group."""
 
     name: str
     end: str
@@ -36,7 +35,7 @@ class Line:
 
 
 def read_lines(folder: Path) -> list[Line]:
-    """None where nothing leads over a relay."""
+    """Return the links; empty if the cluster has no relay."""
     try:
         found = json.loads((folder / FILE).read_bytes())
     except FileNotFoundError:
@@ -45,7 +44,7 @@ def read_lines(folder: Path) -> list[Line]:
 
 
 def lines_of(folder: Path) -> dict[str, tuple[str, ...]]:
-    """The names of a process's lines to etcd, and of those to a group, by the name of either."""
+    """Return link names by process (links to etcd) or group (links from gateways)."""
     found: dict[str, tuple[str, ...]] = {}
     for line in read_lines(folder):
         found[line.end] = (*found.get(line.end, ()), line.name)
@@ -53,7 +52,7 @@ def lines_of(folder: Path) -> dict[str, tuple[str, ...]]:
 
 
 def lay(folder: Path, endpoints: Sequence[str], processes: Iterable[str], groups: Iterable[str]) -> None:
-    """Choose the ports of all lines and write them down. Raises StartFailed."""
+    """Choose and record the ports of all links. Raises StartFailed."""
     lines = []
     for process in processes:
         for member, (endpoint, port) in enumerate(zip(endpoints, free_ports(len(endpoints)), strict=True)):
@@ -65,20 +64,20 @@ def lay(folder: Path, endpoints: Sequence[str], processes: Iterable[str], groups
 
 
 def etcd_of(folder: Path, process: str) -> tuple[str, ...]:
-    """Where a process reaches etcd."""
+    """Return a process's relayed etcd endpoints."""
     lines = [line for line in read_lines(folder) if line.end == process]
     return tuple(f"{line.listen[0]}:{line.listen[1]}" for line in lines)
 
 
 def ports_of(folder: Path) -> Mapping[str, int]:
-    """The port of each group's engine."""
+    """Return each group's engine port."""
     return {line.end: line.to[1] for line in read_lines(folder) if line.listen[0] == FAR}
 
 
 async def cut(folder: Path, lines: Collection[str], ways: Collection[str]) -> int:
-    """Let nothing pass these ways; no ways: let everything pass again. Returns the connections that it is about.
+    """Block these directions (none: unblock) and return the number of connections affected.
 
-    Raises InfctlError when the relay does not answer.
+    Raises InfctlError if the relay does not respond.
     """
     try:
         async with asyncio.timeout(ANSWER_S):
@@ -89,11 +88,11 @@ async def cut(folder: Path, lines: Collection[str], ways: Collection[str]) -> in
             finally:
                 writer.close()
     except (OSError, ValueError, KeyError, TimeoutError) as error:
-        raise InfctlError(f"the relay does not answer: {error!r}", reason="DrillFailed") from None
+        raise InfctlError(f"the relay is not responding: {error!r}", reason="DrillFailed") from None
 
 
 def _engine_ports() -> Iterable[int]:
-    """Of engines, free at both ends of the relay now."""
+    """Yield engine ports that are free on both sides of the relay."""
     for port in random.sample(_ENGINES, len(_ENGINES)):
         if all(_is_free(host, port) for host in (NEAR, FAR)):
             yield port

@@ -1,0 +1,1 @@
+"""The pages of `infctl describe`, one module per kind."""

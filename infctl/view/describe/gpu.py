@@ -1,97 +1,97 @@
-"""A GPU: what it is, what is wrong with it and since when, what runs there, and what is to be done about it."""
+"""`infctl describe gpu`: identity, state, findings, groups and suggested actions."""
 
 from __future__ import annotations
 
-from infctl.domain.gpu import GpuState
-from infctl.view.describe.look import Look
+from infctl.domain.gpu.types import GpuState
+from infctl.view.describe.context import PageContext
 from infctl.view.describe.page import Page
-from infctl.view.drains import INTENT_HEADS, group_phase, intent_rows
-from infctl.view.gpu_models import FindingView
-from infctl.view.gpus import Gpu, action_word, class_weight, every_gpu, finding_view, short_name
-from infctl.view.hosts import running_spec
 from infctl.view.humanize import size
+from infctl.view.models.gpu import FindingView
+from infctl.view.state.drains import INTENT_HEADS, group_state, intent_rows
+from infctl.view.state.gpus import Gpu, action_name, class_weight, every_gpu, finding_view, short_name
+from infctl.view.state.hosts import running_spec
 from infctl.view.tones import Tone
 
 FINDING_HEADS = ("ID", "FINDING", "CLASS", "COUNT", "FIRST", "LAST", "EVIDENCE")
 _TONES = {str(GpuState.OK): Tone.GOOD, str(GpuState.DEGRADED): Tone.WARN, str(GpuState.UNKNOWN): Tone.WARN}
 _WHY = {
-    str(GpuState.OK): "nothing is wrong with it",
-    str(GpuState.DEGRADED): "it works, and something is to be looked at",
-    str(GpuState.UNKNOWN): "there is no fresh answer about it; what runs goes on, nothing new is started",
-    str(GpuState.DRAIN): "what runs there is let finish, then it is to be reset or looked at",
-    str(GpuState.RESET): "it needs a reset; nothing runs there until then",
-    str(GpuState.REBOOT): "its node needs a reboot; nothing runs there until then",
-    str(GpuState.LOST): "the driver has lost it; nothing runs there",
+    str(GpuState.OK): "healthy",
+    str(GpuState.DEGRADED): "usable, but needs attention",
+    str(GpuState.UNKNOWN): "no recent sample; running groups continue, new launches are blocked",
+    str(GpuState.DRAIN): "running work may finish; then it needs a reset or an inspection",
+    str(GpuState.RESET): "unusable until it is reset",
+    str(GpuState.REBOOT): "unusable until its node is rebooted",
+    str(GpuState.LOST): "unusable; the driver has lost it",
 }
 
 
-def describe(look: Look, name: str) -> Page:
-    found = [gpu for gpu in every_gpu(look.snapshot) if gpu.name == name]
-    return describe_gpu(look, next((gpu for gpu in found if gpu.heard), found[0]))
+def describe(ctx: PageContext, name: str) -> Page:
+    found = [gpu for gpu in every_gpu(ctx.snapshot) if gpu.name == name]
+    return describe_gpu(ctx, next((gpu for gpu in found if gpu.heard), found[0]))
 
 
-def describe_gpu(look: Look, gpu: Gpu) -> Page:
-    s, record = look.snapshot, gpu.record
+def describe_gpu(ctx: PageContext, gpu: Gpu) -> Page:
+    s, record = ctx.snapshot, gpu.record
     address = f"gpu/{gpu.name}"
     page = Page(address, gpu.state, _TONES.get(gpu.state, Tone.BAD), _why(gpu))
     page.fact("Node", gpu.node, f"index {gpu.index}" if gpu.index is not None else "")
     page.fact("PCI address", record.pci)
     page.fact("UUID", record.uuid)
     page.fact("Model", record.model, f"{size(record.memory_total)} of memory" if record.memory_total else "")
-    page.fact("Driver", gpu.driver, f"says {said}" if (said := action_word(record.recovery_action)) else "")
-    page.fact("State since", look.ago(record.since))
-    page.fact("Held", "yes: nothing is started on it" if record.held else "no")
-    page.table("Findings", FINDING_HEADS, finding_rows(look, [finding_view(f) for f in record.findings]),
+    page.fact("Driver", gpu.driver, f"recovery action {said}" if (said := action_name(record.recovery_action)) else "")
+    page.fact("State since", ctx.ago(record.since))
+    page.fact("Held", "yes: new launches are blocked" if record.held else "no")
+    page.table("Findings", FINDING_HEADS, finding_rows(ctx, [finding_view(f) for f in record.findings]),
                right="COUNT")  # fmt: skip
     page.table("Groups that use it", ("GROUP", "STATE", "POOL", "RANK", "LAUNCH", "STREAMS"),
-               [_group(look, gpu, group) for group in record.groups], right="RANK STREAMS")  # fmt: skip
+               [_group(ctx, gpu, group) for group in record.groups], right="RANK STREAMS")  # fmt: skip
     page.table("Intents", INTENT_HEADS, intent_rows(s, address), right="STREAMS")
-    look.tell(page, address, faults=[finding.id for finding in record.findings])
-    _advise(look, page, gpu)
+    ctx.add_events(page, address, faults=[finding.id for finding in record.findings])
+    _advise(ctx, page, gpu)
     return page
 
 
 def _why(gpu: Gpu) -> str:
     if not gpu.heard:
-        last = f"it was {gpu.record.state} when the daemon wrote last"
-        return f"the daemon of node/{gpu.node} is not heard; {last}"
+        last = f"last reported state: {gpu.record.state}"
+        return f"the daemon on node/{gpu.node} is not responding; {last}"
     said = ": ".join(part for part in (gpu.record.reason, gpu.record.message) if part)
-    return said or _WHY.get(gpu.state, "a state that this version does not know")
+    return said or _WHY.get(gpu.state, "state unknown to this version of infctl")
 
 
-def finding_rows(look: Look, findings: list[FindingView]) -> list[tuple[str, ...]]:
-    """The worst first, then the oldest."""
+def finding_rows(ctx: PageContext, findings: list[FindingView]) -> list[tuple[str, ...]]:
+    """Format findings, most severe first, then oldest first."""
     return [
         (
             f.id,
             f.key,
             f.fault_class if f.settled else f"{f.fault_class}?",
             str(f.count),
-            look.ago(f.first_at) or "-",
-            look.ago(f.last_at) or "-",
-            f"{f.evidence or '-'}{f' (follows from {f.cause})' if f.cause else ''}",
+            ctx.ago(f.first_at) or "-",
+            ctx.ago(f.last_at) or "-",
+            f"{f.evidence or '-'}{f' (caused by {f.cause})' if f.cause else ''}",
         )
         for f in sorted(findings, key=lambda f: (-class_weight(f.fault_class), f.first_at or "", f.id))
     ]
 
 
-def _group(look: Look, gpu: Gpu, group: str) -> tuple[str, ...]:
-    s = look.snapshot
+def _group(ctx: PageContext, gpu: Gpu, group: str) -> tuple[str, ...]:
+    s = ctx.snapshot
     generation, spec = s.generations.get(group), s.groups.get(group)
     launch = generation.launch if generation else ""
     return (
         group,
-        (group_phase(s, group).capitalize() or "Unknown") + ("" if gpu.heard else "?"),
+        group_state(s, group),
         spec.pool if spec else "-",
-        _rank(look, gpu, group),
+        _rank(ctx, gpu, group),
         launch or "-",
-        str(len(look.live_streams(launch=launch))) if launch else "0",
+        str(len(ctx.live_streams(launch=launch))) if launch else "0",
     )
 
 
-def _rank(look: Look, gpu: Gpu, group: str) -> str:
-    """Which rank is pinned to it, "-" where the GPUs of a host are not named: the engine then chooses."""
-    spec = running_spec(look.snapshot, group)
+def _rank(ctx: PageContext, gpu: Gpu, group: str) -> str:
+    """Return the rank pinned to the GPU, or "-" if the spec lets the engine choose."""
+    spec = running_spec(ctx.snapshot, group)
     if spec is None:
         return "-"
     for n, host in enumerate(spec.placement):
@@ -103,18 +103,18 @@ def _rank(look: Look, gpu: Gpu, group: str) -> str:
     return "-"
 
 
-def _advise(look: Look, page: Page, gpu: Gpu) -> None:
+def _advise(ctx: PageContext, page: Page, gpu: Gpu) -> None:
     record, word = gpu.record, short_name(gpu.name)
     if not gpu.heard:
-        page.step("Only its daemon knows how it is now.", "infctl describe", f"node/{gpu.node}")
+        page.step("Its current state is unknown. Check the node:", "infctl describe", f"node/{gpu.node}")
         return
     if record.action:
         page.step(record.action)
     if record.findings:
-        page.step("What happened, from the GPU to the streams:", "infctl gpu events", word)
-        page.step("What was saved when it was found:", "infctl incident ls --node", gpu.node)
+        page.step("See the timeline from the GPU fault to the affected streams:", "infctl gpu events", word)
+        page.step("List the saved incident bundles:", "infctl incident ls --node", gpu.node)
     if gpu.state != GpuState.OK:
-        page.step("How it is at this moment:", "infctl gpu show", word)
+        page.step("See the latest sample:", "infctl gpu show", word)
     if record.findings and record.held:
-        page.step("Once it was seen to, and nothing else closes a finding: say so, and why.",
+        page.step("After the repair, clear any findings that remain open:",
                   "infctl gpu clear --reason TEXT", word)  # fmt: skip

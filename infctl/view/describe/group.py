@@ -1,147 +1,155 @@
-"""A worker group: what it does, what its owner said last, and why it is not ready where it is not."""
+"""`infctl describe group`: phase, last reported status, and why the group is not ready."""
 
 from __future__ import annotations
 
 from infctl.store.records import Generation, GroupSpec, GroupStatus
-from infctl.view.describe import hosts
-from infctl.view.describe.look import MOST_ROWS, STREAM_HEADS, Look, count, stream_rows
+from infctl.view.describe.context import MAX_ROWS, STREAM_HEADS, PageContext, count, stream_rows
 from infctl.view.describe.page import Page
-from infctl.view.drains import INTENT_HEADS, group_phase, intent_rows, why_held
-from infctl.view.hosts import HostPart, host_parts
 from infctl.view.humanize import duration
+from infctl.view.state.drains import (
+    INTENT_HEADS,
+    group_created,
+    group_phase,
+    group_restarts,
+    group_state,
+    intent_rows,
+    why_held,
+)
+from infctl.view.state.hosts import HostPart, host_parts
 from infctl.view.tones import Tone
 
 MEANS = {
-    "idle": "nothing runs and nothing is wanted",
-    "draining": "takes no new requests; those it has go on, then it stops",
-    "drained": "stopped on purpose; nothing starts it again until it is undrained",
-    "claiming": "its daemon is taking a new launch and generation in etcd",
-    "spawning": "its processes are being started",
-    "loading": "the engine loads; every rank must be there before the canary is asked",
-    "canary": "loaded; the canary's answer is compared with the one the pool knows",
-    "publishing": "the canary passed; the endpoint is being written",
-    "ready": "takes requests",
-    "ending": "the launch is over: its processes are killed, its fault notice is written",
-    "backoff": "waits before the next launch",
-    "failed": "too many launches ended, its daemon has given up",
+    "idle": "no launch is running or requested",
+    "draining": "not accepting new requests; stops when running requests are done",
+    "drained": "stopped by an operator until it is undrained",
+    "claiming": "registering a new launch and generation in etcd",
+    "spawning": "starting the engine's processes",
+    "loading": "loading the model; the canary runs once every rank is up",
+    "canary": "loaded; comparing the canary's output with the pool's known answer",
+    "publishing": "canary passed; publishing the endpoint",
+    "ready": "accepting requests",
+    "suspect": "running requests continue, new ones arrive only as a last resort",
+    "unfit": "running requests continue, new ones go elsewhere",
+    "unpublished": "its endpoint is not in etcd, so no request reaches it",
+    "ending": "launch ended; killing its processes and writing the fault notice",
+    "backoff": "waiting before the next launch",
+    "failed": "restart limit reached; the daemon has given up",
 }
-NEW_REQUESTS = {"suspect": "new ones come only where no ready group can take them", "unfit": "it gets no new ones"}
-_ON_THE_WAY = frozenset({"claiming", "spawning", "loading", "canary", "publishing"})
-# elsewhere a part that is not there has ended as it should
-WAITS_FOR_HOSTS = _ON_THE_WAY | {"ready", "idle"}
+_TONES = {"ready": Tone.GOOD, "failed": Tone.BAD, "unpublished": Tone.BAD, "idle": Tone.PLAIN, "drained": Tone.PLAIN}
+_STARTING = frozenset({"claiming", "spawning", "loading", "canary", "publishing"})
+# in other phases, a host without a member is expected
+WAITS_FOR_HOSTS = _STARTING | {"ready", "idle"}
+_HOST_HEADS = ("HOST", "NODE-RANK", "STATE", "RANKS", "PID", "GPUS", "SINCE")
 
 
-def describe(look: Look, name: str) -> Page:
-    s = look.snapshot
+def describe(ctx: PageContext, name: str) -> Page:
+    s = ctx.snapshot
     spec, status, generation = s.groups.get(name), s.group_status.get(name), s.generations.get(name)
     endpoint = s.endpoints.get(name)
     node = spec.node if spec else (status.node if status else "")
-    page = _headline(look, name, spec, status)
+    page = _headline(ctx, name, spec, status)
     parts = host_parts(s, name)
     if spec:
         pool = s.pools.get(spec.pool)
-        ready = look.ready_in(spec.pool)
+        ready = ctx.ready_in(spec.pool)
         page.fact("Pool", spec.pool, f"model {pool.model}, {ready} ready, {pool.min_ready} needed" if pool
                   else "which does not exist")  # fmt: skip
     if spec and spec.hosts and not parts:
         page.fact("GPUs", _gpus(spec))
     if node:
         page.fact("Node", node, f"owner, one of {len(parts)} hosts" if parts else "",
-                  "" if look.node_is_heard(node) else "its daemon is not heard")  # fmt: skip
+                  "" if ctx.node_is_live(node) else "daemon not responding")  # fmt: skip
     if spec:
         page.fact("Engine", spec.engine, _sizes(spec), f"model {spec.model_path}",
                   f"revision {spec.revision}" if spec.revision else "")  # fmt: skip
+    if created := group_created(s, name):
+        page.fact("Created", ctx.ago(created))
     if generation:
-        page.fact("Generation", str(generation.generation), f"registered {look.ago(generation.at)}".rstrip(),
+        page.fact("Generation", str(generation.generation), f"registered {ctx.ago(generation.at)}".rstrip(),
                   _registered_by(generation))  # fmt: skip
-        _launch(look, page, generation.launch)
+        _launch(ctx, page, generation.launch)
     if status:
         wanted = spec.ranks if spec else 0
         page.fact(
             "Ranks",
-            f"{wanted} wanted" if wanted else "",
+            f"{wanted} expected" if wanted else "",
             f"{sum(one.part.ranks for one in parts if one.part)} seen on {len(parts)} hosts" if parts else "",
-            f"{count(status.processes, 'process', 'processes')} of the engine alive" + (f" on {node}" if parts else ""),
+            f"{count(status.processes, 'engine process', 'engine processes')} alive" + (f" on {node}" if parts else ""),
             f"main pid {status.pid}" if status.pid else "",
         )
-        page.fact("Restarts", f"{status.restarts} since its daemon started", _policy(spec))
+        page.fact("Restarts", str(group_restarts(s, name)), _policy(spec))
         if status.kill_at:
-            left = -(look.since(status.kill_at) or 0.0)
-            page.fact("Stalled", f"the launch is ended in {duration(left)} unless it recovers")
+            left = -(ctx.since(status.kill_at) or 0.0)
+            page.fact("Stalled", f"the launch will be terminated in {duration(left)} unless it recovers")
     page.fact("Endpoint", *((endpoint.url, endpoint.state, f"generation {endpoint.generation}",
-                             f"published {look.ago(endpoint.published_at)}") if endpoint else ("none",)))  # fmt: skip
+                             f"published {ctx.ago(endpoint.published_at)}") if endpoint else ("none",)))  # fmt: skip
     if spec:
         context = endpoint.context_length if endpoint else spec.context_length
         page.fact("Caps", f"{spec.max_running} running + {spec.max_queued} queued",
                   f"context {context} tokens" if context else "")  # fmt: skip
+    if endpoint:
+        page.fact("Restores", ", ".join(endpoint.capabilities) or "tokens only", endpoint.plugin_problem)
     launch = generation.launch if generation else ""
-    live = look.live_streams(launch=launch) if launch else []
+    live = ctx.live_streams(launch=launch) if launch else []
     page.fact("Streams", count(len(live), "stream") + " on this launch")
     if spec and status and status.spec_revision:
         seen = status.spec_revision == s.spec_revisions.get(name)
-        page.fact("Spec", "the daemon has the newest" if seen else "the daemon has not seen the newest yet")
+        page.fact("Spec", "up to date" if seen else "the daemon has not seen the latest change yet")
     if status:
-        page.fact("Last change", look.ago(status.updated_at), f"told by node/{status.node}")
-    hosts.table(look, page, parts)
+        page.fact("Last change", ctx.ago(status.updated_at), f"reported by node/{status.node}")
+    _hosts_table(ctx, page, parts)
     if status:
         page.table("Health", ("CONDITION", "STATUS", "SINCE", "REASON"),
-                   [(c.type, c.status, look.ago(c.since), c.reason + (f": {c.message}" if c.message else ""))
+                   [(c.type, c.status, ctx.ago(c.since), c.reason + (f": {c.message}" if c.message else ""))
                     for c in status.conditions])  # fmt: skip
-    suspicions = look.suspicions_of(launch) if launch else []
-    page.table("Suspected by", ("GATEWAY", "KIND", "WHEN", "WHY"),
-               [(x.gateway, x.kind, look.ago(x.at), x.why) for x in suspicions])  # fmt: skip
-    faults = look.faults_of(name)[-MOST_ROWS:]
-    page.table("Faults of the last minutes, oldest first", ("LAUNCH", "GEN", "WHEN", "REASON", "EVIDENCE"),
-               [(f.launch, str(f.generation), look.ago(f.at), f.reason, f.evidence or "-") for f in faults],
+    suspicions = ctx.suspicions_of(launch) if launch else []
+    page.table("Suspected by", ("GATEWAY", "KIND", "WHEN", "REASON"),
+               [(x.gateway, x.kind, ctx.ago(x.at), x.why) for x in suspicions])  # fmt: skip
+    faults = ctx.faults_of(name)[-MAX_ROWS:]
+    page.table("Recent faults, oldest first", ("LAUNCH", "GEN", "WHEN", "REASON", "EVIDENCE"),
+               [(f.launch, str(f.generation), ctx.ago(f.at), f.reason, f.evidence or "-") for f in faults],
                right="GEN")  # fmt: skip
     nodes = {node, *(host.node for host in spec.placement)} if spec else {node}
     intents = intent_rows(s, f"group/{name}", *(f"node/{one}" for one in nodes))
     page.table("Intents", INTENT_HEADS, intents, right="STREAMS")
-    page.table("Streams on this launch", STREAM_HEADS, stream_rows(look, live), right="TOKENS MOVES")
-    look.tell(page, f"group/{name}")
-    _advise(look, page, name, spec, status, parts, suspected=bool(suspicions))
+    page.table("Streams on this launch", STREAM_HEADS, stream_rows(ctx, live), right="TOKENS MIGRATIONS")
+    ctx.add_events(page, f"group/{name}")
+    _advise(ctx, page, name, spec, status, parts, suspected=bool(suspicions))
     return page
 
 
-def _headline(look: Look, name: str, spec: GroupSpec | None, status: GroupStatus | None) -> Page:
+def _headline(ctx: PageContext, name: str, spec: GroupSpec | None, status: GroupStatus | None) -> Page:
     address = f"group/{name}"
     if status is None:
         state = "Unknown" if spec else "Gone"
-        why = "no daemon has said anything of it" if spec else "not wanted any more; only its generation is kept"
+        why = "no daemon has reported its status" if spec else "deleted; only its generation remains"
         return Page(address, state, Tone.WARN if spec else Tone.PLAIN, why)
-    phase = group_phase(look.snapshot, name)
+    phase = group_phase(ctx.snapshot, name)
     meaning = MEANS.get(phase, "")
     if status.reason:
         meaning = f"{meaning}; {status.reason}" + (f": {status.message}" if status.message else "")
     elif status.message:
         meaning = f"{meaning}; {status.message}"
-    elif held := why_held(look.snapshot, name):
+    elif held := why_held(ctx.snapshot, name):
         meaning = f"{meaning}; {held}"
-    if not look.node_is_heard(status.node):
-        return Page(address, phase.capitalize(), Tone.BAD, f"when node/{status.node} was last heard; that is over")
-    tones = {"ready": Tone.GOOD, "failed": Tone.BAD, "idle": Tone.PLAIN, "drained": Tone.PLAIN}
-    tone = tones.get(phase, Tone.WARN)
-    if phase == "ready" and name not in look.snapshot.endpoints:
-        return Page(address, "Ready", Tone.BAD, "but its endpoint is not in etcd, so no request reaches it")
-    if phase == "ready" and status.reason:
-        state = look.snapshot.endpoints[name].state
-        why = f"the requests it has go on, {NEW_REQUESTS.get(state, 'new ones go elsewhere')}; {status.reason}"
-        return Page(address, state.capitalize(), Tone.WARN, why + (f": {status.message}" if status.message else ""))
-    return Page(address, phase.capitalize(), tone, meaning.lstrip("; "))
+    state = group_state(ctx.snapshot, name)
+    if not ctx.node_is_live(status.node):
+        return Page(address, state, Tone.BAD, f"last known state; node/{status.node} is not responding")
+    return Page(address, state, _TONES.get(phase, Tone.WARN), meaning.lstrip("; "))
 
 
-def _launch(look: Look, page: Page, launch: str) -> None:
-    record = look.snapshot.launches.get(launch)
+def _launch(ctx: PageContext, page: Page, launch: str) -> None:
+    record = ctx.snapshot.launches.get(launch)
     if record is None:
         page.fact("Launch", launch)
         return
-    ended = f"ended {look.ago(record.ended_at)} by {record.ended_by}: {record.ended_why}" if record.ended_at else ""
-    page.fact("Launch", launch, f"started {look.ago(record.started_at)}", ended)
+    ended = f"ended {ctx.ago(record.ended_at)} by {record.ended_by}: {record.ended_why}" if record.ended_at else ""
+    page.fact("Launch", launch, f"started {ctx.ago(record.started_at)}", ended)
 
 
 def _registered_by(generation: Generation) -> str:
     if generation.owner.startswith("@"):
-        return "by an operator" + ("; fenced until its daemon registers it anew" if generation.fenced else "")
+        return "by an operator" + ("; fenced until its daemon registers it again" if generation.fenced else "")
     return f"by node/{generation.owner}" if generation.owner else ""
 
 
@@ -152,18 +160,18 @@ def _sizes(spec: GroupSpec) -> str:
 
 
 def _gpus(spec: GroupSpec) -> str:
-    """Every host with its GPUs; nothing for one host whose GPUs are not named."""
+    """Format each host with its GPUs."""
     return "; ".join(f"{h.node}: {', '.join(h.gpus) or 'any'}" for h in spec.hosts)
 
 
-def _words(look: Look, group: str, how: str, launch: str, node: str) -> str:
-    """Where the output lies that tells most: on the host whose daemon wrote the notice, else on the owner's."""
-    fault = look.snapshot.faults.get((group, launch))
+def _log_location(ctx: PageContext, group: str, how: str, launch: str, node: str) -> str:
+    """Say where to find the engine log: on the host that reported the fault, else on the owner."""
+    fault = ctx.snapshot.faults.get((group, launch))
     kind, _, by = fault.by.partition("/") if fault else ("", "", "")
     if kind == "node" and by != node:
         node, how = by, f"--host {by} {how}"
     command = f"infctl logs group/{group} {how}"
-    return f"engine's own words are shown by {command} (logs/{launch}.log below stateDir of the daemon on {node})."
+    return f"engine log: {command} (logs/{launch}.log under the daemon's stateDir on {node})."
 
 
 def _policy(spec: GroupSpec | None) -> str:
@@ -171,11 +179,11 @@ def _policy(spec: GroupSpec | None) -> str:
         return ""
     r = spec.restart
     return (f"next launch after {duration(r.first_delay)} to {duration(r.max_delay)}; "
-            f"given up after {r.attempts} ends within {duration(r.interval)}")  # fmt: skip
+            f"gives up after {r.attempts} failures within {duration(r.interval)}")  # fmt: skip
 
 
 def _advise(
-    look: Look,
+    ctx: PageContext,
     page: Page,
     name: str,
     spec: GroupSpec | None,
@@ -186,58 +194,100 @@ def _advise(
 ) -> None:
     follow = ("infctl get events --for", f"group/{name}")
     if spec is None:
-        page.step("The group is not wanted any more. Its generation is kept for ever, so that a new one counts on.")
+        page.step("The group was deleted. Its generation is kept so that a new group of this name continues from it.")
         return
-    if not look.node_is_heard(spec.node):
-        page.step(f"Is infctl-noded running on {spec.node}? Streams and engines there may go on without it.",
+    if not ctx.node_is_live(spec.node):
+        page.step(f"Check that infctl-noded runs on {spec.node}. Engines and streams there may still be running.",
                   "infctl describe", f"node/{spec.node}")  # fmt: skip
         return
     if status is None:
-        page.step(f"The daemon on {spec.node} has not taken it up; it does within seconds where it can.", *follow)
+        page.step(f"The daemon on {spec.node} has not picked up the group yet; this normally takes seconds.", *follow)
         return
-    if name in look.snapshot.holds:
-        page.step("It is held until it is undrained.", "infctl undrain", look.snapshot.holds[name].by)
-    log = "The " + _words(look, name, f"--launch {status.launch}", status.launch, spec.node)
+    if name in ctx.snapshot.holds:
+        page.step("It stays out of service until it is undrained.", "infctl undrain", ctx.snapshot.holds[name].by)
+    log = "See the " + _log_location(ctx, name, f"--launch {status.launch}", status.launch, spec.node)
     if status.reason == "canary-failed":
-        page.step("The engine answered otherwise than the pool knows. Same weights, same revision, same engine?",
+        page.step("The canary's output differs from the pool's known answer. Check the weights, revision and engine.",
                   "infctl describe", f"pool/{spec.pool}")  # fmt: skip
     if status.hint:
         page.step(f"{status.hint[0].upper()}{status.hint[1:]}.")
     if status.phase == "failed":
         if not status.hint:
-            page.step("It starts again only after its specification changes, or when it is told to.",
+            page.step("It starts again only after a spec change or an explicit restart.",
                       "infctl restart", f"group/{name}")  # fmt: skip
         page.step(log)
     elif status.phase == "ready" and status.reason:
-        page.step("Its daemon keeps checking, and returns it to routing when the checks pass.",
+        page.step("The daemon returns it to routing when its health checks pass.",
                   "infctl get events --for", f"group/{name}")  # fmt: skip
         page.step(log)
     elif status.phase in ("backoff", "ending"):
-        page.step("It starts again by itself; its streams have moved to other groups of the pool.", *follow)
+        page.step("It restarts automatically; its streams have migrated to other groups in the pool.", *follow)
         page.step(log)
-    elif status.phase in _ON_THE_WAY:
-        for_long = look.since(status.updated_at) or 0.0
+    elif status.phase in _STARTING:
+        for_long = ctx.since(status.updated_at) or 0.0
         limit = spec.restart.canary_deadline if status.phase == "canary" else spec.restart.load_deadline
-        page.step(f"On its way: {status.phase} for {duration(for_long)}, at most {duration(limit)}.", *follow)
+        page.step(f"Starting: {status.phase} for {duration(for_long)}, timeout {duration(limit)}.", *follow)
         if for_long > limit / 2:
             page.step(log)
-    elif status.phase == "ready" and name not in look.snapshot.endpoints:
-        page.step("The daemon writes the endpoint anew by itself. If it does not, it has lost etcd.",
+    elif status.phase == "ready" and name not in ctx.snapshot.endpoints:
+        page.step("The daemon republishes the endpoint automatically. If it does not, check its connection to etcd.",
                   "infctl describe", f"node/{spec.node}")  # fmt: skip
-    elif status.phase == "ready" and (faults := look.faults_of(name)):
+    elif status.phase == "ready" and (faults := ctx.faults_of(name)):
         page.step(
-            f"It serves again after {count(len(faults), 'fault')} in the last minutes. Of the last lost launch, the "
-            + _words(look, name, "--previous", faults[-1].launch, spec.node)
+            f"It has recovered from {count(len(faults), 'recent fault')}. See the failed launch's "
+            + _log_location(ctx, name, "--previous", faults[-1].launch, spec.node)
         )
-    if status.phase in WAITS_FOR_HOSTS and name not in look.snapshot.holds:
-        hosts.advise(page, name, parts)
+    if status.phase in WAITS_FOR_HOSTS and name not in ctx.snapshot.holds:
+        _advise_hosts(page, name, parts)
     if suspected and not status.kill_at:
-        page.step("A gateway lost this launch on the data path, and its daemon has not confirmed a fault: is the way "
-                  "between them whole?", *follow)  # fmt: skip
-    pool = look.snapshot.pools.get(spec.pool)
+        page.step("A gateway's requests to this launch failed, but the daemon reports no fault. "
+                  "Check the network between them.", *follow)  # fmt: skip
+    pool = ctx.snapshot.pools.get(spec.pool)
     if pool is None:
         page.step(
-            f"Its pool does not exist, so nobody can ask for it: apply pool {spec.pool}.", "infctl apply -f POOL.yaml"
+            f"Clients cannot reach it because its pool does not exist. Apply pool {spec.pool}.",
+            "infctl apply -f POOL.yaml",
         )
-    elif look.ready_in(spec.pool) < pool.min_ready:
+    elif ctx.ready_in(spec.pool) < pool.min_ready:
         page.step(f"pool/{spec.pool} has fewer ready groups than it needs.", "infctl describe", f"pool/{spec.pool}")
+
+
+def _hosts_table(ctx: PageContext, page: Page, parts: list[HostPart]) -> None:
+    """Add the table of hosts. RANKS is seen/expected; NOTE appears only if a host has a message."""
+    noted = any(one.part and one.part.message for one in parts)
+    rows = [(*_host_row(ctx, one), *((_note(one),) if noted else ())) for one in parts]
+    page.table("Hosts", (*_HOST_HEADS, "NOTE") if noted else _HOST_HEADS, rows, right="NODE-RANK RANKS PID")
+
+
+def _host_row(ctx: PageContext, one: HostPart) -> tuple[str, ...]:
+    part = one.part
+    return (
+        one.node,
+        str(one.node_rank),
+        one.state,
+        f"{part.ranks if part else '-'}/{one.wanted}",
+        str(part.pid) if part and part.pid else "-",
+        ", ".join(one.gpus) or "any",
+        (ctx.ago(part.at) if part else "") or "-",
+    )
+
+
+def _note(one: HostPart) -> str:
+    return (one.part.message if one.part else "") or "-"
+
+
+def _advise_hosts(page: Page, group: str, parts: list[HostPart]) -> None:
+    """Add a step for each other host that the launch is waiting for."""
+    for one in parts[1:]:
+        if not one.heard:
+            page.step(f"Waiting for {one.node}: its daemon is not responding. Lease expiry does not stop engines.",
+                      "infctl describe", f"node/{one.node}")  # fmt: skip
+        elif one.part is None:
+            page.step(f"Waiting for {one.node}: its daemon has not started its ranks, or has stopped them.",
+                      "infctl describe", f"node/{one.node}")  # fmt: skip
+        elif one.state == "stuck":
+            page.step(f"Processes on {one.node} survived SIGKILL; new launches there wait until they exit.",
+                      "infctl describe", f"node/{one.node}")  # fmt: skip
+        elif not one.loaded:
+            page.step(f"Waiting for {one.node}, which is {one.state}. See its engine log:",
+                      f"infctl logs group/{group} --host", one.node)  # fmt: skip

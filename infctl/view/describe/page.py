@@ -1,4 +1,4 @@
-"""A description as data: what is said of one object, in the order an operator reads it. How it looks is the CLI's."""
+"""The content of a `describe` or `explain` page, independent of how it is rendered."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from infctl.view.tones import Tone
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """Rows about things that belong to the object. `right` are the columns that hold numbers."""
+    """A table of related objects. `right` holds the indexes of right-aligned columns."""
 
     title: str
     heads: tuple[str, ...]
@@ -20,8 +20,8 @@ class Table:
 
 
 @dataclass(frozen=True, slots=True)
-class Line:
-    """One event: local time, age, type, and what was said."""
+class EventRow:
+    """An event: local time, age, type and message."""
 
     at: str
     age: str
@@ -31,7 +31,7 @@ class Line:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """What to look at or do next. `command` can be copied to a shell; "" where there is none."""
+    """A suggested next step, with an optional shell command."""
 
     text: str
     command: str = ""
@@ -39,8 +39,8 @@ class Step:
 
 @dataclass(slots=True)
 class Page:
-    """`state` is the one word, `why` the sentence after it; `earlier` counts the events that are not
-    shown; `zone` names the time zone of those that are. `eventful` pages say so where there is none.
+    """`state` and `why` form the headline. `earlier` counts omitted events, and `zone` is the time zone of those shown.
+    An `eventful` page has an Events section even without events.
     """
 
     address: str
@@ -49,22 +49,22 @@ class Page:
     why: str = ""
     facts: list[tuple[str, str]] = field(default_factory=list)
     tables: list[Table] = field(default_factory=list)
-    events: list[Line] = field(default_factory=list)
+    events: list[EventRow] = field(default_factory=list)
     earlier: int = 0
     zone: str = ""
     eventful: bool = True
     next: list[Step] = field(default_factory=list)
 
     def fact(self, label: str, *parts: str) -> None:
-        """One fact; parts that are empty are left out, a fact without parts is not known."""
+        """Add a labelled value from the non-empty parts, or "-" if there are none."""
         self.facts.append((label, ", ".join(p for p in parts if p) or "-"))
 
     def table(self, title: str, heads: tuple[str, ...], rows: Sequence[tuple[str, ...]], *, right: str = "") -> None:
-        """A table, where there are rows; `right` names the columns of numbers."""
+        """Add a table unless it is empty; `right` names the right-aligned columns."""
         if rows:
             numbers = frozenset(i for i, head in enumerate(heads) if head in right.split())
             self.tables.append(Table(title, heads, tuple(rows), numbers))
 
     def step(self, text: str, command: str = "", *words: str) -> None:
-        """One step; `words` are data and go quoted behind the command, which people copy into a shell."""
+        """Add a step. `words` are shell-quoted and appended to the command, since users copy it."""
         self.next.append(Step(text, " ".join([command, *map(shlex.quote, words)])))

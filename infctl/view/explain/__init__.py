@@ -1,0 +1,1 @@
+"""Reasons for the state of an object, for `infctl explain` and `infctl wait`."""

@@ -1,6 +1,6 @@
-"""Why a group gets no new requests: the recorded facts that gateways and its daemon go by, the weightiest first.
+"""Finds the recorded reasons why a group receives no new requests, most important first.
 
-Kept true: no signal means that nothing in the store speaks against it; nothing is guessed.
+Invariant: every signal comes from a record in etcd. No signals means that nothing recorded blocks routing.
 """
 
 from __future__ import annotations
@@ -8,39 +8,39 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from infctl.domain.causes import traits
-from infctl.domain.health_events import Reason
+from infctl.domain.group.health_events import Reason
 from infctl.domain.model import Role
 from infctl.store.records import EndpointRecord, FaultNotice, GroupSpec, GroupStatus
-from infctl.view.drains import group_phase
 from infctl.view.explain.signal import Signal
 from infctl.view.humanize import duration, reason_and_message
-from infctl.view.snapshot import Snapshot
+from infctl.view.state.drains import group_phase
+from infctl.view.state.snapshot import Snapshot
 
-# docs/health.md: what turns each of them good again
-_TURNS_GOOD: dict[str, str] = {
-    Reason.LOOP_SILENT: "its event loop answers once",
-    Reason.STANDS_STILL: "its scheduler's time stamps move again",
-    Reason.RANK_STOPPED: "the rank gets SIGCONT; after 10 s without it the launch is ended",
-    Reason.NOT_READY: "the engine says that it is ready",
+# what clears each health reason (docs/concepts/health.md)
+_CLEARED_BY: dict[str, str] = {
+    Reason.LOOP_SILENT: "its event loop responds",
+    Reason.STANDS_STILL: "its scheduler makes progress again",
+    Reason.RANK_STOPPED: "the rank receives SIGCONT; otherwise the launch is terminated after 10 s",
+    Reason.NOT_READY: "the engine reports ready",
     Reason.WRONG_WEIGHTS: "it serves the weights that it was started with",
-    Reason.RANKS_MISSING: "every rank is seen again",
-    Reason.WRONG: "two canaries in a row are answered rightly; another wrong answer ends the launch",
-    Reason.CANARY_SILENT: "a canary is answered",
-    Reason.HOST_LOST: "the daemon of that host has its part of the launch in the store again",
+    Reason.RANKS_MISSING: "all ranks are present again",
+    Reason.WRONG: "two consecutive canaries pass; another wrong answer terminates the launch",
+    Reason.CANARY_SILENT: "the engine responds to a canary",
+    Reason.HOST_LOST: "that host's daemon registers its ranks in etcd again",
 }
 _OTHER_HALF: dict[str, Role] = {Role.PREFILL: Role.DECODE, Role.DECODE: Role.PREFILL}
 _NEXT = {
-    "claiming": "etcd holds its new launch and generation",
-    "spawning": "its processes are there, loaded, and give the canary's known answer",
-    "loading": "every rank has loaded and the canary's answer is the known one",
-    "canary": "the canary's answer is the one that the pool knows",
-    "publishing": "its endpoint is written",
-    "ending": "its processes are gone; then the next launch begins",
+    "claiming": "its new launch and generation are registered in etcd",
+    "spawning": "its processes have started, loaded and passed the canary",
+    "loading": "all ranks have loaded and the canary passes",
+    "canary": "the canary passes",
+    "publishing": "its endpoint is published",
+    "ending": "its processes have exited and the next launch starts",
 }
 
 
 def signals(s: Snapshot, group: str) -> list[Signal]:
-    """Everything that keeps new requests from the group."""
+    """Return every signal that keeps new requests away from the group."""
     found = [*_of_group(s, group)]
     endpoint = s.endpoints.get(group)
     found += _of_endpoint(s, endpoint) if endpoint else _without_endpoint(s, group, bool(found))
@@ -48,11 +48,11 @@ def signals(s: Snapshot, group: str) -> list[Signal]:
 
 
 def _of_group(s: Snapshot, group: str) -> Iterator[Signal]:
-    """What stands whether there is an endpoint or not."""
+    """Yield the signals that do not depend on an endpoint."""
     spec, hold = s.groups.get(group), s.holds.get(group)
     if spec is None:
-        yield Signal("NotWanted", "it has no specification: it was deleted, or never applied",
-                     clears="a specification is applied", command="infctl apply -f GROUP.yaml")  # fmt: skip
+        yield Signal("NotWanted", "it has no spec: it was deleted or never applied",
+                     clears="a spec is applied", command="infctl apply -f GROUP.yaml")  # fmt: skip
         return
     if spec.pool not in s.pools:
         yield Signal("PoolMissing", f"pool/{spec.pool} does not exist", clears="that pool is applied",
@@ -60,8 +60,8 @@ def _of_group(s: Snapshot, group: str) -> Iterator[Signal]:
     generation, endpoint = s.generations.get(group), s.endpoints.get(group)
     old = endpoint is None or (generation is not None and endpoint.generation < generation.generation)
     if generation is not None and generation.fenced and old:
-        yield Signal("Fenced", f"generation {generation.generation} of {generation.launch} was registered by hand",
-                     generation.at, "its daemon registers the launch anew", _owner(generation.owner),
+        yield Signal("Fenced", f"generation {generation.generation} of {generation.launch} was set by an operator",
+                     generation.at, "its daemon registers the launch again", _owner(generation.owner),
                      command=f"infctl describe node/{spec.node}")  # fmt: skip
     if hold is not None:
         yield Signal("Drained" if hold.state == "drained" else "Draining",
@@ -75,30 +75,30 @@ def _of_endpoint(s: Snapshot, endpoint: EndpointRecord) -> Iterator[Signal]:
     if fault := s.faults.get((group, launch)):
         yield _fault(fault)
     if generation is not None and endpoint.generation < generation.generation and generation.launch != launch:
-        yield Signal("Superseded", f"launch {generation.launch} is registered, as generation "
-                     f"{generation.generation}; the endpoint is of {launch}", generation.at,
-                     "that launch has passed its canary", _owner(generation.owner))  # fmt: skip
+        yield Signal("Superseded", f"launch {generation.launch} is registered as generation {generation.generation}; "
+                     f"the endpoint belongs to {launch}", generation.at,
+                     "that launch passes its canary", _owner(generation.owner))  # fmt: skip
     if endpoint.state == "draining" and group not in s.holds:
-        yield Signal("Draining", "its daemon has taken it out of routing", clears="the drain or the restart is over",
+        yield Signal("Draining", "its daemon has removed it from routing", clears="the drain or restart finishes",
                      by=f"node/{endpoint.node}", command=f"infctl describe group/{group}")  # fmt: skip
     elif endpoint.state not in ("ready", "draining"):
-        yield _doubt(endpoint, status)
+        yield _unhealthy(endpoint, status)
     if (half := _missing_half(s, endpoint)) is not None:
-        yield Signal("HalfMissing", f"it is one half of a pair, and no {half} group of its model answers",
+        yield Signal("HalfMissing", f"disaggregated serving needs a ready {half} group for this model",
                      clears=f"a {half} group with the same weights and tokenizer is ready")  # fmt: skip
     for (_, of, gateway), one in sorted(s.suspicions.items()):
         if of == launch:
             yield Signal("Suspected", f"{one.kind}: {one.why}" if one.why else one.kind, one.at,
-                         "the launch answers that gateway again", f"gateway/{gateway}", partial=True)  # fmt: skip
+                         "the launch responds to that gateway again", f"gateway/{gateway}", partial=True)  # fmt: skip
     for name, gateway_record in sorted(s.gateways.items()):
         kept_out = gateway_record.stats.get("quarantined")
         if isinstance(kept_out, dict) and launch in kept_out and (group, launch, name) not in s.suspicions:
-            yield Signal("Quarantined", str(kept_out[launch]), "", "the launch answers that gateway again",
+            yield Signal("Quarantined", str(kept_out[launch]), "", "the launch responds to that gateway again",
                          f"gateway/{name}", partial=True)  # fmt: skip
 
 
 def _missing_half(s: Snapshot, endpoint: EndpointRecord) -> Role | None:
-    """As `domain.pairs.complete`: what a half needs to serve at all, and what is not there."""
+    """Return the complementary role if no group provides it; mirrors the routing rule for pairs."""
     half = _OTHER_HALF.get(endpoint.role)
     kind = (endpoint.model, endpoint.revision, endpoint.tokenizer_digest)
     there = any(
@@ -108,16 +108,16 @@ def _missing_half(s: Snapshot, endpoint: EndpointRecord) -> Role | None:
     return None if there else half
 
 
-def _doubt(endpoint: EndpointRecord, status: GroupStatus | None) -> Signal:
-    """Suspect or unfit: the daemon's judgement, with the evidence that it gave."""
+def _unhealthy(endpoint: EndpointRecord, status: GroupStatus | None) -> Signal:
+    """Build the signal for a suspect or unfit endpoint from the daemon's evidence."""
     reason = status.reason if status else ""
     ready = next((c for c in status.conditions if c.type == "Ready"), None) if status else None
     why = reason_and_message(reason, status.message if status else "")
     return Signal(
         reason or endpoint.state.capitalize(),
-        why or f"its endpoint says {endpoint.state}",
+        why or f"its endpoint is {endpoint.state}",
         ready.since if ready and ready.status != "True" else "",
-        _TURNS_GOOD.get(reason) or traits(reason).hint or "nothing speaks against it any more",
+        _CLEARED_BY.get(reason) or traits(reason).hint or "its health checks pass",
         f"node/{endpoint.node}",
         partial=endpoint.state == "suspect",
         command=f"infctl describe group/{endpoint.group}",
@@ -125,28 +125,28 @@ def _doubt(endpoint: EndpointRecord, status: GroupStatus | None) -> Signal:
 
 
 def _fault(fault: FaultNotice) -> Signal:
-    return Signal("Fault", f"launch {fault.launch} is over: {reason_and_message(fault.reason, fault.evidence)}",
-                  fault.at, "the next launch has passed its canary", fault.by,
+    return Signal("Fault", f"launch {fault.launch} has ended: {reason_and_message(fault.reason, fault.evidence)}",
+                  fault.at, "the next launch passes its canary", fault.by,
                   command=f"infctl events --fault {fault.fault_id}")  # fmt: skip
 
 
 def _without_endpoint(s: Snapshot, group: str, explained: bool) -> Iterator[Signal]:
-    """No launch of it is published: how far its daemon is with one, or why that says nothing."""
+    """Yield the signals for a group that has no published endpoint."""
     spec, status, generation = s.groups.get(group), s.group_status.get(group), s.generations.get(group)
     if spec is None:
         return
     if spec.node not in s.node_leases:
-        yield Signal("OwnerNotHeard", f"the daemon of node/{spec.node} has no lease; its endpoints went with it",
+        yield Signal("OwnerNotHeard", f"the lease of node/{spec.node} has expired, and its endpoints with it",
                      clears="infctl-noded runs there and reaches etcd",
                      command=f"infctl describe node/{spec.node}")  # fmt: skip
     if generation is not None and (fault := s.faults.get((group, generation.launch))):
         yield _fault(fault)
     if status is None:
         if spec.node in s.node_leases:
-            yield Signal("NotTakenUp", f"the daemon of node/{spec.node} has not said anything of it",
-                         clears="it takes it up", command=f"infctl describe node/{spec.node}")  # fmt: skip
+            yield Signal("NotTakenUp", f"the daemon on node/{spec.node} has not reported its status",
+                         clears="the daemon picks it up", command=f"infctl describe node/{spec.node}")  # fmt: skip
         return
-    phase = group_phase(s, group)
+    phase = "ready" if status.phase == "ready" else group_phase(s, group)  # it has no endpoint
     if phase in ("idle", "drained") and explained:
         return
     ready = next((c for c in status.conditions if c.type == "Ready"), None)
@@ -163,14 +163,14 @@ def _without_endpoint(s: Snapshot, group: str, explained: bool) -> Iterator[Sign
 
 def _clears(phase: str, status: GroupStatus, spec: GroupSpec) -> str:
     if phase == "failed":
-        return status.hint or f"infctl restart group/{status.group}, or a changed specification"
+        return status.hint or f"infctl restart group/{status.group}, or a spec change"
     if phase == "backoff":
-        return f"the next launch, which begins by itself within {duration(spec.restart.max_delay)}"
+        return f"the next launch starts, automatically within {duration(spec.restart.max_delay)}"
     if phase == "ready":
-        return "its daemon writes the endpoint anew"
-    return _NEXT.get(phase, "what it waits for is there")
+        return "its daemon republishes the endpoint"
+    return _NEXT.get(phase, "the current phase completes")
 
 
 def _owner(name: str) -> str:
-    """Who registered a generation: a node's name, or ours."""
+    """Format the owner of a generation: a node, or infctl itself."""
     return "infctl" if name.startswith("@") else (f"node/{name}" if name else "")

@@ -1,24 +1,24 @@
-"""`infctl explain` for endpoints and nodes: the verdict that gateways and daemons come to, and the facts behind it."""
+"""`infctl explain` for endpoints and nodes."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from infctl.view.describe.look import Look
+from infctl.view.describe.context import PageContext
 from infctl.view.describe.page import Page
-from infctl.view.drains import groups_on, node_phase
 from infctl.view.explain.endpoint import signals
-from infctl.view.explain.explained import Explained, tell
+from infctl.view.explain.explanation import Explanation, add_signals
 from infctl.view.explain.signal import Signal
-from infctl.view.gpus import gpus_of, short_name
 from infctl.view.humanize import reason_and_message
+from infctl.view.state.drains import groups_on, node_phase
+from infctl.view.state.gpus import gpus_of, short_name
 from infctl.view.tones import Tone
 
 
-def endpoint(look: Look, group: str) -> Explained:
-    """Whether a group gets new requests."""
-    s, found = look.snapshot, signals(look.snapshot, group)
-    page = Page(f"endpoint/{group}", "Routable", Tone.GOOD, "nothing in the store speaks against it")
+def endpoint(ctx: PageContext, group: str) -> Explanation:
+    """Explain whether a group receives new requests."""
+    s, found = ctx.snapshot, signals(ctx.snapshot, group)
+    page = Page(f"endpoint/{group}", "Routable", Tone.GOOD, "nothing recorded in etcd blocks routing")
     against = [one for one in found if not one.partial]
     if against:
         page.state, page.tone, page.why = "NotRoutable", Tone.BAD, f"{against[0].name}: {against[0].says}"
@@ -26,44 +26,45 @@ def endpoint(look: Look, group: str) -> Explained:
         page.tone, page.why = Tone.WARN, f"but not for every request: {found[0].name}: {found[0].says}"
     registered, there = s.generations.get(group), s.endpoints.get(group)
     page.fact("Registered", *(f"generation {registered.generation}", f"launch {registered.launch}",
-                              look.ago(registered.at)) if registered else ())  # fmt: skip
+                              ctx.ago(registered.at)) if registered else ())  # fmt: skip
     page.fact("Endpoint", *(f"generation {there.generation}", f"launch {there.launch}", there.state, there.url)
               if there else ("none",))  # fmt: skip
-    tell(look, page, found)
-    look.tell(page, f"group/{group}", f"endpoint/{group}")
-    return Explained(page, found)
+    add_signals(ctx, page, found)
+    ctx.add_events(page, f"group/{group}", f"endpoint/{group}")
+    return Explanation(page, found)
 
 
-def node(look: Look, name: str) -> Explained:
-    """Whether launches begin on a node, and which groups with a part there get no requests."""
-    s, found = look.snapshot, list(_of_node(look, name))
+def node(ctx: PageContext, name: str) -> Explanation:
+    """Explain whether a node accepts launches, and which of its groups receive no requests."""
+    s, found = ctx.snapshot, list(_of_node(ctx, name))
     phase = node_phase(s, name) if name in s.node_leases else "NotResponding"
-    page = Page(f"node/{name}", phase, Tone.GOOD, "nothing in the store keeps launches from it")
+    page = Page(f"node/{name}", phase, Tone.GOOD, "nothing recorded in etcd blocks launches")
     if found:
         page.tone = Tone.WARN if name in s.node_leases else Tone.BAD
         page.why = f"{found[0].name}: {found[0].says}"
-    tell(look, page, found)
+    add_signals(ctx, page, found)
     rows = []
     for group in groups_on(s, name):
         against = [one for one in signals(s, group) if not one.partial]
         if against:
             rows.append((group, against[0].name, against[0].says))
             page.step(f"group/{group}:", "infctl explain", f"endpoint/{group}")
-    page.table("Groups with a part here that get no requests", ("GROUP", "SIGNAL", "WHAT IT SAYS"), rows)
-    look.tell(page, f"node/{name}", actor=f"node/{name}")
-    return Explained(page, found)
+    page.table("Groups on this node that receive no requests", ("GROUP", "SIGNAL", "DETAIL"), rows)
+    ctx.add_events(page, f"node/{name}", actor=f"node/{name}")
+    return Explanation(page, found)
 
 
-def _of_node(look: Look, name: str) -> Iterator[Signal]:
-    s, address = look.snapshot, f"node/{name}"
+def _of_node(ctx: PageContext, name: str) -> Iterator[Signal]:
+    s, address = ctx.snapshot, f"node/{name}"
     spec, status = s.node_specs.get(name), s.node_status.get(name)
     if name not in s.node_leases:
-        yield Signal("NotHeard", "its daemon has no lease; engines there may go on", clears="infctl-noded runs there "
-                     "and reaches etcd", command=f"infctl describe {address}")  # fmt: skip
+        yield Signal("NotHeard", "the daemon's lease has expired; engines may still be running",
+                     clears="infctl-noded runs there and reaches etcd",
+                     command=f"infctl describe {address}")  # fmt: skip
     if spec is not None and spec.cordoned:
         kinds = ("drain",) if spec.drain else ("cordon", "drain")
-        wishes = [one for one in s.intents.values() if one.target == address and one.kind in kinds]
-        since = max((one.at for one in wishes), default="")
+        intents = [one for one in s.intents.values() if one.target == address and one.kind in kinds]
+        since = max((one.at for one in intents), default="")
         back = "undrain" if spec.drain else "uncordon"
         yield Signal("Drained" if spec.drain else "Cordoned", spec.reason or "no reason was given", since,
                      f"it is {back}ed", spec.actor, command=f"infctl {back} {address}")  # fmt: skip
@@ -71,8 +72,8 @@ def _of_node(look: Look, name: str) -> Iterator[Signal]:
         if gpu.record.held and gpu.heard:
             why = reason_and_message(gpu.reason, gpu.record.message)
             yield Signal("GpuHeld", f"GPU {gpu.record.index} is {gpu.state}: {why}", gpu.record.since,
-                         gpu.record.action or "its findings are closed", address, partial=True,
+                         gpu.record.action or "its findings are cleared", address, partial=True,
                          command=f"infctl gpu show {short_name(gpu.name)}")  # fmt: skip
     for finding in status.gpu_findings if status else ():
-        yield Signal(finding.key, finding.evidence or finding.fault_class, finding.first_at, "it is closed", address,
-                     command=f"infctl describe {address}")  # fmt: skip
+        yield Signal(finding.key, finding.evidence or finding.fault_class, finding.first_at, "the finding is cleared",
+                     address, command=f"infctl describe {address}")  # fmt: skip

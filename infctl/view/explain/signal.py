@@ -1,4 +1,4 @@
-"""One recorded fact that speaks against something: who recorded it, since when it stands, and what clears it."""
+"""A recorded reason why a group or node is unavailable."""
 
 from __future__ import annotations
 
@@ -7,9 +7,8 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Signal:
-    """`name` is a stable word, `says` the recorded words. `since` is RFC 3339, "" where nobody wrote it down.
-
-    `by` recorded it. `partial`: it keeps only some of the requests away. `command` helps, or shows more.
+    """`name` is a stable identifier and `says` the detail. `since` is an RFC 3339 time or empty, and `by` is who
+    recorded it. A `partial` signal blocks only some requests. `command` fixes it or shows more.
     """
 
     name: str

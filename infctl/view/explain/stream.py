@@ -1,4 +1,4 @@
-"""`infctl explain stream/ID`: how it moved, or why it did not; where it could go on now, and what keeps it away."""
+"""`infctl explain stream/ID`: why a stream is on its group, whether it migrated, and where it could go now."""
 
 from __future__ import annotations
 
@@ -6,70 +6,90 @@ from typing import Any
 
 from infctl.domain.model import Role
 from infctl.store.records import EventRecord, StreamRecord
-from infctl.view.describe.look import Look, count, is_live
+from infctl.store.routing_choice import RoutingChoice
+from infctl.view.describe.context import PageContext, count, is_live
 from infctl.view.describe.page import Page
 from infctl.view.explain.endpoint import signals
-from infctl.view.explain.explained import Explained, MoveView, moment
+from infctl.view.explain.explanation import Explanation, MoveView, moment
 from infctl.view.tones import Tone
 
 _LEFT = {
     "stream.migrating": "",
-    "stream.moving": "a planned move ",
+    "stream.moving": "planned migration ",
     "stream.taken-over": "taken over by another gateway: ",
 }
 
 
-def stream(look: Look, name: str) -> Explained:
-    """From its record, its events and the records of the groups that serve its model."""
-    r = look.snapshot.streams[name]
-    moves = _moves(look, name)
-    page = Page(f"stream/{name}", r.state, Tone.BAD if r.state == "FAILED" else Tone.GOOD, _why(look, r, moves))
+def stream(ctx: PageContext, name: str) -> Explanation:
+    """Explain a stream from its record, its events and the groups that serve its model."""
+    r = ctx.snapshot.streams[name]
+    moves = _moves(ctx, name)
+    page = Page(f"stream/{name}", r.state, Tone.BAD if r.state == "FAILED" else Tone.GOOD, _why(ctx, r, moves))
     page.fact("Contract", r.contract, f"because of {r.contract_reason}" if r.contract_reason else "")
     page.fact("Worker", f"group/{r.group}" if r.group else "none yet", f"launch {r.launch}" if r.launch else "")
-    page.fact("Moves", count(r.migrations, "move") + " away from a fault", f"{len(moves)} in the events that are kept")
-    page.table("Moves, oldest first", ("WHEN", "LEFT", "AT TOKEN", "WENT TO", "STOOD STILL", "FAULT", "WHY"),
-               [_row(look, one) for one in moves], right="TOKEN")  # fmt: skip
+    if r.routing is not None:
+        page.fact("Routing", *_routing(ctx, r, r.routing))
+    page.fact("Migrations", count(r.migrations, "migration") + " after a fault", f"{len(moves)} in retained events")
+    page.table("Migrations, oldest first", ("WHEN", "FROM", "AT TOKEN", "TO", "STALL", "FAULT", "REASON"),
+               [_row(ctx, one) for one in moves], right="TOKEN")  # fmt: skip
     if is_live(r):
-        page.table("Groups of its model", ("GROUP", "CAN TAKE IT", "WHY NOT"), _elsewhere(look, r))
-    look.tell(page, f"stream/{name}", faults=[one.fault_id or "" for one in moves],
+        page.table("Candidate groups", ("GROUP", "ELIGIBLE", "REASON"), _elsewhere(ctx, r))
+    ctx.add_events(page, f"stream/{name}", faults=[one.fault_id or "" for one in moves],
               lost=[one.left or "" for one in moves])  # fmt: skip
     for fault in dict.fromkeys(one.fault_id for one in moves if one.fault_id):
-        page.step("What that fault did to others:", "infctl events --fault", fault)
-    if r.group and (signals(look.snapshot, r.group) or r.state == "FAILED"):
-        page.step("How its worker is now:", "infctl explain", f"endpoint/{r.group}")
-    return Explained(page, [], moves)
+        page.step("See the other effects of that fault:", "infctl events --fault", fault)
+    if r.group and (signals(ctx.snapshot, r.group) or r.state == "FAILED"):
+        page.step("See its worker's current state:", "infctl explain", f"endpoint/{r.group}")
+    return Explanation(page, [], moves)
 
 
-def _why(look: Look, r: StreamRecord, moves: list[MoveView]) -> str:
-    """Why it moved or did not, as the records have it."""
+def _routing(ctx: PageContext, r: StreamRecord, choice: RoutingChoice) -> list[str]:
+    """Say why the last attempt went to its group, and what the gateway knew then."""
+    where = f"group/{choice.group}" + ("" if choice.replica is None else f", replica {choice.replica}")
+    why = {
+        "cache": "had the shortest expected time to the first token",
+        "session": "is the group of its session",
+        "pin": "was named by the client or an operator",
+    }
+    facts = [
+        f"{where} {why.get(choice.by, 'was chosen by load: no cached prefix counted')}",
+        f"{choice.cached} of {count(choice.tokens, 'token')} expected in its cache",
+        f"{r.cached_tokens} found" if r.cached_tokens and r.attempt == 1 else "",
+        f"{count(choice.requests, 'request')} running and {count(choice.queued, 'token')} queued there",
+    ]
+    groups = {endpoint.launch: f"group/{name}" for name, endpoint in ctx.snapshot.endpoints.items()}
+    return facts + [f"{groups.get(launch, launch)} had {n} cached" for launch, n in choice.elsewhere.items()]
+
+
+def _why(ctx: PageContext, r: StreamRecord, moves: list[MoveView]) -> str:
     if r.state == "FAILED":
         return r.error
     if moves:
         last = moves[-1]
         return (
-            f"moved {moment(look, last.at)}: {last.why}"
+            f"migrated {moment(ctx, last.at)}: {last.why}"
             if last.to
-            else f"on its way since {moment(look, last.at)}: {last.why}"
+            else f"migrating since {moment(ctx, last.at)}: {last.why}"
         )
     if r.migrations:
-        return f"moved {count(r.migrations, 'time')}; the events that said why are no longer kept"
+        return f"migrated {count(r.migrations, 'time')}; the events with the reasons have expired"
     if not r.launch:
         return "it has no worker yet"
-    if (fault := look.snapshot.faults.get((r.group, r.launch))) is not None:
+    if (fault := ctx.snapshot.faults.get((r.group, r.launch))) is not None:
         return (
-            f"its launch ended ({fault.reason}), and it was not moved"
+            f"its launch ended ({fault.reason}), and it has not migrated"
             if is_live(r)
-            else "it had ended before its launch did"
+            else "it ended before its launch did"
         )
-    doubts = look.suspicions_of(r.launch)
+    doubts = ctx.suspicions_of(r.launch)
     if doubts and is_live(r):
-        return f"not moved: {doubts[0].gateway} suspects its launch, and no fault notice names it"
-    return "never moved: no fault notice names its launch"
+        return f"not migrated: {doubts[0].gateway} suspects its launch, but there is no fault notice"
+    return "never migrated: its launch has no fault notice"
 
 
-def _moves(look: Look, name: str) -> list[MoveView]:
-    """Each time it left a worker, with where it spoke again."""
-    own = [e for _, e in sorted(look.snapshot.events.items(), key=lambda item: (item[1].at, item[0]))
+def _moves(ctx: PageContext, name: str) -> list[MoveView]:
+    """Pair each event in which the stream left a worker with the one in which it resumed."""
+    own = [e for _, e in sorted(ctx.snapshot.events.items(), key=lambda item: (item[1].at, item[0]))
            if e.subject == f"stream/{name}"]  # fmt: skip
     found = []
     for n, event in enumerate(own):
@@ -99,15 +119,15 @@ def _seconds(ms: Any) -> float | None:
     return round(ms / 1000.0, 3) if isinstance(ms, int | float) else None
 
 
-def _row(look: Look, move: MoveView) -> tuple[str, ...]:
+def _row(ctx: PageContext, move: MoveView) -> tuple[str, ...]:
     still = f"{move.stood_still_seconds * 1000:.0f}ms" if move.stood_still_seconds is not None else "-"
     token = "-" if move.at_token is None else str(move.at_token)
-    return moment(look, move.at), move.left or "-", token, move.to or "-", still, move.fault_id or "-", move.why
+    return moment(ctx, move.at), move.left or "-", token, move.to or "-", still, move.fault_id or "-", move.why
 
 
-def _elsewhere(look: Look, r: StreamRecord) -> list[tuple[str, str, str]]:
-    """Every group that serves its model, by the rules of routing that records can answer."""
-    s = look.snapshot
+def _elsewhere(ctx: PageContext, r: StreamRecord) -> list[tuple[str, str, str]]:
+    """Check each group of the stream's model against the routing rules that records can decide."""
+    s = ctx.snapshot
     pools = {pool.name for pool in s.pools.values() if pool.model == r.model}
     rows = []
     for group in sorted(g.name for g in s.groups.values() if g.pool in pools):
@@ -116,17 +136,19 @@ def _elsewhere(look: Look, r: StreamRecord) -> list[tuple[str, str, str]]:
         if endpoint is None or against:
             why = f"{against[0].name}: {against[0].says}" if against else "it has no endpoint"
         elif endpoint.launch == r.launch:
-            why = "it is there"
+            why = "the stream is already there"
         elif endpoint.role == Role.PREFILL:
-            why = "it only computes prompts"
+            why = "prefill only"
         elif r.revision and endpoint.revision != r.revision:
-            why = f"other weights: revision {endpoint.revision}, not {r.revision}"
+            why = f"different weights: revision {endpoint.revision}, not {r.revision}"
         elif r.tokenizer_digest and endpoint.tokenizer_digest != r.tokenizer_digest:
-            why = "another tokenizer"
+            why = "different tokenizer"
         elif r.contract == "exact" and not endpoint.deterministic:
-            why = "it is not declared deterministic, and the stream was promised to go on exactly"
+            why = "not declared deterministic, but the stream's contract is exact"
         elif r.contract == "exact" and r.engine_version not in ("", endpoint.engine_version):
-            why = f"another engine: version {endpoint.engine_version}, not {r.engine_version}"
+            why = f"different engine: version {endpoint.engine_version}, not {r.engine_version}"
+        elif r.committed and (lacking := sorted(set(r.capabilities) - set(endpoint.capabilities))):
+            why = f"cannot restore the request's {', '.join(lacking)}"
         elif endpoint.context_length <= r.prompt_tokens + r.committed:
             why = f"its context of {endpoint.context_length} tokens is too short"
         rows.append((group, "no" if why else "yes", why or "-"))

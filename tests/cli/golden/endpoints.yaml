@@ -24,3 +24,4 @@ items:
     maxRunning: 4
     maxQueued: 8
     deterministic: false
+    capabilities: []

@@ -14,7 +14,7 @@ items:
     incarnation: x
     url: http://127.0.0.1:8080
     peer: null
-    admin: http://127.0.0.1:8081
+    admin: null
     version: null
     streams: 1
     queued: 0

@@ -28,6 +28,7 @@ items:
     maxQueued: 8
     contextLength: 0
     deterministic: false
+    enginePlugin: true
     port: 0
     engineArgs: []
     env:
@@ -103,6 +104,7 @@ items:
     maxQueued: 8
     contextLength: 0
     deterministic: false
+    enginePlugin: true
     port: 0
     engineArgs: []
     env: {}

@@ -10,7 +10,10 @@ items:
     createdAt: null
   spec:
     model: llama
+    aliases: []
     minReady: 2
+    routing: cache-aware
+    seedRequests: false
     budgets:
       disruptions: 1
       recoveryTokens: 0

@@ -2,7 +2,8 @@
  * changes. Lines: `count N`, `driver TEXT`, `init CODE`, `ret FUNCTION CODE`, `sleep FUNCTION MS`, `notsupported all`,
  * `wait CODE`, `early 1`, `poll MS` (how often a wait looks for events; a real one costs less than ours), `gpu N KEY
  * VALUE...` and `event GPU TYPE DATA COUNT` (each delivered COUNT times in the life of a process). A symbol is left out
- * by building with -DnvmlName=left_out. */
+ * by building with -DnvmlName=left_out. `gpu N fail FUNCTION CODE` fails one call, `gpu N field ID CODE VALUE` sets a
+ * field (of link 1, if it is per link), and `gpu N instance M` makes the unlisted GPU M a MIG instance of N. */
 #define _GNU_SOURCE
 #include <pthread.h>
 #include <stdint.h>
@@ -14,7 +15,7 @@
 
 typedef unsigned int uint;
 typedef unsigned long long u64;
-#define MOST 64
+#define MOST 128
 #define EVENTS 256
 #define RULES 64
 
@@ -23,15 +24,18 @@ typedef struct {
     int ret, action, action_ret, owners, epoch; /* a handle is of one epoch, and in another one the GPU is lost to it */
     uint rows[4], state, mask, links, up, width, width_max, temperature, power, mig, persistence, inforom;
     u64 ecc[4], total, used, clocks, retired[3], replays, link_errors;
-    uint pid[16];
+    uint status, summary, fabric_version, ecc_mode, power_limit, slowdown, numa; /* numa: 0 for none */
+    uint pid[16], instance[8], instances, fails, fields;
     u64 memory[16];
+    struct { char function[64]; int ret; } fail[32];
+    struct { uint id, ret; u64 value; } field[24];
 } Gpu;
 typedef struct { char function[64]; int ret, sleep_ms; } Rule;
 typedef struct { int gpu; u64 type, data, count; } Event;
 typedef struct { char fill[16]; } Slot;
 
 static struct {
-    char driver[80];
+    char driver[80], library[80];
     int count, init, unsupported, wait, early, poll, rules, events;
     Gpu gpu[MOST];
     Rule rule[RULES];
@@ -56,6 +60,7 @@ static void default_gpu(int i) {
     g->total = 80ULL << 30, g->used = 1ULL << 30;
     g->links = 18, g->up = 18, g->width = 16, g->width_max = 16, g->temperature = 40, g->power = 70000;
     g->state = 3, g->mask = 0xaa, g->persistence = 1, g->clocks = 1;
+    g->fabric_version = 3, g->ecc_mode = 1, g->power_limit = 700000, g->slowdown = 87;
 }
 
 static void gpu_line(char *rest) {
@@ -70,6 +75,15 @@ static void gpu_line(char *rest) {
     NUMBER(ret); NUMBER(action); NUMBER(action_ret); NUMBER(total); NUMBER(used); NUMBER(clocks); NUMBER(state);
     NUMBER(mask); NUMBER(links); NUMBER(up); NUMBER(width); NUMBER(width_max); NUMBER(temperature); NUMBER(power);
     NUMBER(mig); NUMBER(persistence); NUMBER(inforom); NUMBER(replays); NUMBER(link_errors); NUMBER(epoch);
+    NUMBER(status); NUMBER(summary); NUMBER(fabric_version); NUMBER(ecc_mode); NUMBER(power_limit); NUMBER(slowdown);
+    NUMBER(numa);
+    if (!strcmp(key, "instance") && g->instances < 8) g->instances += sscanf(value, "%u", &g->instance[g->instances]) == 1;
+    if (!strcmp(key, "fail") && g->fails < 32)
+        g->fails += sscanf(value, "%63s %d", g->fail[g->fails].function, &g->fail[g->fails].ret) == 2;
+    if (!strcmp(key, "field") && g->fields < 24) {
+        uint n = g->fields;
+        g->fields += sscanf(value, "%u %u %llu", &g->field[n].id, &g->field[n].ret, &g->field[n].value) == 3;
+    }
     if (!strcmp(key, "rows")) sscanf(value, "%u %u %u %u", &g->rows[0], &g->rows[1], &g->rows[2], &g->rows[3]);
     if (!strcmp(key, "ecc")) sscanf(value, "%llu %llu %llu %llu", &g->ecc[0], &g->ecc[1], &g->ecc[2], &g->ecc[3]);
     if (!strcmp(key, "retired")) sscanf(value, "%llu %llu %llu", &g->retired[0], &g->retired[1], &g->retired[2]);
@@ -88,6 +102,7 @@ static void read_scenario(void) {
     seen = s;
     memset(&now, 0, sizeof now);
     strcpy(now.driver, "595.45.04");
+    strcpy(now.library, "13.595.45.04");
     for (int i = 0; i < MOST; i++) default_gpu(i);
     char line[512];
     while (fgets(line, sizeof line, file)) {
@@ -99,6 +114,7 @@ static void read_scenario(void) {
         if (!strcmp(word, "gpu")) gpu_line(rest);
         else if (!strcmp(word, "count")) now.count = atoi(rest);
         else if (!strcmp(word, "driver")) snprintf(now.driver, sizeof now.driver, "%s", rest);
+        else if (!strcmp(word, "library")) snprintf(now.library, sizeof now.library, "%s", rest);
         else if (!strcmp(word, "init")) now.init = atoi(rest);
         else if (!strcmp(word, "notsupported")) now.unsupported = 1;
         else if (!strcmp(word, "wait")) now.wait = atoi(rest);
@@ -124,8 +140,10 @@ static int enter(const char *function, void *device, Gpu *copy, int identity) {
     read_scenario();
     if (at >= 0) {
         *copy = now.gpu[i];
-        int gone = i >= now.count || at / MOST != copy->epoch % 8;
+        int gone = (i >= now.count && i < MOST / 2) || at / MOST != copy->epoch % 8;
         ret = copy->ret ? copy->ret : now.unsupported && !identity ? 3 : gone ? 15 : 0;
+        for (uint f = 0; f < copy->fails; f++)
+            if (!strcmp(copy->fail[f].function, function)) ret = copy->fail[f].ret;
     }
     for (int r = 0; r < now.rules; r++)
         if (!strcmp(now.rule[r].function, function)) {
@@ -152,7 +170,7 @@ int nvmlInitWithFlags(uint flags) {
 int nvmlShutdown(void) { return 0; }
 const char *nvmlErrorString(int code) { (void)code; return "a code of the stand-in"; }
 int nvmlSystemGetDriverVersion(char *out, uint size) { snprintf(out, size, "%s", now.driver); return 0; }
-int nvmlSystemGetNVMLVersion(char *out, uint size) { snprintf(out, size, "13.595.45.04"); return 0; }
+int nvmlSystemGetNVMLVersion(char *out, uint size) { snprintf(out, size, "%s", now.library); return 0; }
 int nvmlDeviceGetCount_v2(uint *out) {
     int ret = enter("nvmlDeviceGetCount_v2", 0, 0, 1);
     *out = now.count;
@@ -208,6 +226,11 @@ int nvmlDeviceGetFieldValues(void *device, int count, Field *f) {
         case 94: f[i].type = 1, f[i].value = g.replays; break;
         default: f[i].ret = 3;
         }
+        for (uint n = 0; n < g.fields; n++)
+            if (g.field[n].id == f[i].id) {
+                int other_link = (f[i].id == 213 || f[i].id == 214) && f[i].scope != 1;
+                f[i].type = 3, f[i].ret = g.field[n].ret, f[i].value = other_link ? 0 : g.field[n].value;
+            }
     }
     return 0;
 }
@@ -216,11 +239,19 @@ int nvmlDeviceGetRemappedRows(void *device, uint *c, uint *u, uint *pending, uin
     *c = g.rows[0], *u = g.rows[1], *pending = g.rows[2], *failed = g.rows[3];
     return 0;
 }
-int nvmlDeviceGetEccMode(void *device, uint *current, uint *pending) { OPEN(0) *current = *pending = 1; return 0; }
+int nvmlDeviceGetEccMode(void *device, uint *current, uint *pending) { OPEN(0) *current = *pending = g.ecc_mode; return 0; }
 int nvmlDeviceGetMigMode(void *device, uint *current, uint *pending) { OPEN(0) *current = *pending = g.mig; return 0; }
+GETTER(nvmlDeviceGetMaxMigDeviceCount, uint, 7)
+int nvmlDeviceGetMigDeviceHandleByIndex(void *device, uint index, void **out) {
+    OPEN(0)
+    if (index >= g.instances) return 6;
+    *out = &slots[g.instance[index] % MOST];
+    return 0;
+}
+int nvmlDeviceGetNumaNodeId(void *device, uint *out) { OPEN(0) *out = g.numa; return g.numa ? 0 : 3; }
 GETTER(nvmlDeviceGetCurrentClocksEventReasons, u64, g.clocks)
 GETTER(nvmlDeviceGetPowerUsage, uint, g.power)
-GETTER(nvmlDeviceGetEnforcedPowerLimit, uint, 700000)
+GETTER(nvmlDeviceGetEnforcedPowerLimit, uint, g.power_limit)
 GETTER(nvmlDeviceGetCurrPcieLinkWidth, uint, g.width)
 GETTER(nvmlDeviceGetMaxPcieLinkWidth, uint, g.width_max)
 GETTER(nvmlDeviceGetPersistenceMode, uint, g.persistence)
@@ -231,7 +262,7 @@ int nvmlDeviceGetTemperature(void *device, uint sensor, uint *out) {
     *out = g.temperature;
     return 0;
 }
-int nvmlDeviceGetTemperatureThreshold(void *device, uint kind, uint *out) { (void)kind; OPEN(0) *out = 87; return 0; }
+int nvmlDeviceGetTemperatureThreshold(void *device, uint kind, uint *out) { (void)kind; OPEN(0) *out = g.slowdown; return 0; }
 int nvmlDeviceGetNvLinkState(void *device, uint link, uint *out) {
     OPEN(0)
     if (link >= g.links) return 2;
@@ -239,10 +270,19 @@ int nvmlDeviceGetNvLinkState(void *device, uint link, uint *out) {
     return 0;
 }
 int nvmlDeviceValidateInforom(void *device) { OPEN(0) return g.inforom; }
-typedef struct { uint version; uint8_t uuid[16]; uint status, clique, state, mask; uint8_t summary; } Fabric;
+typedef struct { uint8_t uuid[16]; uint status, clique; uint8_t state; } FabricV1;
+typedef struct { uint version; FabricV1 v1; uint mask; uint8_t summary; } Fabric;
+int nvmlDeviceGetGpuFabricInfo(void *device, FabricV1 *out) {
+    OPEN(0)
+    out->status = g.status, out->clique = 1, out->state = g.state;
+    return 0;
+}
 int nvmlDeviceGetGpuFabricInfoV(void *device, Fabric *out) {
     OPEN(0)
-    out->status = 0, out->clique = 1, out->state = g.state, out->mask = g.mask;
+    if (g.fabric_version < 2) return 13;
+    if (out->version == 0x03000028 && g.fabric_version >= 3) out->summary = g.summary;
+    else if (out->version != 0x02000024) return 25;
+    out->v1.status = g.status, out->v1.clique = 1, out->v1.state = g.state, out->mask = g.mask;
     return 0;
 }
 GETTER(nvmlDeviceGetSupportedEventTypes, u64, 0xffff)

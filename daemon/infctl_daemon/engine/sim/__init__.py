@@ -1,6 +1,6 @@
-"""The simulated engine: a tree of real processes that speaks SGLang's HTTP API with its real quirks.
+"""The simulated engine: a tree of real processes that serves SGLang's HTTP API, including its quirks.
 
-What stays true: where it and SGLang differ, this one is wrong (tests/conformance runs the same cases on both). Tokens
-flow from the rank-0 process through the detokenizer to the HTTP process, and every rank takes part in every step, so
-that a killed or frozen rank stops generation as it does in the real engine. Imports neither SGLang nor torch.
+Where it differs from SGLang, the simulator is wrong; tests/conformance runs the same cases on both. Tokens flow from
+rank 0 through the detokenizer to the HTTP process. Every rank takes part in every step, so a killed or frozen rank
+stops generation. Imports neither SGLang nor torch.
 """

@@ -1,7 +1,6 @@
-"""Command line of the simulated engine: SGLang's own flags where we use them, and `--sim-*` knobs.
+"""The simulator's command line: the SGLang flags that infctl uses, plus `--sim-*` options.
 
-What stays true: the daemon's argv builder needs no special case for this engine; a flag of SGLang that means nothing
-here is accepted with a warning, never refused.
+Other SGLang flags are accepted with a warning, so the daemon builds the same command line for both engines.
 """
 
 from __future__ import annotations
@@ -12,10 +11,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from infctl.domain.tool_formats import current_name
+from infctl.domain.parsing.tool_formats import current_name
 from infctl_daemon.engine.sim.lora import parse_paths
 
 log = logging.getLogger("sim")
+
+# `forgetful` sends the right receipt and restores nothing
+PLUGIN_MODES = ("working", "missing", "wrong-receipt", "forgetful")
 
 
 @dataclass(frozen=True)
@@ -50,10 +52,12 @@ class Options:
     stream_interval: int = 1
     watchdog_timeout: float = 300.0
     deterministic: bool = False
+    strict_thinking: bool = False
     radix_cache: bool = True
     dtype: str = "auto"
     kv_cache_dtype: str = "auto"
     hicache_storage_backend: str | None = None
+    kv_events_config: str | None = None
     lora: bool = False
     lora_paths: dict[str, str] = field(default_factory=dict)
     max_loaded_loras: int | None = None
@@ -70,6 +74,7 @@ class Options:
     steps_per_turn: int = 1
     eos_every: int = 0
     recite: bool = False
+    plugin: str = "working"
     poison_token: int | None = None
     idle_seconds: float = 0.25
     crash_delay: float = 0.2
@@ -95,6 +100,11 @@ class Options:
         return max(self.speculative_eagle_topk * self.speculative_num_steps, self.speculative_num_draft_tokens)
 
     @property
+    def drafts(self) -> int:
+        """The most tokens that one decode step can give a request."""
+        return max(1, self.speculative_num_draft_tokens) if self.speculative_algorithm else 1
+
+    @property
     def ranks(self) -> range:
         """The ranks that run on this node."""
         share = self.world // self.nnodes
@@ -109,7 +119,7 @@ def _tool_call_parser(name: str) -> str:
 
 def _parser() -> argparse.ArgumentParser:
     p = argparse.ArgumentParser(prog="infctl_daemon.engine.sim", allow_abbrev=False, description=__doc__)
-    engine = p.add_argument_group("as SGLang does")
+    engine = p.add_argument_group("SGLang flags")
     engine.add_argument("--config", type=Path, help="YAML file with flags; the command line wins")
     engine.add_argument("--model-path", "--model")
     engine.add_argument("--host", default="127.0.0.1")
@@ -119,14 +129,12 @@ def _parser() -> argparse.ArgumentParser:
     engine.add_argument("--nnodes", type=int, default=1)
     engine.add_argument("--node-rank", type=int, default=0)
     engine.add_argument("--dist-init-addr", "--nccl-init-addr")
-    engine.add_argument("--dist-timeout", type=float, help="of the rendezvous; the watchdog's where it is not given")
+    engine.add_argument("--dist-timeout", type=float, help="rendezvous timeout (default: the watchdog's)")
     engine.add_argument("--api-key")
     engine.add_argument("--admin-api-key")
     engine.add_argument("--ssl-certfile")
     engine.add_argument("--ssl-keyfile")
-    engine.add_argument(
-        "--ssl-ca-certs", help="what SGLang's own warm-up believes; no client is asked for a certificate"
-    )
+    engine.add_argument("--ssl-ca-certs", help="CA for SGLang's own warm-up; clients need no certificate")
     engine.add_argument("--enable-ssl-refresh", action="store_true")
     engine.add_argument("--served-model-name")
     engine.add_argument("--weight-version", default="default")
@@ -136,7 +144,7 @@ def _parser() -> argparse.ArgumentParser:
     engine.add_argument("--max-queued-requests", type=int)
     engine.add_argument("--max-total-tokens", type=int, default=200_000)
     engine.add_argument("--chunked-prefill-size", type=int, default=8192)
-    engine.add_argument("--speculative-algorithm", help="affects only the length limits and seeds")
+    engine.add_argument("--speculative-algorithm", help="steps give several tokens, and seeds are ignored")
     engine.add_argument("--speculative-num-steps", type=int, default=3)
     engine.add_argument("--speculative-eagle-topk", type=int, default=1)
     engine.add_argument("--speculative-num-draft-tokens", type=int, default=4)
@@ -144,10 +152,12 @@ def _parser() -> argparse.ArgumentParser:
     engine.add_argument("--watchdog-timeout", type=float, default=300.0)
     engine.add_argument("--sleep-on-idle", action="store_true")
     engine.add_argument("--enable-deterministic-inference", action="store_true")
+    engine.add_argument("--enable-strict-thinking", action="store_true")
     engine.add_argument("--disable-radix-cache", action="store_true")
     engine.add_argument("--dtype", default="auto", help="only reported")
     engine.add_argument("--kv-cache-dtype", default="auto", help="only reported")
     engine.add_argument("--hicache-storage-backend", help="only reported")
+    engine.add_argument("--kv-events-config", help="JSON; replay_endpoint is ignored")
     engine.add_argument("--enable-lora", action="store_true")
     engine.add_argument("--lora-paths", nargs="*", default=[], help="NAME=FOLDER …")
     engine.add_argument("--max-loaded-loras", type=int)
@@ -156,10 +166,10 @@ def _parser() -> argparse.ArgumentParser:
     engine.add_argument("--disaggregation-mode", choices=("null", "prefill", "decode"), default="null")
     engine.add_argument("--disaggregation-bootstrap-port", type=int, default=8998)
     sim = p.add_argument_group("simulation (times in seconds)")
-    sim.add_argument("--sim-load-seconds", type=float, default=0.3, help="before the port is bound")
+    sim.add_argument("--sim-load-seconds", type=float, default=0.3, help="load time before the port is bound")
     sim.add_argument("--sim-prefill-rate", type=float, default=8000.0, help="prompt tokens a second")
     sim.add_argument("--sim-decode-seconds", type=float, default=0.05, help="one decode step of the batch")
-    sim.add_argument("--sim-decode-seconds-each", type=float, default=0.0, help="more of it for each running request")
+    sim.add_argument("--sim-decode-seconds-each", type=float, default=0.0, help="extra for each running request")
     sim.add_argument("--sim-first-token-seconds", type=float, default=0.02, help="fixed cost of a prefill")
     sim.add_argument(
         "--sim-first-use-seconds",
@@ -167,20 +177,21 @@ def _parser() -> argparse.ArgumentParser:
         default=0.0,
         help="stall at the first use of each of: sampling, a seed, a penalty, a grammar, log probabilities",
     )
-    sim.add_argument("--sim-steps-per-turn", type=int, default=1, help="tokens of each request that leave in one write")
-    sim.add_argument("--sim-seed", type=int, help="same as --random-seed, and wins over it")
+    sim.add_argument("--sim-steps-per-turn", type=int, default=1, help="tokens of each request sent in one write")
+    sim.add_argument("--sim-seed", type=int, help="overrides --random-seed")
     sim.add_argument("--sim-eos-every", type=int, default=0, help="end about every N tokens; 0: never")
     sim.add_argument("--sim-recite", action="store_true", help="answer 'Say exactly: TEXT' with TEXT")
-    sim.add_argument("--sim-poison-token", type=int, help="a prompt that holds this id ends the engine in its prefill")
-    sim.add_argument("--sim-idle-seconds", type=float, default=0.25, help="turn of an idle scheduler")
-    sim.add_argument("--sim-crash-delay", type=float, default=0.2, help="from a rank's death to the end of all")
-    sim.add_argument("--sim-diagnostics-seconds", type=float, default=5.0, help="HTTP freeze of a crash")
-    sim.add_argument("--sim-coredump-seconds", type=float, default=60.0, help="more of it while a rank lives")
-    sim.add_argument("--sim-transfer-seconds", type=float, default=0.005, help="of a KV cache, prefill to decode")
+    sim.add_argument("--sim-plugin", choices=PLUGIN_MODES, default="working", help="how the engine plugin behaves")
+    sim.add_argument("--sim-poison-token", type=int, help="a prompt with this id crashes the engine")
+    sim.add_argument("--sim-idle-seconds", type=float, default=0.25, help="loop interval of an idle scheduler")
+    sim.add_argument("--sim-crash-delay", type=float, default=0.2, help="from a rank failure to the exit")
+    sim.add_argument("--sim-diagnostics-seconds", type=float, default=5.0, help="how long HTTP freezes on a crash")
+    sim.add_argument("--sim-coredump-seconds", type=float, default=60.0, help="extra freeze if a rank is still alive")
+    sim.add_argument("--sim-transfer-seconds", type=float, default=0.005, help="time of a KV transfer")
     sim.add_argument(
-        "--sim-lost-prefill-seconds", type=float, default=6.0, help="until decode says that its prefill engine is gone"
+        "--sim-lost-prefill-seconds", type=float, default=6.0, help="until decode reports a lost prefill engine"
     )
-    sim.add_argument("--sim-drain-poll", type=float, default=0.5, help="how often a drain looks (SGLang: 5)")
+    sim.add_argument("--sim-drain-poll", type=float, default=0.5, help="drain poll interval (SGLang: 5)")
     sim.add_argument(
         "--sim-named-memory", action="store_true", help="leave names in /dev/shm when killed, as SGLang does"
     )
@@ -224,11 +235,11 @@ def parse(argv: Sequence[str]) -> Options:
     words = [*_from_file(first.config), *argv] if first.config else list(argv)
     args, unknown = parser.parse_known_args(words)
     if unknown:
-        log.warning("flags without meaning here: %s", " ".join(unknown))
+        log.warning("ignoring flags: %s", " ".join(unknown))
     if not args.model_path:
         parser.error("--model-path is required")
     if bool(args.ssl_certfile) != bool(args.ssl_keyfile):
-        parser.error("--ssl-certfile and --ssl-keyfile need one another")
+        parser.error("--ssl-certfile and --ssl-keyfile must be given together")
     world = args.tp * args.pp
     wrong = _wrong_nodes(world, args.nnodes, args.node_rank, args.dist_init_addr)
     if wrong:
@@ -262,10 +273,12 @@ def parse(argv: Sequence[str]) -> Options:
         stream_interval=max(1, args.stream_interval),
         watchdog_timeout=args.watchdog_timeout,
         deterministic=args.enable_deterministic_inference,
+        strict_thinking=args.enable_strict_thinking,
         radix_cache=not args.disable_radix_cache,
         dtype=args.dtype,
         kv_cache_dtype=args.kv_cache_dtype,
         hicache_storage_backend=args.hicache_storage_backend,
+        kv_events_config=args.kv_events_config,
         lora=args.enable_lora or bool(args.lora_paths),
         lora_paths=parse_paths(args.lora_paths),
         max_loaded_loras=args.max_loaded_loras,
@@ -282,6 +295,7 @@ def parse(argv: Sequence[str]) -> Options:
         steps_per_turn=max(1, args.sim_steps_per_turn),
         eos_every=args.sim_eos_every,
         recite=args.sim_recite,
+        plugin=args.sim_plugin,
         poison_token=args.sim_poison_token,
         idle_seconds=args.sim_idle_seconds,
         crash_delay=args.sim_crash_delay,

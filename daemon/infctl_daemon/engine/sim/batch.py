@@ -1,7 +1,7 @@
-"""Splits a /generate body into requests: lists of prompts, and n samples of each.
+"""Split a /generate body into requests: one for each prompt and sample.
 
-What stays true: request ids, order and refusals are SGLang's: a given id of a list gets `_0`, `_1` … behind it, n > 1
-throws the given id away (so the call cannot be aborted by it), answers of a prompt stand beside each other.
+Ids, order and errors match SGLang's. A batch's id gets the suffixes `_0`, `_1`, …; n > 1 discards the given id, so the
+call cannot be aborted by it; the samples of one prompt are adjacent.
 """
 
 from __future__ import annotations
@@ -10,7 +10,8 @@ import uuid
 from dataclasses import dataclass
 from typing import Any
 
-from infctl_daemon.engine.sim.intake import Generate, Limits, Refused, admit
+from infctl_daemon.engine.sim.images import with_images
+from infctl_daemon.engine.sim.validation import Generate, Limits, Refused, admit
 
 _LISTS = ("return_logprob", "logprob_start_len", "top_logprobs_num", "lora_path")
 _SEED_STRIDE = 0x9E3779B97F4A7C15
@@ -49,7 +50,7 @@ def plan(body: dict[str, Any], limits: Limits) -> Plan:
             raise Refused("rid should be a string for a single request.")
         if isinstance(given, list):
             raise Crashed
-        return Plan([admit(body, limits)], True, [])
+        return Plan([admit(with_images(body, limits), limits)], True, [])
     if isinstance(given, list) and len(given) != len(prompts):
         raise Crashed
     rids = _rids(body.get("rid"), len(prompts)) if samples == 1 else None

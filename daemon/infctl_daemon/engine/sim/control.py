@@ -1,9 +1,8 @@
-"""The calls that change the engine: abort, flush, pause and continue, the name of the weights.
+"""Control routes: abort, flush, pause, continue and update the weight version.
 
-What stays true: pausing with the default mode aborts every stream, looks again each second until nothing is in flight,
-and keeps /continue_generation waiting meanwhile; in the other modes streams stay open and silent, and the load snapshot
-stands still as in a frozen engine; a new weight version aborts every stream unless told not to; unloading an adapter
-waits for the requests that use it.
+The default pause mode aborts every stream, polls each second until nothing is in flight, and blocks
+/continue_generation meanwhile. In other modes, streams stay open without output and the load snapshot stops, as in a
+frozen engine. A new weight version aborts every stream by default. Unloading an adapter waits for its requests.
 """
 
 from __future__ import annotations

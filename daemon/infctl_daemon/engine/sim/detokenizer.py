@@ -1,7 +1,7 @@
-"""The detokenizer process: ids in from rank 0, text out to the HTTP process.
+"""The detokenizer process: receives token ids from rank 0 and sends text to the HTTP process.
 
-What stays true: text lags ids while a character is incomplete, and never takes back what it has shown; a frozen
-detokenizer silences every stream while the scheduler's load snapshot goes on moving, as in SGLang.
+Text lags the ids while a character is incomplete and is never retracted. As in SGLang, a frozen detokenizer stalls
+every stream while the load snapshot keeps advancing.
 """
 
 from __future__ import annotations
@@ -9,8 +9,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+from infctl_daemon.engine.sim.ipc import Pipe
 from infctl_daemon.engine.sim.tokens import Vocabulary
-from infctl_daemon.engine.sim.wire import Pipe
 
 _OPEN = "\ufffd"
 

@@ -1,7 +1,7 @@
-"""The HTTP process's side of the engine: live requests, their answers, and the way to rank 0 and back.
+"""The HTTP process's view of the engine: running requests, their output and the link to rank 0.
 
-What stays true: a live request id exists once; an abort reaches the scheduler only for an id that is live here, and
-matches there by prefix; what has come for a client when its turn comes leaves in one write.
+Running request ids are unique. An abort is forwarded only for an id that is running here; the scheduler then matches it
+by prefix. All output that is ready for a client is sent in one write.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterable
 from typing import Any, Protocol
 
 from infctl_daemon.engine.sim.frames import Answer
-from infctl_daemon.engine.sim.intake import Generate, Refused
-from infctl_daemon.engine.sim.logprobs import Lists
-from infctl_daemon.engine.sim.wire import Messages, PeerGone, dump, read
+from infctl_daemon.engine.sim.ipc import Messages, PeerGone, dump, read
+from infctl_daemon.engine.sim.logprobs import LogprobLists
+from infctl_daemon.engine.sim.validation import Generate, Refused
 
 
 class Sink(Protocol):
@@ -26,7 +26,7 @@ class Sink(Protocol):
     def flush(self) -> None: ...
 
 
-class Nowhere:
+class NullSink:
     """For the warm-up and health checks."""
 
     def feed(self, answer: Answer) -> None: ...
@@ -153,8 +153,8 @@ class Engine:
                 raise Refused(f"Duplicate request ID detected: {request.rid}")
             seen.add(request.rid)
         for request in wanted:
-            logs = Lists(request.logs, self.decode) if request.logs is not None else None
-            live = Live(request, Answer(request.rid, self.version, logs, request.tail), sink)
+            logs = LogprobLists(request.logs, self.decode) if request.logs is not None else None
+            live = Live(request, Answer(request.rid, self.version, logs, request.tail, request.receipt), sink)
             self._live[request.rid] = live
             entered.append(live)
         return entered

@@ -1,22 +1,23 @@
-"""Faults on demand: at start (`--sim-fault`), and at run time through POST /fault on the admin port.
+"""Fault injection, at start-up (`--sim-fault`) or through POST /fault on the admin port.
 
-What stays true: a fault acts on the real processes (signals) or on what they say, never on a client's bytes; all of
-them can be undone except death.
+Faults act on the real processes (signals) or on their output, never on a client's bytes. Only an exit is irreversible.
 
-`{"kind": K, ...}`, with `"tokens": n` (once some stream has n output tokens) and `"after": seconds` to wait first; with
-`"call": true` it waits for the next call of a gateway, and for the tokens of that call alone:
+The body is `{"kind": K, ...}`. `"tokens": n` waits until a stream has n output tokens, and `"after": seconds` adds a
+delay. `"call": true` waits for the next gateway request and counts only its tokens. The kinds:
     die            rank: 0… | "main" | "detokenizer"             SIGKILL
-    leave          rank: 0… | "detokenizer"                      exits with code 0, of its own accord
+    leave          rank: 0… | "detokenizer"                      exits with code 0
     freeze, thaw   rank: 0… | "main" | "detokenizer"             SIGSTOP, SIGCONT
     refuse         mode: "connection" | "503", seconds (0: until cleared)
-    wrong_token    on: bool        the model says something else (a canary notices)
+    wrong_token    on: bool        the model generates wrong tokens (a canary notices)
     slow           factor: float   each step takes that many times as long
+    hold           at: n           requests wait once they have n output tokens, while the scheduler runs on
     wire           do: "cut" | "garbage" | "bad_id" | "taken_back" | "abort_500" | "abort_503"
                                                   to every open call of a gateway
-                   do: "http_500", count: n                      to its next n calls
+                   do: "http_500" | "retokenize", count: n       to its next n calls
+    plugin         mode: "working" | "missing" | "wrong-receipt" | "forgetful"
     ignore_sigterm on: bool
     diagnostics_freeze on: bool    the crash freeze, whatever the environment says
-    clear                          undoes refuse, wrong_token, slow, ignore_sigterm, diagnostics_freeze
+    clear                          undoes refuse, wrong_token, slow, hold, plugin, ignore_sigterm, diagnostics_freeze
 """
 
 from __future__ import annotations
@@ -32,13 +33,25 @@ from typing import Any
 
 from aiohttp import web
 
-from infctl_daemon.engine.sim.wounds import KINDS as WOUNDS
-from infctl_daemon.engine.sim.wounds import Call, Wounds
+from infctl_daemon.engine.sim.argv import PLUGIN_MODES
+from infctl_daemon.engine.sim.wire_faults import KINDS as WOUNDS
+from infctl_daemon.engine.sim.wire_faults import Call, WireFaults
 
 log = logging.getLogger("sim")
 
 SIGNALS = {"die": signal.SIGKILL, "leave": signal.SIGUSR2, "freeze": signal.SIGSTOP, "thaw": signal.SIGCONT}
-KINDS = (*SIGNALS, "refuse", "wrong_token", "slow", "wire", "ignore_sigterm", "diagnostics_freeze", "clear")
+KINDS = (
+    *SIGNALS,
+    "refuse",
+    "wrong_token",
+    "slow",
+    "hold",
+    "wire",
+    "plugin",
+    "ignore_sigterm",
+    "diagnostics_freeze",
+    "clear",
+)
 
 
 class BadFault(Exception):
@@ -52,6 +65,7 @@ class Switches:
     refuse_503: bool = False
     ignore_sigterm: bool = False
     diagnostics_freeze: bool = False
+    plugin: str = ""  # overrides `--sim-plugin`
 
 
 def parse(text: str) -> dict[str, Any]:
@@ -85,13 +99,13 @@ class Faults:
     tell: Callable[[object], None]
     listen: Callable[[bool], Awaitable[None]]
     switches: Switches = field(default_factory=Switches)
-    wounds: Wounds = field(default_factory=Wounds)
+    wire_faults: WireFaults = field(default_factory=WireFaults)
     _waiting: list[Wait] = field(default_factory=list)
     _expecting: list[Wait] = field(default_factory=list)  # a call that has not come yet
     _tasks: set[asyncio.Task[None]] = field(default_factory=set)
 
     def __post_init__(self) -> None:
-        self.wounds.on_call = self._on_call
+        self.wire_faults.on_call = self._on_call
 
     def on_tokens(self, longest: int) -> None:
         """Starts the faults that waited for this many tokens."""
@@ -123,9 +137,12 @@ class Faults:
             raise BadFault(f"no such process {wanted.get('rank')!r}, expected one of {', '.join(self.pids)}")
         if kind == "wire" and wanted.get("do") not in WOUNDS:
             raise BadFault(f"unknown wound {wanted.get('do')!r}, expected one of {', '.join(WOUNDS)}")
+        if kind == "plugin" and wanted.get("mode") not in PLUGIN_MODES:
+            raise BadFault(f"unknown mode {wanted.get('mode')!r}, expected one of {', '.join(PLUGIN_MODES)}")
         try:
             wait = Wait(wanted, int(wanted.pop("tokens", 0)), float(wanted.pop("after", 0.0)))
-            float(wanted.get("factor", 1.0)), float(wanted.get("seconds", 0.0)), int(wanted.get("count", 1))
+            float(wanted.get("factor", 1.0)), float(wanted.get("seconds", 0.0))
+            int(wanted.get("count", 1)), int(wanted.get("at", 0))
         except (TypeError, ValueError) as error:
             raise BadFault(str(error)) from error
         if wanted.pop("call", False):
@@ -153,8 +170,12 @@ class Faults:
             self.tell(("wrong", on))
         elif kind == "slow":
             self.tell(("slow", float(fault.get("factor", 1.0))))
+        elif kind == "hold":
+            self.tell(("hold", int(fault.get("at", 0))))
         elif kind == "wire":
-            self.wounds.hurt(str(fault["do"]), int(fault.get("count", 1)))
+            self.wire_faults.inject(str(fault["do"]), int(fault.get("count", 1)))
+        elif kind == "plugin":
+            self.switches.plugin = fault["mode"]
         elif kind == "ignore_sigterm":
             self.switches.ignore_sigterm = on
         elif kind == "diagnostics_freeze":
@@ -163,9 +184,10 @@ class Faults:
             self.switches = Switches()
             self._waiting.clear()
             self._expecting.clear()
-            self.wounds.clear()
+            self.wire_faults.clear()
             self.tell(("wrong", False))
             self.tell(("slow", 1.0))
+            self.tell(("hold", 0))
             await self.listen(True)
 
     async def _refuse(self, mode: str, seconds: float) -> None:

@@ -1,8 +1,7 @@
-"""The bytes of SGLang's answers: stream frames, whole answers, errors.
+"""Encode SGLang's stream frames, complete responses and errors.
 
-What stays true: key order and spacing are those recorded from the real engine (tests/conformance/recorded); a
-cumulative frame costs the same at any length, because the encoded text and ids so far are kept, and so is what stays
-the same from frame to frame.
+Key order and spacing match recordings of the real engine (tests/conformance/recorded). Encoded text, ids and constant
+fields are cached, so the cost of a cumulative frame does not grow with its length.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ import json
 import time
 from typing import Any
 
-from infctl_daemon.engine.sim.logprobs import Lists
+from infctl_daemon.engine.sim.logprobs import LogprobLists
 
 DONE = b"data: [DONE]\n\n"
 _OPEN = b'data: {"text":"'
@@ -41,14 +40,17 @@ def _escape(text: str) -> bytes:
 
 
 class Answer:
-    """What one request has answered so far. `tail` stands behind meta_info: the index in a batch, the prompt's ids."""
+    """A request's output so far. `receipt` ends its meta_info; `tail` follows (a batch index, the prompt's ids)."""
 
     __slots__ = (
         "_base", "_head", "_ids", "_middle", "_sent_first", "_spans", "_started", "_text", "_version",
-        "completion", "finish", "logs", "rid", "tail",
+        "completion", "finish", "logs", "receipt", "rid", "tail",
     )  # fmt: skip
 
-    def __init__(self, rid: str, weight_version: str, logs: Lists | None = None, tail: bytes = b"") -> None:
+    def __init__(
+        self, rid: str, weight_version: str, logs: LogprobLists | None = None, tail: bytes = b"", receipt: bytes = b""
+    ) -> None:
+        self.receipt = receipt
         self.rid = rid
         self.logs = logs
         self.tail = tail
@@ -109,7 +111,7 @@ class Answer:
                 b',"num_retractions":%d,"reasoning_tokens":0,"completion_tokens":' % retractions,
             )
         )  # fmt: skip
-        after = b',"cached_tokens":%d,"cached_tokens_details":%b,"dp_rank":null}' % (cached, detail)
+        after = b',"cached_tokens":%d,"cached_tokens_details":%b,"dp_rank":null%b}' % (cached, detail, self.receipt)
         after += self.tail + b"}\n\n"
         return before, after + b"\r\n", len(_OPEN) + len(_IDS) + len(before) + len(after)
 
@@ -147,7 +149,7 @@ class Answer:
                 b',"prompt_tokens":%d,"weight_version":' % prompt, self._version,
                 b',"num_retractions":%d,' % retractions, logs, b'"reasoning_tokens":0,"completion_tokens":', count,
                 b',"cached_tokens":%d,' % cached, spans, b'"cached_tokens_details":', detail, b',"dp_rank":null',
-                latency,
+                self.receipt, latency,
             ]  # fmt: skip
         parts += [sent, b"}", self.tail, b"}"]
         return b"".join(parts)

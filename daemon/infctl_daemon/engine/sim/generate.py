@@ -1,8 +1,8 @@
-"""POST /generate: from a body to a stream or one answer.
+"""POST /generate, streaming or not.
 
-What stays true: the order in which SGLang looks at a call (schema, request ids, pause, refusals), so a paused engine
-answers a stream with headers and silence; the end of any stream aborts its ids two seconds later, whoever has them
-then; a client that leaves is noticed at once in a stream, after up to four seconds otherwise.
+Checks run in SGLang's order (schema, request ids, pause, validation), so a paused engine sends a stream's headers and
+nothing else. Two seconds after a stream ends, its ids are aborted, even if reused. A disconnect is noticed at once in a
+stream, and within four seconds otherwise.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from infctl_daemon.engine.sim import frames
 from infctl_daemon.engine.sim.batch import Crashed, Plan, plan
 from infctl_daemon.engine.sim.control import Gate
 from infctl_daemon.engine.sim.engine import Engine, Live
-from infctl_daemon.engine.sim.half import Half
-from infctl_daemon.engine.sim.intake import Limits, Refused
+from infctl_daemon.engine.sim.ipc import PeerGone
+from infctl_daemon.engine.sim.kv_transfer import KvTransfer
 from infctl_daemon.engine.sim.replies import json_body, json_reply
 from infctl_daemon.engine.sim.schema import read_body
 from infctl_daemon.engine.sim.stream import EventStream, Whole
-from infctl_daemon.engine.sim.wire import PeerGone
-from infctl_daemon.engine.sim.wounds import Wounds
+from infctl_daemon.engine.sim.validation import Limits, Refused
+from infctl_daemon.engine.sim.wire_faults import WireFaults
 
 _LATE_ABORT = 2.0
 _NOTICE = 4.0
@@ -32,16 +32,18 @@ _NOTICE = 4.0
 class Generation:
     """The handler and what it needs."""
 
-    def __init__(self, engine: Engine, limits: Limits, gate: Gate, wounds: Wounds, half: Half | None) -> None:
+    def __init__(
+        self, engine: Engine, limits: Limits, gate: Gate, wire_faults: WireFaults, half: KvTransfer | None
+    ) -> None:
         self._engine = engine
         self._half = half
-        self._wounds = wounds
+        self._wire_faults = wire_faults
         self._limits = limits
         self._gate = gate
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
-        body = read_body(await json_body(request))
-        if (refusal := self._wounds.refuses(body)) is not None:
+        body = self._wire_faults.received(read_body(await json_body(request)))
+        if (refusal := self._wire_faults.refuses(body)) is not None:
             return refusal
         return await (self._stream(request, body) if body["stream"] else self._answer(body))
 
@@ -68,7 +70,7 @@ class Generation:
             out.expect(len(wanted.requests))
             rids = [r.rid for r in wanted.requests]
             lives = self._engine.enter(wanted.requests, out)
-            self._wounds.opened(out, body, lives)
+            self._wire_faults.opened(out, body, lives)
             await self._dispatch(wanted, lives, body)
             out.flush()
             await out.run()
@@ -79,7 +81,7 @@ class Generation:
         except ConnectionError:
             pass
         finally:
-            self._wounds.closed(out)
+            self._wire_faults.closed(out)
             self._engine.leave(lives)
             for rid in rids:
                 self._abort_later(rid)

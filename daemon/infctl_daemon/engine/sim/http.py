@@ -1,7 +1,7 @@
-"""SGLang's HTTP surface over the simulated engine.
+"""SGLang's HTTP routes.
 
-What stays true: paths, status codes and bodies are those of the real server for the calls that a gateway, a daemon or
-a person makes; a call that needs the scheduler hangs when the scheduler does, one that does not is answered.
+Paths, status codes and bodies match the real server for the calls that gateways, daemons and operators make. Only
+routes that need the scheduler hang when it does.
 """
 
 from __future__ import annotations
@@ -18,25 +18,24 @@ from aiohttp import web
 
 from infctl_daemon.engine.sim import frames, info, parsers, text
 from infctl_daemon.engine.sim.argv import Options
-from infctl_daemon.engine.sim.board import Board
 from infctl_daemon.engine.sim.control import Control, Gate
-from infctl_daemon.engine.sim.engine import Engine, Nowhere
+from infctl_daemon.engine.sim.engine import Engine, NullSink
 from infctl_daemon.engine.sim.faults import Switches
 from infctl_daemon.engine.sim.generate import Generation
-from infctl_daemon.engine.sim.half import Half
-from infctl_daemon.engine.sim.intake import Limits, one_token
+from infctl_daemon.engine.sim.kv_transfer import KvTransfer
+from infctl_daemon.engine.sim.load_snapshot import LoadSnapshot
 from infctl_daemon.engine.sim.lora import Adapters
 from infctl_daemon.engine.sim.replies import json_body, json_reply
 from infctl_daemon.engine.sim.scheduler import HEALTH_PREFIX
 from infctl_daemon.engine.sim.schema import Contract, Malformed, parse_json
 from infctl_daemon.engine.sim.tokens import Vocabulary
-from infctl_daemon.engine.sim.wounds import Wounds
+from infctl_daemon.engine.sim.validation import Limits, one_token
+from infctl_daemon.engine.sim.wire_faults import WireFaults
 
 _ADMIN_PATHS = (
     "/abort_request", "/flush_cache", "/pause_generation", "/continue_generation", "/update_weight_version",
     "/load_lora_adapter", "/unload_lora_adapter",
 )  # fmt: skip
-_HEALTH_TIMEOUT = float(os.environ.get("SGLANG_HEALTH_CHECK_TIMEOUT") or 20)
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
@@ -68,20 +67,20 @@ def _denied(request: web.Request, options: Options) -> bool:
     return bool(key) and request.headers.get("Authorization") != f"Bearer {key}"
 
 
-class Surface:
+class HttpApi:
     """The routes. `switches` is asked on every call, so that a fault takes effect at once."""
 
     def __init__(
         self,
         options: Options,
         engine: Engine,
-        board: Board,
+        board: LoadSnapshot,
         status: Status,
         vocab: Vocabulary,
         tokenizer: Any,
         switches: Callable[[], Switches],
-        wounds: Wounds,
-        half: Half | None,
+        wire_faults: WireFaults,
+        half: KvTransfer | None,
     ) -> None:
         self._options = options
         self._engine = engine
@@ -105,10 +104,12 @@ class Surface:
             memory=options.max_total_tokens,
             reserved=options.reserved_tokens,
             speculative=options.speculative_algorithm is not None,
+            strict_thinking=options.strict_thinking,
+            plugin=lambda: switches().plugin or options.plugin,
         )
         self._gate = Gate()
         self._control = Control(engine, self._gate, self._adapters)
-        self._generation = Generation(engine, self._limits, self._gate, wounds, half)
+        self._generation = Generation(engine, self._limits, self._gate, wire_faults, half)
 
     def _encode(self, text: str) -> list[int]:
         return list(self._tokenizer.encode(text, add_special_tokens=False).ids)
@@ -187,7 +188,7 @@ class Surface:
         began = time.monotonic()
         probe = None
         if not self._gate.shut:
-            probe = self._engine.submit(one_token(HEALTH_PREFIX + uuid.uuid4().hex), Nowhere())
+            probe = self._engine.submit(one_token(HEALTH_PREFIX + uuid.uuid4().hex), NullSink())
         try:
             self._status.healthy = await self._answers(began)
         finally:
@@ -196,7 +197,7 @@ class Surface:
         return web.Response(status=200 if self._status.healthy else 503)
 
     async def _answers(self, began: float) -> bool:
-        while time.monotonic() - began < _HEALTH_TIMEOUT:
+        while time.monotonic() - began < float(os.environ.get("SGLANG_HEALTH_CHECK_TIMEOUT") or 20):
             await asyncio.sleep(1.0)
             if self._engine.last_output > began:
                 return True

@@ -1,6 +1,6 @@
-"""What the engine tells about itself and its load: the bodies of the calls that change nothing.
+"""Response bodies of the read-only routes: server information, model information and load.
 
-What stays true: the keys and their order are SGLang's; a value that means nothing in a simulation has SGLang's type.
+Keys and their order match SGLang's. Values that have no meaning in a simulation still have SGLang's types.
 """
 
 from __future__ import annotations
@@ -10,9 +10,10 @@ from datetime import UTC, datetime
 from typing import Any
 
 from infctl_daemon.engine.sim.argv import Options
-from infctl_daemon.engine.sim.board import Loads
-from infctl_daemon.engine.sim.intake import Limits
+from infctl_daemon.engine.sim.load_snapshot import Loads
+from infctl_daemon.engine.sim.model import VISION_MODEL
 from infctl_daemon.engine.sim.tokens import Vocabulary
+from infctl_daemon.engine.sim.validation import Limits
 
 VERSION = "1.0.1"
 """The SGLang whose answers these are."""
@@ -88,7 +89,7 @@ def model_info(options: Options, name: str, vocab: Vocabulary, version: str) -> 
         "reasoning_parser": _found(options.reasoning_parser, "qwen3"),
         "tool_call_parser": _found(options.tool_call_parser, "qwen"),
         "disaggregation_mode": options.mode,
-        "has_image_understanding": False,
+        "has_image_understanding": VISION_MODEL in vocab.architectures,
         "has_audio_understanding": False,
         "model_type": vocab.model_type,
         "architectures": vocab.architectures,

@@ -1,15 +1,17 @@
-"""KV memory of the simulated engine: prefixes that are kept, and the room that running requests take.
+"""KV memory: the prefix cache and the capacity used by running requests.
 
-What stays true: a prefix counts as cached only after it was computed here, under the same adapter and cache key; kept
-prefixes give way to running requests, the least used first; what runs never needs more than there is.
+A prefix is cached only after it was computed here with the same adapter and cache key. Cached prefixes are evicted for
+running requests, least recently used first and from their ends. Running requests never exceed the capacity.
 """
 
 from __future__ import annotations
 
 import zlib
+from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Iterable
 
+from infctl_daemon.engine.sim.kv_events import KvEvents
 from infctl_daemon.engine.sim.request import Request
 from infctl_daemon.engine.sim.tokens import fold
 
@@ -17,7 +19,8 @@ from infctl_daemon.engine.sim.tokens import fold
 class Memory:
     """`capacity` tokens in all. `origin` is the state of the empty prefix; `keep` turns the prefix cache on."""
 
-    def __init__(self, capacity: int, origin: int, *, keep: bool) -> None:
+    def __init__(self, capacity: int, origin: int, *, keep: bool, events: KvEvents | None = None) -> None:
+        self.events = events or KvEvents(None)
         self._capacity = capacity
         self._origin = origin
         self._keep = keep
@@ -25,6 +28,7 @@ class Memory:
 
     def clear(self) -> None:
         self._kept.clear()
+        self.events.cleared()
 
     def start(self, request: Request) -> int:
         """State of the empty prefix; an adapter's name makes another model of it."""
@@ -67,10 +71,15 @@ class Memory:
         if not self._keep:
             return
         state, kept, space = self.start(request), self._kept, request.space
-        for token in (*request.ids, *request.out)[: request.held_tokens - request.to_prefill]:
-            state = fold(state, token)
-            kept[state ^ space] = None
-            kept.move_to_end(state ^ space)
+        ids = (*request.ids, *request.out)[: request.held_tokens - request.to_prefill]
+        keys = [(state := fold(state, token)) ^ space for token in ids]
+        known = bisect_left(keys, True, key=lambda key: key not in kept)
+        for key in reversed(keys):
+            kept[key] = None
+            kept.move_to_end(key)
+        if known < len(keys):
+            parent = keys[known - 1] if known else None
+            self.events.stored(keys[known:], parent, ids[known:], request.adapter, request.cache_salt)
 
     def used(self, running: Iterable[Request]) -> int:
         return sum(request.held_tokens for request in running)
@@ -80,9 +89,10 @@ class Memory:
         return tokens <= self._capacity
 
     def trim(self, used: int) -> None:
-        """Drops prefixes until they and `used` tokens fit."""
-        while self._kept and len(self._kept) + used > self._capacity:
-            self._kept.popitem(last=False)
+        """Evict prefixes until they fit beside `used` tokens that are not among them."""
+        kept = self._kept
+        if gone := [kept.popitem(last=False)[0] for _ in range(min(len(kept), len(kept) + used - self._capacity))]:
+            self.events.removed(gone)
 
 
 def to_retract(running: list[Request], more: int, memory: Memory) -> list[Request]:

@@ -1,4 +1,4 @@
-"""The engine's HTTP port, which a fault may close and open again."""
+"""The engine's HTTP port, which an injected fault can close and reopen."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Log probabilities as they stand in an answer's meta_info.
+"""Encode log probabilities for a response's meta_info.
 
-What stays true: the lists are cumulative and as long as the output ids; what concerns the prompt is complete in the
-first frame and repeated in every one. The encoded lists are kept, so a frame costs the same at any length.
+The lists are cumulative and as long as the output ids. The prompt's entries are complete in the first frame and
+repeated in each one. Encoded lists are cached, so the cost of a frame does not grow with its length.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from typing import Any
 
 
 @dataclass(frozen=True)
-class Wanted:
-    """What a request asked for: see `odds.Asked`; `text` says whether each entry shows its token's text."""
+class LogprobOptions:
+    """What a request asked for: see `LogprobRequest`; `text` says whether each entry shows its token's text."""
 
     start: int
     top: int
@@ -22,12 +22,12 @@ class Wanted:
     text: bool
 
 
-class Lists:
+class LogprobLists:
     """The lists of one answer, encoded. `decode` gives the text of one token."""
 
     __slots__ = ("_decode", "_ids", "_input", "_output", "_top", "count")
 
-    def __init__(self, wanted: Wanted, decode: Callable[[int], str]) -> None:
+    def __init__(self, wanted: LogprobOptions, decode: Callable[[int], str]) -> None:
         self._decode = decode if wanted.text else None
         self._top = wanted.top > 0
         self._ids = bool(wanted.ids)
@@ -36,7 +36,7 @@ class Lists:
         self.count = 0
 
     def take(self, prompt: Sequence[Any] | None, output: Sequence[Any]) -> None:
-        """More entries as `odds.Asked.entry` makes them; `prompt` comes once."""
+        """More entries as `LogprobRequest.entry` makes them; `prompt` comes once."""
         for entry in prompt or ():
             self._append(self._input, entry)
         for entry in output:

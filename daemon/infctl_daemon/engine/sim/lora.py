@@ -1,8 +1,7 @@
-"""Adapters by name: loaded at the start or later, listed beside the model, asked for by `lora_path`.
+"""LoRA adapters: loaded at start-up or later, listed with the model, and selected by `lora_path`.
 
-What stays true: a name asks for an adapter, wherever it came from; one that was unloaded is loaded again by the first
-request for it, one that never was is refused; what it makes the model say depends on its name only, so that engines
-of a fleet agree.
+An unloaded adapter is reloaded by the first request for it; an unknown one is rejected. An adapter's effect on the
+output depends only on its name, so all engines of a fleet agree.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""The main process of a node that has no rank 0: a port that means nothing, and an end that rank 0 decides.
+"""The main process of a node without rank 0.
 
-What stays true: the port is bound once this node's ranks have loaded, and says 200 whatever becomes of them; SIGTERM
-is noted and nothing more; ranks that were told to leave, or were killed from outside, end it with exit code 0 (1 while
-they load), ranks that failed (rank 0 is gone) end it by SIGKILL.
+It binds its port once the local ranks have loaded, then returns 200 whatever their state. SIGTERM is only logged. If
+the ranks are told to exit or are killed externally, it exits with code 0 (1 during loading). If they fail because rank
+0 is gone, it dies by SIGKILL.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""The small model folder of the simulated engine: `python -m infctl_daemon.engine.sim.model DIR`.
+"""Write the simulator's small model folder: `python -m infctl_daemon.engine.sim.model DIR`.
 
-What stays true: the same code writes the same bytes (no training, no clock, no randomness); the tokenizer is
-byte-level, so any UTF-8 text goes there and back; most entries are whole words, so that what the engine says can be
-read. `render_chat` gives exactly what `CHAT_TEMPLATE` would.
+The files are deterministic. The tokenizer is byte-level, so any UTF-8 text round-trips, and most entries are whole
+words, so the output is readable. `render_chat` returns exactly what `CHAT_TEMPLATE` would for text.
 """
 
 from __future__ import annotations
@@ -15,6 +14,8 @@ from pathlib import Path
 from typing import Any
 
 SPECIALS = ("<|pad|>", "<|end|>", "<|bos|>", "<|system|>", "<|user|>", "<|assistant|>", "<|tool|>")
+IMAGE = "<|image|>"  # only a vision model has this token
+VISION_MODEL = "SimForConditionalGeneration"
 EOS_ID = 1
 CONTEXT = 32768
 CHAT_TEMPLATE = (
@@ -51,7 +52,7 @@ def _byte_chars() -> list[str]:
 BYTE_CHARS = _byte_chars()
 
 
-def _tokenizer() -> dict[str, Any]:
+def _tokenizer(*, vision: bool) -> dict[str, Any]:
     vocab = {name: i for i, name in enumerate(SPECIALS)}
     for char in BYTE_CHARS:
         vocab[char] = len(vocab)
@@ -65,10 +66,18 @@ def _tokenizer() -> dict[str, Any]:
                     vocab[have + char] = len(vocab)
                     merges.append([have, char])
                 have += char
+    if vision:
+        vocab[IMAGE] = len(vocab)
     added = [
-        {"id": i, "content": name, "single_word": False, "lstrip": False, "rstrip": False}
+        {
+            "id": vocab[name],
+            "content": name,
+            "single_word": False,
+            "lstrip": False,
+            "rstrip": False,
+        }
         | {"normalized": False, "special": True}
-        for i, name in enumerate(SPECIALS)
+        for name in ((*SPECIALS, IMAGE) if vision else SPECIALS)
     ]
     level = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": True, "use_regex": True}
     return {
@@ -95,11 +104,11 @@ def _tokenizer() -> dict[str, Any]:
     }
 
 
-def write_model(out: Path, *, context: int = CONTEXT) -> None:
+def write_model(out: Path, *, context: int = CONTEXT, vision: bool = False) -> None:
     """Writes config.json, generation_config.json, tokenizer.json and tokenizer_config.json into `out`."""
-    tokenizer = _tokenizer()
+    tokenizer = _tokenizer(vision=vision)
     config = {
-        "architectures": ["SimForCausalLM"],
+        "architectures": [VISION_MODEL if vision else "SimForCausalLM"],
         "model_type": "sim",
         "vocab_size": len(tokenizer["model"]["vocab"]),
         "max_position_embeddings": context,
@@ -130,12 +139,13 @@ def write_model(out: Path, *, context: int = CONTEXT) -> None:
 
 
 def render_chat(messages: Sequence[Mapping[str, Any]], tools: Sequence[Any] | None, generation: bool) -> str:
-    """The prompt text of a chat, as `CHAT_TEMPLATE` writes it. Content may be text or a list of text parts."""
+    """Return the prompt text of a chat. Of a list of parts, it shows the text, and the images of a user."""
     parts = [f"<|tool|>\n{json.dumps(tools)}<|end|>\n"] if tools else []
     for message in messages:
         content = message.get("content")
         if isinstance(content, list):
-            content = " ".join(str(p.get("text", "")) for p in content if isinstance(p, dict))
+            image = IMAGE if message.get("role") == "user" else ""
+            content = " ".join(str(p.get("text", image * ("image_url" in p))) for p in content if isinstance(p, dict))
         parts.append(f"<|{message.get('role', 'user')}|>\n{'' if content is None else content}<|end|>\n")
     if generation:
         parts.append("<|assistant|>\n")

@@ -1,7 +1,6 @@
-"""/parse_function_call and /separate_reasoning: two kinds of calls and two of thinking, read once all text is there.
+"""/parse_function_call and /separate_reasoning on complete text, with two tool-call and two reasoning formats.
 
-What stays true: what these parsers of SGLang make of a text, malformed calls included, is made of it here. One that is
-not among them finds nothing.
+Results match those SGLang parsers, also for malformed calls. Any other parser finds nothing.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ import json
 import re
 from typing import Any
 
-from infctl.domain.tool_formats import current_name
+from infctl.domain.parsing.tool_formats import current_name
 from infctl_daemon.engine.sim.schema import Malformed
 
 _TAGGED = re.compile(r"<tool_call>\n(.*?)\n</tool_call>", re.DOTALL)

@@ -1,7 +1,6 @@
-"""What each child process does first: a title of its own, and death when its parent dies.
+"""Fork a child process that has its own title and dies with its parent.
 
-What stays true: a child never outlives the HTTP process, and `ps` tells the processes apart by the same kind of title
-as SGLang's (`sim::scheduler_TP0`, `sim::detokenizer`).
+No child outlives the HTTP process. Titles resemble SGLang's (`sim::scheduler_TP0`, `sim::detokenizer`).
 """
 
 from __future__ import annotations

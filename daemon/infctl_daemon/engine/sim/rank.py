@@ -1,14 +1,14 @@
-"""Ranks other than 0, and the collective that ties all ranks together.
+"""Ranks other than 0, and the collective operation that synchronises all ranks.
 
-What stays true: no step ends before every rank has answered, so one silent rank stops the group; a rank whose peer
-is gone raises `PeerGone` and ends; a rank that was told to leave returns.
+A step ends only when every rank has replied, so one frozen rank stalls the group. A rank raises `PeerGone` when its
+peer exits, and returns when told to exit.
 """
 
 from __future__ import annotations
 
 import contextlib
 
-from infctl_daemon.engine.sim.wire import PeerGone, Pipe
+from infctl_daemon.engine.sim.ipc import PeerGone, Pipe
 
 _LEAVE = "leave"
 
@@ -46,7 +46,7 @@ def run_follower(pipe: Pipe) -> None:
 
 def run_far_follower(pipe: Pipe, limit: float) -> None:
     """The same on another node, where no watchdog of rank 0's reaches: raises TimeoutError when there is no next step
-    within `limit` seconds of one that had work. A rank 0 that stands still without work is waited for without end.
+    within `limit` seconds of one that had work. An idle rank 0 that stalls is waited for indefinitely.
     """
     busy = 0
     while (step := pipe.within(limit) if busy else pipe.recv()) != _LEAVE:

@@ -1,7 +1,6 @@
-"""Words put into the model's mouth: a chat that holds `Say exactly: TEXT` is answered with TEXT (`--sim-recite`).
+"""Scripted output (`--sim-recite`): a chat that contains `Say exactly: TEXT` gets TEXT as its response.
 
-What stays true: the next token is still a function of the whole prefix, so prompt + k tokens of the answer as a new
-prompt is answered with the rest.
+The next token still depends only on the prefix, so a replay of prompt + k tokens returns the rest.
 """
 
 from __future__ import annotations

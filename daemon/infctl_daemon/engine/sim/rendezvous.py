@@ -1,8 +1,7 @@
-"""How the ranks of several nodes find each other before they load, as torch's rendezvous does it.
+"""Connect the ranks of several nodes before loading, like torch's rendezvous.
 
-What stays true: rank 0 listens on the rendezvous port only until every rank of the other nodes has joined; who is not
-one of them is told why and left out, whatever it sends, and holds up nobody; every wait has a deadline. No rank loads
-before all have joined, and rank 0 serves only after all have loaded.
+Rank 0 listens only until all remote ranks have joined. Other clients are rejected with a reason and delay nobody. Every
+wait has a deadline. No rank loads before all have joined, and rank 0 serves only after all have loaded.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ import time
 from typing import Any
 
 from infctl_daemon.engine.sim.argv import Options
-from infctl_daemon.engine.sim.wire import PeerGone, Pipe
+from infctl_daemon.engine.sim.ipc import PeerGone, Pipe
 
 log = logging.getLogger("sim")
 
@@ -68,7 +67,8 @@ def gather(options: Options) -> list[Pipe]:
         return []
     deadline = time.monotonic() + options.join_seconds
     found: dict[int, Pipe] = {}
-    with socket.create_server(_address(options)) as listener, selectors.DefaultSelector() as selector:
+    family = socket.AF_INET6 if ":" in _address(options)[0] else socket.AF_INET
+    with socket.create_server(_address(options), family=family) as listener, selectors.DefaultSelector() as selector:
         selector.register(listener, selectors.EVENT_READ)
         while found.keys() != expected:
             left = deadline - time.monotonic()
@@ -141,6 +141,8 @@ def _refusal(hello: object, options: Options, expected: set[int], found: dict[in
 
 def _address(options: Options) -> tuple[str, int]:
     host, _, port = (options.dist_init_addr or "").rpartition(":")
+    if ":" in host and not host.startswith("["):  # SGLang refuses it too
+        raise ValueError(f"an IPv6 address needs brackets: {options.dist_init_addr}")
     return host.strip("[]"), int(port)
 
 

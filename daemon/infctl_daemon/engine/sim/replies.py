@@ -1,4 +1,4 @@
-"""Small parts that all handlers of the HTTP surface share."""
+"""JSON helpers shared by the HTTP handlers."""
 
 from __future__ import annotations
 

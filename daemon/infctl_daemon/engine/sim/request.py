@@ -1,19 +1,22 @@
-"""One request inside rank 0: its prefix, what it has said, and when it ends.
+"""One request inside rank 0: its prefix, its output and its finish conditions.
 
-What stays true: the order of endings is SGLang's (abort, stop string, stop token, length), and no token is shown while
-the text so far could be the beginning of a stop string.
+These are checked in SGLang's order: abort, stop string, stop token, length. Tokens are held back while the text could
+be the start of a stop string. As with the engine plugin, the last `carried` input ids count as its own output.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from infctl_daemon.engine.sim.odds import Asked, Odds, Taste
+from infctl_daemon.engine.sim.constraint import Constraint
+from infctl_daemon.engine.sim.logits import Distribution, LogitAdjustments, LogprobRequest, best_of
 from infctl_daemon.engine.sim.tokens import Vocabulary, fold
 
 Finish = dict[str, Any]
 _NO_ROOM = "Out of memory even after retracting all other requests in the decode batch. Aborting the last request."
+_REGEX_WINDOW = 256  # tokens in which a `stop_regex` is searched
 Decode = Callable[[Sequence[int]], str]
 
 
@@ -26,10 +29,46 @@ class Request:
     """A request that waits or runs. `params` is what `intake.Generate.params` made."""
 
     __slots__ = (
-        "_banned", "_decode", "_eos_every", "_hold", "_ignore_eos", "_ignored", "_longest", "_max_new", "_min_new",
-        "_missing", "_salt", "_stop_ids", "_stops", "_taste", "_vocab", "_words", "aborted", "adapter", "asked",
-        "cached", "every", "features", "ids", "input_logs", "opened", "out", "out_of_memory", "output_logs", "plain",
-        "retractions", "rid", "sent", "space", "state", "to_prefill", "trim",
+        "_adjust",
+        "_banned",
+        "_carried",
+        "_constraint",
+        "_decode",
+        "_eos_every",
+        "_hold",
+        "_ignore_eos",
+        "_ignored",
+        "_longest",
+        "_max_new",
+        "_min_new",
+        "_missing",
+        "_salt",
+        "_stop_ids",
+        "_stop_patterns",
+        "_stops",
+        "_vocab",
+        "_words",
+        "aborted",
+        "adapter",
+        "asked",
+        "cache_salt",
+        "cached",
+        "every",
+        "features",
+        "ids",
+        "input_logs",
+        "opened",
+        "out",
+        "out_of_memory",
+        "output_logs",
+        "plain",
+        "retractions",
+        "rid",
+        "sent",
+        "space",
+        "state",
+        "to_prefill",
+        "trim",
     )  # fmt: skip
 
     def __init__(
@@ -56,6 +95,7 @@ class Request:
         self.opened = False
         self.every: int = params["every"]
         self.adapter: str | None = params["adapter"]
+        self.cache_salt: str | None = params.get("cache_salt")
         self.space: int = params["space"]
         self.trim = (params["skip_special"], params["no_stop_trim"])
         self._vocab = vocab
@@ -73,12 +113,18 @@ class Request:
         self._longest = max((len(s) for s in self._stops), default=0)
         self._salt: int = params["salt"]
         self._hold = False
-        self._taste = Taste(*params["taste"])
-        self.asked: Asked | None = Asked(*params["logs"]) if params["logs"] is not None else None
+        self._adjust = LogitAdjustments(*params["adjust"])
+        self.asked: LogprobRequest | None = LogprobRequest(*params["logs"]) if params["logs"] is not None else None
+        self._stop_patterns: list[str] = params.get("stop_patterns", [])
+        self._carried = ids[len(ids) - params.get("carried", 0) :]
+        pattern, budget = params.get("pattern"), params.get("budget")
+        constrained = words is None and (pattern or budget is not None)
+        self._constraint = Constraint(vocab, pattern, budget) if constrained else None
         self.plain = (
             words is None
             and not (eos_every or self._min_new or self._stops or self._stop_ids or self.asked or self._max_new == 0)
-            and self._taste.plain
+            and not (constrained or self._stop_patterns)
+            and self._adjust.plain
         )
         self.input_logs: list[Any] = []
         self.output_logs: list[Any] = []
@@ -92,9 +138,19 @@ class Request:
         """How many tokens it may still say."""
         return self._max_new - len(self.out)
 
+    def restore(self) -> bool:
+        """Feed the carried ids to the penalties and the grammar; return False if the grammar cannot go on."""
+        accepted = all(map(self._count, self._carried))
+        return accepted and not (self._constraint and self._constraint.terminated)
+
+    def _count(self, token: int) -> bool:
+        if self._adjust.penalises:
+            self._adjust.counts[token] = self._adjust.counts.get(token, 0) + 1
+        return self._constraint is None or self._constraint.accept(token)
+
     def retract(self) -> None:
         self.retractions += 1
-        self._taste.counts.clear()
+        self._adjust.counts.clear()
 
     def step_plain(self) -> Finish | None:
         """`step` for a request that only its length can end."""
@@ -111,19 +167,22 @@ class Request:
         banned = self._banned if len(self.out) < self._min_new else ()
         salt = self._salt ^ (0x5EED if wrong else 0)
         first = self._forced(self.state) if not banned else None
-        taste = self._taste
-        if first is not None and taste.plain:
+        adjust = self._adjust
+        if self._constraint and (allowed := self._constraint.allowed(may_end=not (banned or self._ignore_eos))):
+            token = first = best_of(allowed, self.state ^ salt, adjust)
+        elif first is not None and adjust.plain:
             token = first
-        elif taste.plain:
+        elif adjust.plain:
             token = self._vocab.choose(self.state, salt, self._missing, banned)
         else:
-            odds = Odds(self._vocab, self.state, self._missing, salt=salt, banned=banned, first=first, taste=taste)
+            odds = Distribution(
+                self._vocab, self.state, self._missing, salt=salt, banned=banned, first=first, adjust=adjust
+            )
             token = odds.best()
         if self.asked is not None:
-            odds = Odds(self._vocab, self.state, self._missing, banned=banned, first=first, taste=taste)
+            odds = Distribution(self._vocab, self.state, self._missing, banned=banned, first=first, adjust=adjust)
             self.output_logs.append(self.asked.entry(odds, token))
-        if taste.penalises:
-            taste.counts[token] = taste.counts.get(token, 0) + 1
+        self._count(token)
         self.out.append(token)
         self._missing = self._vocab.after(token, self._missing)
         self.state = fold(self.state, token)
@@ -150,7 +209,7 @@ class Request:
             if position == asked.start:
                 self.input_logs.append((None, token, None, None))
             elif position > asked.start:
-                odds = Odds(self._vocab, state, missing, first=self._forced(state))
+                odds = Distribution(self._vocab, state, missing, first=self._forced(state))
                 self.input_logs.append(asked.entry(odds, token))
             missing = self._vocab.after(token, missing)
             state = fold(state, token)
@@ -168,7 +227,12 @@ class Request:
             self._hold = any(
                 tail.endswith(stop[:n]) for stop in self._stops for n in range(1, min(len(stop), len(tail)) + 1)
             )
-        if token in self._stop_ids and len(self.out) >= self._min_new:
+        if self._stop_patterns and len(self.out) >= self._min_new:
+            tail = self._decode((self._carried + self.out)[-_REGEX_WINDOW:])
+            if matched := next((one for one in self._stop_patterns if re.search(one, tail)), None):
+                return {"type": "stop", "matched": matched}
+        terminated = self._constraint is not None and self._constraint.terminated
+        if terminated or (token in self._stop_ids and len(self.out) >= self._min_new):
             return {"type": "stop", "matched": token}
         if len(self.out) >= self._max_new:
             stops = (position for position, one in enumerate(self.out, 1) if one in self._ignored)

@@ -16,14 +16,15 @@ from typing import Any
 
 from infctl_daemon.engine import digests
 from infctl_daemon.engine.sim.argv import Options
-from infctl_daemon.engine.sim.board import Board, Loads
+from infctl_daemon.engine.sim.decode import decode_step
+from infctl_daemon.engine.sim.ipc import Outbox, Pipe
 from infctl_daemon.engine.sim.kv import Memory, to_retract
+from infctl_daemon.engine.sim.kv_events import KvEvents
+from infctl_daemon.engine.sim.load_snapshot import Loads, LoadSnapshot
 from infctl_daemon.engine.sim.rank import Collective
 from infctl_daemon.engine.sim.recite import recital
 from infctl_daemon.engine.sim.request import Request
-from infctl_daemon.engine.sim.say import say
 from infctl_daemon.engine.sim.tokens import Vocabulary, origin
-from infctl_daemon.engine.sim.wire import Outbox, Pipe
 
 log = logging.getLogger("sim")
 
@@ -36,7 +37,9 @@ _RESERVE = 0.1
 class Scheduler:
     """`control` talks with the HTTP process, `output` feeds the detokenizer."""
 
-    def __init__(self, options: Options, board: Board, control: Pipe, output: Outbox, collective: Collective) -> None:
+    def __init__(
+        self, options: Options, board: LoadSnapshot, control: Pipe, output: Outbox, collective: Collective
+    ) -> None:
         self._options = options
         self._board = board
         self._control = control
@@ -47,7 +50,8 @@ class Scheduler:
         self._tokenizer_path = str(folder / "tokenizer.json")
         self._tokenizer: Any = None
         start = origin(options.random_seed, _weights_name(folder, options.weight_version))
-        self._memory = Memory(options.max_total_tokens, start, keep=options.radix_cache)
+        events = KvEvents(options.kv_events_config)
+        self._memory = Memory(options.max_total_tokens, start, keep=options.radix_cache, events=events)
         self._waiting: deque[Request] = deque()
         self._running: list[Request] = []
         self._chunked: Request | None = None  # between two chunks of its prefill: neither waiting nor running
@@ -55,6 +59,7 @@ class Scheduler:
         self._deferred: list[tuple[Any, ...]] = []
         self._slow = 1.0
         self._wrong = False
+        self._hold = 0  # output tokens at which requests wait; 0: they do not
         self._steps = 0
         self._prefill_steps = 0
         self._prefilled = 0
@@ -94,7 +99,8 @@ class Scheduler:
         if self._chunked is not None:
             used += self._chunked.held_tokens - self._chunked.to_prefill
             pending += self._chunked.to_prefill
-        self._memory.trim(used)
+        self._memory.trim(used - sum(len(request.ids) for request in self._running))  # their prompts are cached
+        self._memory.events.publish()
         queues = len(self._running), len(self._waiting), used, pending
         counters = self._steps, self._prefill_steps, self._prefilled, self._received
         self._board.publish(Loads(time.time(), *queues, *counters))
@@ -152,6 +158,8 @@ class Scheduler:
                 self._paused = False
             case ("slow", factor):
                 self._slow = factor
+            case ("hold", at):
+                self._hold = at
             case ("wrong", on):
                 self._wrong = on
             case ("leave",):
@@ -177,6 +185,10 @@ class Scheduler:
             return
         words = recital(ids, self._words()) if self._options.recite else None
         sequence = Request(rid, ids, params, self._vocab, self._text, self._options.eos_every, words)
+        if not sequence.restore():
+            refused = {"type": "abort", "status_code": 400, "message": "infctl: the grammar refuses the carried tokens"}
+            self._output.send([(rid, [], refused, (0, 0, 0), None, None)])
+            return
         self._waiting.append(sequence)
 
     def _abort(self, prefix: str) -> None:
@@ -292,7 +304,7 @@ class Scheduler:
     def _decode_step(self) -> None:
         now = time.monotonic()
         steps = self._options.steps_per_turn
-        self._make_room(steps)
+        self._make_room(steps * self._options.drafts)
         each = self._options.decode_seconds + self._options.decode_seconds_each * len(self._running)
         pace = each * steps
         late = now - self._next_step
@@ -301,12 +313,14 @@ class Scheduler:
         self._listen(began, pace)
         self._next_step = began + pace * self._slow
         self._collective.complete()
-        self._emit(list(self._running), steps)
+        hold = self._hold
+        batch = [r for r in self._running if r.aborted or len(r.out) < hold] if hold else list(self._running)
+        self._emit(batch, steps, self._options.drafts)
 
-    def _emit(self, batch: list[Request], steps: int = 1) -> None:
+    def _emit(self, batch: list[Request], steps: int = 1, drafts: int = 1) -> None:
         """Says `steps` tokens of each of `batch`; all of them leave in one message."""
         self._steps += 1
-        out, done = say(batch, steps, self._wrong)
+        out, done = decode_step(batch, steps, self._wrong, drafts)
         if out:
             self._output.send(out)
         if self._probed:

@@ -1,7 +1,7 @@
-"""The two schemas a /generate body passes before anything else, with SGLang's words for what does not fit.
+"""The two schemas that a /generate body must pass first, with SGLang's error messages.
 
-What stays true: the first (`Malformed`) is lax, as pydantic is: "2" is a number to it; the second (`Contract`) is
-strict. A body that fails either is HTTP 400 even for a stream.
+The first (`Malformed`) coerces like pydantic, so "2" is a number; the second (`Contract`) is strict. Failing either
+gives HTTP 400, even for a stream.
 """
 
 from __future__ import annotations

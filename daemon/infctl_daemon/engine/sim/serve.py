@@ -1,4 +1,4 @@
-"""The main process: binds the port once the engine has loaded, then follows it to its end."""
+"""The main process: binds the port once the engine has loaded, and supervises it until it exits."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from tokenizers import Tokenizer
 
 from infctl_daemon.engine.sim.engine import Engine
 from infctl_daemon.engine.sim.faults import Faults, parse
-from infctl_daemon.engine.sim.half import Half
-from infctl_daemon.engine.sim.http import Status, Surface
-from infctl_daemon.engine.sim.intake import one_token
+from infctl_daemon.engine.sim.http import HttpApi, Status
+from infctl_daemon.engine.sim.ipc import PeerGone
+from infctl_daemon.engine.sim.kv_transfer import KvTransfer
 from infctl_daemon.engine.sim.listener import Listener, serve_admin
 from infctl_daemon.engine.sim.process import calm_collector
 from infctl_daemon.engine.sim.stream import Whole
 from infctl_daemon.engine.sim.tokens import Vocabulary
 from infctl_daemon.engine.sim.tree import Tree, diagnostics_enabled
-from infctl_daemon.engine.sim.wire import PeerGone
+from infctl_daemon.engine.sim.validation import one_token
 
 log = logging.getLogger("sim")
 
@@ -71,12 +71,12 @@ class Main:
         loop = asyncio.get_running_loop()
         self._spawn(loop.create_task(self._relay()))
         await self.engine.ready.wait()
-        half = Half(options, self.engine) if options.mode != "null" else None
+        half = KvTransfer(options, self.engine) if options.mode != "null" else None
         if half is not None:
             await half.listen()
-        surface = Surface(
+        surface = HttpApi(
             options, self.engine, self.tree.board, self.status, vocab, tokenizer, lambda: self.faults.switches,
-            self.faults.wounds, half,
+            self.faults.wire_faults, half,
         )  # fmt: skip
         await self.listener.start(surface.app())
         loop.add_signal_handler(signal.SIGTERM, self._terminate)

@@ -1,8 +1,7 @@
-"""How answers leave: an event stream of one call, or one body at the end.
+"""Write responses, as an event stream or as one body at the end.
 
-What stays true: a frame is written as soon as the engine's message is taken in, all that came together in one write;
-a reader that falls behind gets no more frames until it has caught up, and then the newest only; the body of a call that
-was cut short never ends properly.
+Frames are written as they arrive, one write for each batch. A slow reader gets nothing until it catches up, and then
+only the newest frame. The body of an interrupted call is never terminated properly.
 """
 
 from __future__ import annotations

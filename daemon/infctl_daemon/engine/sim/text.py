@@ -1,4 +1,4 @@
-"""Text to ids and back: the bodies of /tokenize and /detokenize."""
+"""Response bodies of /tokenize and /detokenize."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from infctl_daemon.engine.sim.model import render_chat
 from infctl_daemon.engine.sim.schema import Malformed, wrong
 from infctl_daemon.engine.sim.tools import refusal
 
-_ROLES = ("system", "user", "assistant", "tool", "function", "developer")
+_ROLES = ("system", "user", "assistant", "tool", "function", "developer", "latest_reminder", "root")
 
 
 class BadRequest(Exception):
@@ -55,6 +55,10 @@ def _chat(body: dict[str, Any], encode: Callable[[str], list[int]]) -> list[int]
         raise BadRequest("Messages cannot be empty.")
     if problem := refusal(tools or []):
         raise BadRequest(problem)
+    if (choice := body.get("tool_choice")) == "none":
+        tools = None
+    elif isinstance(choice, dict):
+        tools = [tool for tool in tools or () if tool["function"]["name"] == choice["function"]["name"]]
     given, going_on = body.get("add_generation_prompt"), bool(body.get("continue_final_message"))
     if going_on and given is False:
         raise BadRequest("continue_final_message needs add_generation_prompt to open the assistant turn.")
@@ -71,7 +75,7 @@ def _check_message(number: int, message: Any) -> None:
     if role not in _ROLES:
         problem = f"\"Value error, 'role' must be one of {', '.join(map(repr, _ROLES))} (case-insensitive).\""
         raise Malformed(f"'type': 'value_error', 'loc': ('body', 'messages', {number}, 'role'), 'msg': {problem}")
-    if role != "assistant" and message.get("content") is None:
+    if role == "user" and message.get("content") is None:
         raise Malformed(f"'type': 'missing', 'loc': ('body', 'messages', {number}, 'content'), 'msg': 'Field required'")
 
 

@@ -1,8 +1,8 @@
-"""What the simulated model says next: a function of the whole prefix, the seed and the model revision.
+"""Choose the next token as a function of the prefix, the seed and the model revision.
 
-What stays true: prompt + k output ids as a new prompt gives exactly the tokens that would have followed (the state is
-a rolling hash of the prefix, so a step costs the same at any length); the text is always valid UTF-8 when the prompt
-is, and now and then holds a character of two to four bytes, one token a byte, so that cuts inside a character occur.
+A replay of prompt + k output ids yields exactly the tokens that would have followed. The state is a rolling hash, so a
+step takes constant time. Output is valid UTF-8 if the prompt is, and sometimes contains a multi-byte character with one
+token for each byte, so that faults can split a character.
 """
 
 from __future__ import annotations
@@ -70,6 +70,7 @@ class Vocabulary:
         other: list[int] = []
         self._bytes: dict[int, bytes] = {}
         single: dict[int, int] = {}
+        self._single = single
         for text, token in tokenizer["model"]["vocab"].items():
             if token in special or any(char not in to_byte for char in text):
                 continue
@@ -98,6 +99,14 @@ class Vocabulary:
         # after the lead of a character of four bytes not every byte is legal; most of what follows here is emoji
         seconds = [*range(0x90, 0xC0), *[_PICTURES] * 208]
         self.seconds: Sequence[int] = [single[b] for b in seconds] if have else []
+
+    def bytes_of(self, token: int) -> bytes:
+        """Return a token's text; a special token has none."""
+        return self._bytes.get(token, b"")
+
+    def tokens_of(self, data: Iterable[int]) -> list[int]:
+        """Return the token of each byte that has one."""
+        return [self._single[byte] for byte in data if byte in self._single]
 
     def missing(self, ids: Sequence[int]) -> int:
         """How many bytes the last character of `ids` still lacks."""

@@ -1,23 +1,14 @@
-"""Whether the parameters of a tool are a JSON schema: SGLang 0.5.23 refuses the chat where they are none.
+"""Check that a tool's parameters are a JSON schema, as SGLang 0.5.23 does for chats.
 
-Only what tools get wrong is looked at: names of types, `properties`, `required`, `enum`, and what is nested in them.
-SGLang also takes the usual names of databases and languages for a type (varchar, int32, list[str]), so these pass, too.
+Only common mistakes are checked, recursively: type names, `properties`, `required` and `enum`. Like SGLang, it accepts
+type names from databases and languages (varchar, int32, list[str]).
 """
 
 from __future__ import annotations
 
-import re
 from typing import Any
 
-_TYPES = ("array", "boolean", "integer", "null", "number", "object", "string")
-_OTHER_NAMES = re.compile(
-    r"(str|text|varchar|char|enum|uuid|date|datetime|time|timestamp|binary|blob|bytea|bytes|varbinary|bool|bigint"
-    r"|smallint|tinyint|double|decimal|real|numeric|arr|tuple|set|map)(\(.*)?"
-    r"|(int|uint|long|short|unsigned|num|float|list|dict)([\d\[<( \t].*)?"
-)
-_OF_NAMES = ("properties", "patternProperties", "$defs", "definitions", "dependentSchemas")
-_OF_LISTS = ("anyOf", "oneOf", "allOf", "prefixItems")
-_OF_ONE = ("items", "additionalProperties", "not", "if", "then", "else", "contains", "propertyNames")
+from infctl.domain.parsing.tool_schema import SCHEMA_LISTS, SCHEMAS_BY_NAME, standard_type, subschemas
 
 
 def refusal(tools: list[Any]) -> str:
@@ -41,33 +32,21 @@ def _problem(schema: Any) -> str:
         return ""
     if not isinstance(schema, dict):
         return f"{schema!r} is not of type 'object', 'boolean'"
-    return _type(schema.get("type")) or _lists(schema) or next(filter(None, map(_problem, _inner(schema))), "")
+    return _type(schema.get("type")) or _lists(schema) or next(filter(None, map(_problem, subschemas(schema))), "")
 
 
 def _type(given: Any) -> str:
     names = given if isinstance(given, list) else [given]
-    known = all(name is None or _is_type(name) for name in names)
+    known = all(name is None or standard_type(name) for name in names)
     return "" if known and given != [] else f"{given!r} is not valid under any of the given schemas"
 
 
-def _is_type(name: Any) -> bool:
-    return isinstance(name, str) and (
-        name.lower() in _TYPES or _OTHER_NAMES.fullmatch(name.strip().lower()) is not None
-    )
-
-
 def _lists(schema: dict[str, Any]) -> str:
-    for key in ("required", "enum", *_OF_LISTS):
+    for key in ("required", "enum", *SCHEMA_LISTS):
         if key in schema and not isinstance(schema[key], list):
             return f"{schema[key]!r} is not of type 'array'"
-    for key in _OF_NAMES:
+    for key in SCHEMAS_BY_NAME:
         if key in schema and not isinstance(schema[key], dict):
             return f"{schema[key]!r} is not of type 'object'"
     wrong = next((name for name in schema.get("required", []) if not isinstance(name, str)), None)
     return f"{wrong!r} is not of type 'string'" if wrong is not None else ""
-
-
-def _inner(schema: dict[str, Any]) -> list[Any]:
-    found = [one for key in _OF_NAMES for one in schema.get(key, {}).values()]
-    found += [one for key in _OF_LISTS for one in schema.get(key, [])]
-    return found + [schema[key] for key in _OF_ONE if key in schema]

@@ -1,8 +1,8 @@
-"""The process tree: forks the ranks and the detokenizer, serves HTTP, and ends as SGLang does.
+"""The process tree: forks the ranks and the detokenizer, and exits as SGLang does.
 
-What stays true: the port is bound only after loading; a dead child ends everything (streams see EOF, then every
-process is gone and the exit is by SIGKILL), after the diagnostics freeze unless the environment turns that off;
-SIGTERM stops nothing that runs, and new requests are still taken until the last one has ended.
+The port is bound only after loading. When a child dies, streams see EOF and the whole tree dies by SIGKILL, after a
+pause for diagnostics unless the environment disables it. After SIGTERM, running requests continue and new ones are
+accepted until the last has finished.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from typing import Any, NoReturn
 
 from infctl.adapters.pidfd import pidfd_open
 from infctl_daemon.engine.sim.argv import Options
-from infctl_daemon.engine.sim.board import Board
 from infctl_daemon.engine.sim.detokenizer import run_detokenizer
+from infctl_daemon.engine.sim.ipc import Outbox, PeerGone, Pipe
+from infctl_daemon.engine.sim.load_snapshot import LoadSnapshot
 from infctl_daemon.engine.sim.process import fork_child
 from infctl_daemon.engine.sim.rank import Collective, run_far_follower, run_follower
 from infctl_daemon.engine.sim.rendezvous import RefusedByLeader, await_loaded, gather, join
 from infctl_daemon.engine.sim.scheduler import Scheduler
-from infctl_daemon.engine.sim.wire import Outbox, PeerGone, Pipe
 
 log = logging.getLogger("sim")
 
@@ -50,7 +50,7 @@ class Tree:
 
     def __init__(self, options: Options) -> None:
         self.options = options
-        self.board = Board(options.named_memory)
+        self.board = LoadSnapshot(options.named_memory)
         self.children: dict[str, int] = {}
         self._sockets: list[socket.socket] = []
         self.control, self._control_far = self._pair()
@@ -147,7 +147,7 @@ class Tree:
         return stat.rpartition(")")[2].split()[0] not in ("Z", "X")
 
     def crash(self, reason: str, *, freeze: bool) -> NoReturn:
-        """SGLang's end after a child has failed: with `freeze`, HTTP stands still first."""
+        """Exit as SGLang does after a child has failed; with `freeze`, HTTP stalls first."""
         log.error("SIGQUIT received. %s. It usually means one child failed.", reason)
         if freeze:
             time.sleep(self.options.diagnostics_seconds)

@@ -1,1 +1,1 @@
-"""Checks of a GPU, run as files by an engine's own interpreter: it has torch, and knows nothing of this program."""
+"""GPU checks that run as standalone scripts in an engine's interpreter, which has torch but not infctl."""

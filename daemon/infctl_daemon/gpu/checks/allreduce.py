@@ -1,8 +1,7 @@
-"""Level 3: the visible devices sum tensors over all of them (NCCL; gloo on CPUs); every element must be exactly right.
+"""Level 3: an all-reduce over the visible devices (NCCL; gloo on CPUs), in which every element must be exact.
 
-Run as a file by an engine's interpreter, once; it starts one process of itself for each rank, in its own process group,
-and ends them with itself. What a rank gives is coded by its number, so a rank that is left out or counted twice shows.
-Lines `{"phase": …}` say how far it came, the last line is the verdict as in `gemm.py`, null where there was none.
+The script starts one copy of itself per rank, in its own process group. Each rank's input encodes its number, which
+exposes a missing or duplicated rank. Progress and verdict lines are as in `gemm.py`.
 """
 
 from __future__ import annotations
@@ -20,28 +19,28 @@ from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any
 
-# elements of float32: up to 64 MiB over NVLink or PCIe, little where CPUs do it
+# float32 elements: up to 64 MiB over NVLink or PCIe, far less on CPUs
 SIZES = {"cuda": (1 << 10, 1 << 18, 1 << 24), "cpu": (1 << 8, 1 << 12)}
 BACKEND = {"cuda": "nccl", "cpu": "gloo"}
 ROUNDS = 2
-LISTED = 1 << 18  # up to so many elements Python itself compares them
+LISTED = 1 << 18  # up to this many elements are compared in plain Python
 CYCLE = 7  # the elements of a tensor repeat with this period
 
 
 def given(torch: Any, rank: int, size: int, device: str) -> Any:
-    """What this rank gives: (rank + 1) · (1 … 7, repeated)."""
+    """Return this rank's input: (rank + 1) · (1 … 7, repeated)."""
     ramp = torch.arange(size, dtype=torch.float32, device=device)
     return (ramp.remainder(CYCLE) + 1) * float(rank + 1)
 
 
 def wrong(torch: Any, tensor: Any, size: int, world: int) -> str:
-    """What is not as it should be in a summed tensor that is on the CPU; "" when nothing."""
+    """Describe the errors in a summed CPU tensor, or return ""."""
     total = world * (world + 1) // 2
     cycle = [float((i + 1) * total) for i in range(CYCLE)]
     if size > LISTED:
         if torch.equal(tensor, torch.tensor(cycle * (size // CYCLE + 1), dtype=torch.float32)[:size]):
             return ""
-        return f"of {size} elements some are not the sum of what the ranks gave"
+        return f"some of {size} elements are not the sum of the ranks' inputs"
     got = tensor.tolist()
     wanted = (cycle * (size // CYCLE + 1))[:size]
     bad = [i for i in range(size) if got[i] != wanted[i]]
@@ -51,13 +50,14 @@ def wrong(torch: Any, tensor: Any, size: int, world: int) -> str:
 
 
 def as_rank(kind: str, meeting: str, deadline: int) -> int:
-    """One rank: joins, sums, checks, and prints its own verdict."""
+    """Run as one rank: join, reduce, verify and print a verdict."""
     rank, world = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     try:
         torch = importlib.import_module("torch")
         distributed = importlib.import_module("torch.distributed")
     except Exception as error:
-        return say_end(None, f"torch cannot be imported: {one_line(error)}")
+        return print_verdict(None, f"torch cannot be imported: {one_line(error)}")
+    say({"phase": "context"})
     name = "cpu"
     try:
         if kind == "cuda":
@@ -78,64 +78,67 @@ def as_rank(kind: str, meeting: str, deadline: int) -> int:
                 distributed.all_reduce(tensor)
                 why = wrong(torch, tensor.cpu(), size, world)
                 if why:
-                    return say_end(False, f"{size * 4} bytes, round {turn}: {why}", name)
+                    return print_verdict(False, f"{size * 4} bytes, round {turn}: {why}", name)
         distributed.destroy_process_group()
     except Exception as error:
-        unable = "out of memory" in str(error).lower()
-        return say_end(None if unable else False, one_line(error), name)
-    return say_end(True, "", name)
+        return print_verdict(None, one_line(error), name)
+    return print_verdict(True, "", name)
 
 
-def counted(kind: str, ranks: int) -> tuple[int, str, bool | None]:
-    """(ranks to start, why none, verdict then); a device each. Makes no context of its own on any device."""
+def counted(kind: str, ranks: int) -> tuple[int, str]:
+    """Return the number of ranks to start, or 0 and the reason, without creating a CUDA context."""
     try:
         torch = importlib.import_module("torch")
     except Exception as error:
-        return 0, f"torch cannot be imported: {one_line(error)}", None
+        return 0, f"torch cannot be imported: {one_line(error)}"
     if kind == "cpu":
-        return ranks, "", True
+        return ranks, ""
     if getattr(torch.version, "cuda", None) is None:
-        return 0, "this torch is built without CUDA", None
+        return 0, "this torch is built without CUDA"
     count = int(torch.cuda.device_count())
     if not count or (ranks and count != ranks):
-        return 0, f"CUDA sees {count} devices" + (f" instead of {ranks}" if ranks else ""), False
-    return count, "", True
+        return 0, f"CUDA sees {count} devices" + (f" instead of {ranks}" if ranks else "")
+    return count, ""
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description="checked all-reduce over every visible device")
     parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda")
-    parser.add_argument("--ranks", type=int, default=0, help="how many; 0: one for each visible device")
-    parser.add_argument("--deadline", type=int, default=120, help="seconds after which every process of it ends itself")
+    parser.add_argument("--ranks", type=int, default=0, help="number of ranks; 0: one per visible device")
+    parser.add_argument("--deadline", type=int, default=120, help="seconds after which all processes exit")
     parser.add_argument("--meeting", default="", help=argparse.SUPPRESS)
     arguments = parser.parse_args()
-    # whoever started us may be gone by then; the default action also ends a call that never comes back
+    # the parent may be gone by then; SIGALRM's default action also ends a hung call
     signal.alarm(max(1, arguments.deadline))
     if arguments.meeting:
         return as_rank(arguments.device, arguments.meeting, arguments.deadline)
     began = time.monotonic()
     say({"phase": "torch"})
-    count, why, verdict = counted(arguments.device, arguments.ranks)
+    count, why = counted(arguments.device, arguments.ranks)
     if not count:
-        return say_end(verdict, why or "no ranks", took=time.monotonic() - began)
-    say({"phase": "context"})
+        return print_verdict(None, why or "no ranks", took=time.monotonic() - began)
     with tempfile.TemporaryDirectory(prefix="infctl-allreduce-") as folder:
         words, ended = start_ranks(arguments.device, count, arguments.deadline, folder)
     ends = [last(word) for word in words]
     names = sorted({end["device"] for end in ends if end.get("device")})
     told = [(rank, end) for rank, end in enumerate(ends) if end.get("ok") is not True]
-    # a rank that saw a wrong sum says most, then one that ended by itself; the others only missed it
-    told.sort(key=lambda each: ("elements" not in str(each[1].get("why")), each[0] not in ended, each[0]))
+    took = time.monotonic() - began
     if not told:
-        return say_end(True, "", took=time.monotonic() - began, devices=names)
-    rank, end = told[0]
-    unable = all(each.get("ok") is None and each.get("why") for _, each in told)
-    why = f"rank {rank}: {end.get('why') or 'ended without a verdict'}"
-    return say_end(None if unable else False, why, took=time.monotonic() - began, devices=names)
+        return print_verdict(True, "", took=took, devices=names)
+    # a wrong sum counts first, then a crash; ranks that were killed only lost their peer
+    for rank, end in told:
+        if end.get("ok") is False:
+            return print_verdict(False, f"rank {rank}: {end['why']}", took=took, devices=names)
+    whys = {end["why"]: f"rank {rank}: {end['why']}" for rank, end in reversed(told) if end}
+    crashed = [rank for rank, end in told if not end and rank in ended and "context" in words[rank]]
+    if crashed:
+        say({"ok": False, "why": f"rank {crashed[0]}: exited without a verdict", "crashed": True, "devices": names})
+        return 1
+    return print_verdict(None, "; ".join(whys.values()) or "a rank exited during its imports", "", took, names)
 
 
 def start_ranks(kind: str, count: int, deadline: int, folder: str) -> tuple[list[str], set[int]]:
-    """Run the ranks until one fails or all are over: what each printed, and which ended by themselves."""
+    """Run the ranks until one fails or all finish. Return their output, and which exited by themselves."""
     meeting = os.path.join(folder, "store")
     argv = [sys.executable, os.path.abspath(__file__), "--device", kind, "--meeting", meeting]
     argv += ["--deadline", str(deadline)]
@@ -146,10 +149,13 @@ def start_ranks(kind: str, count: int, deadline: int, folder: str) -> tuple[list
         with open(path, "wb") as out:
             ranks.append(subprocess.Popen(argv, env=env, stdin=subprocess.DEVNULL, stdout=out))
     try:
-        running, failed_at = set(ranks), 0.0
+        running, failed_at, importing = set(ranks), 0.0, True
         while running:  # the alarm ends this, whatever the ranks do
             running -= {each for each in running if each.poll() is not None}
             failed = any(each.returncode for each in ranks)
+            if importing and (failed or all('"context"' in read(path) for path in outs)):
+                importing = False
+                say({"phase": "context"})
             failed_at = failed_at or (time.monotonic() if failed else 0.0)
             if failed_at and time.monotonic() - failed_at > 1.0:
                 break
@@ -168,7 +174,7 @@ def read(path: str) -> str:
 
 
 def last(text: str) -> dict[str, Any]:
-    """A rank's verdict; empty where it gave none."""
+    """Return a rank's verdict, or {}."""
     for line in reversed(text.splitlines()):
         try:
             found = json.loads(line)
@@ -184,14 +190,14 @@ def say(words: dict[str, Any]) -> None:
     sys.stdout.flush()
 
 
-def say_end(ok: bool | None, why: str, device: str = "", took: float = 0.0, devices: Sequence[str] = ()) -> int:
-    told: dict[str, Any] = {"ok": ok, "why": why[:400], "took_ms": round(took * 1000.0, 1), "devices": list(devices)}
+def print_verdict(ok: bool | None, why: str, device: str = "", took: float = 0.0, devices: Sequence[str] = ()) -> int:
+    told: dict[str, Any] = {"ok": ok, "why": why, "took_ms": round(took * 1000.0, 1), "devices": list(devices)}
     say({**told, "device": device} if device else told)
     return 0 if ok else 1
 
 
 def one_line(error: BaseException) -> str:
-    return f"{type(error).__name__}: {' '.join(str(error).split())}"[:300]
+    return f"{type(error).__name__}: {' '.join(str(error).split())}"[:2000]
 
 
 if __name__ == "__main__":

@@ -1,9 +1,8 @@
-"""Level 2: each visible device multiplies known matrices, twice; every element must be exactly right.
+"""Level 2: each visible device multiplies known matrices twice, and every element must be exact.
 
-Run as a file by an engine's interpreter. The numbers are small integers, chosen so that every order of summing, in
-float32, TF32 and bfloat16 alike, is exact; what is right is worked out here with Python's own integers, so a torch that
-multiplies wrong cannot agree with itself. Lines `{"phase": …}` say how far it came, the last line is the verdict:
-`{"ok": true | false | null, "why": …, "took_ms": …, "devices": […]}`, null where the check could not be made.
+The inputs are small integers, so any summation order is exact in float32, TF32 and bfloat16. The expected result is
+computed with Python integers, independently of torch. `{"phase": …}` lines report progress. The last line is the
+verdict, `{"ok": true | false | null, "why": …, "took_ms": …, "devices": […]}`; null means that it did not finish.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ def right(kind: str, k: int, j: int) -> int:
 
 
 def matrices(kind: str, size: int, inner: int) -> tuple[Matrix, Matrix, Matrix]:
-    """(left, right, product) as lists of rows of integers. Equal rows are shared."""
+    """Return (left, right, product) as lists of integer rows. Equal rows are shared."""
     lefts = [[left(kind, i, k) for k in range(inner)] for i in range(7)]
     columns = [[right(kind, k, j) for k in range(inner)] for j in range(5 if kind == "float32" else 3)]
     period, turns = (7 if kind == "float32" else 3), len(columns)
@@ -46,7 +45,7 @@ def matrices(kind: str, size: int, inner: int) -> tuple[Matrix, Matrix, Matrix]:
 
 
 def product(torch: Any, device: str, kind: str, size: int, inner: int) -> str:
-    """What is wrong with the products of this type on the device; "" when nothing."""
+    """Multiply on the device and describe any error, or return ""."""
     a, b, wanted = matrices(kind, size, inner)
     dtype = getattr(torch, kind)
     first = torch.tensor(a, dtype=dtype, device=device)
@@ -65,29 +64,26 @@ def product(torch: Any, device: str, kind: str, size: int, inner: int) -> str:
     return ""
 
 
-def devices_of(torch: Any, kind: str) -> tuple[list[str], str, bool | None]:
-    """(devices, why there are none, verdict then)."""
+def devices_of(torch: Any, kind: str) -> list[str]:
+    """Return the names of the visible devices."""
     if kind == "cpu":
-        return ["cpu"], "", None
-    if getattr(torch.version, "cuda", None) is None:
-        return [], "this torch is built without CUDA", None
+        return ["cpu"]
     torch.cuda.init()
-    count = torch.cuda.device_count()
-    return [f"cuda:{i}" for i in range(count)], "" if count else "CUDA sees no device", False
+    return [f"cuda:{i}" for i in range(torch.cuda.device_count())]
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description="checked matrix products on every visible device")
     parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda")
-    parser.add_argument("--deadline", type=int, default=120, help="seconds after which this process ends itself")
+    parser.add_argument("--deadline", type=int, default=120, help="seconds after which this process exits")
     arguments = parser.parse_args()
-    # whoever started us may be gone by then; the default action also ends a call that never comes back
+    # the parent may be gone by then; SIGALRM's default action also ends a hung call
     signal.alarm(max(1, arguments.deadline))
     began = time.monotonic()
 
     def end(ok: bool | None, why: str = "", devices: Sequence[str] = ()) -> int:
         took = round((time.monotonic() - began) * 1000.0, 1)
-        say({"ok": ok, "why": why[:400], "took_ms": took, "devices": list(devices)})
+        say({"ok": ok, "why": why, "took_ms": took, "devices": list(devices)})
         return 0 if ok else 1
 
     say({"phase": "torch"})
@@ -95,12 +91,14 @@ def main() -> int:
         torch = importlib.import_module("torch")
     except Exception as error:
         return end(None, f"torch cannot be imported: {one_line(error)}")
+    if arguments.device == "cuda" and getattr(getattr(torch, "version", None), "cuda", None) is None:
+        return end(None, "this torch is built without CUDA")
     say({"phase": "context"})
     names: list[str] = []
     try:
-        devices, why, verdict = devices_of(torch, arguments.device)
+        devices = devices_of(torch, arguments.device)
         if not devices:
-            return end(verdict, why)
+            return end(None, "CUDA sees no device")
         for device in devices:
             if arguments.device == "cuda":
                 names.append(torch.cuda.get_device_name(device))
@@ -111,9 +109,7 @@ def main() -> int:
                 if wrong:
                     return end(False, f"{device}: {wrong}", names or devices)
     except Exception as error:
-        # no memory left says that somebody else is there, not that the device is bad
-        unable = "out of memory" in str(error).lower()
-        return end(None if unable else False, one_line(error), names)
+        return end(None, one_line(error), names)
     return end(True, "", names or devices)
 
 
@@ -123,7 +119,7 @@ def say(words: dict[str, Any]) -> None:
 
 
 def one_line(error: BaseException) -> str:
-    return f"{type(error).__name__}: {' '.join(str(error).split())}"[:300]
+    return f"{type(error).__name__}: {' '.join(str(error).split())}"[:2000]
 
 
 if __name__ == "__main__":

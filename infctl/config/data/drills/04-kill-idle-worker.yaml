@@ -2,10 +2,10 @@ apiVersion: infctl/v1
 kind: Drill
 metadata: {name: kill-idle-worker}
 spec:
-  title: A worker dies that has nothing to do
+  title: An idle worker dies
   about: >
-    All streams run in one group, and the other one is killed. No client may notice anything, and the group has to come
-    back though nobody misses it.
+    All streams run in one group, and the other group is killed. Clients must not be affected, and the idle group must
+    still restart.
   faults:
     - {act: kill, part: worker, which: idle, afterSeconds: 1}
   traffic: {oneGroup: true}

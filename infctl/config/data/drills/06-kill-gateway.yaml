@@ -2,10 +2,10 @@ apiVersion: infctl/v1
 kind: Drill
 metadata: {name: kill-gateway}
 spec:
-  title: A gateway is killed, and its clients come back to another one
+  title: A gateway is killed, and its clients reconnect to another
   about: >
-    The gateway with the most streams dies. Its clients ask another one for the rest, which takes the streams over from
-    the journal once the dead gateway's lease is gone. The gateway is started again after 12 seconds.
+    The busiest gateway dies. Its clients reconnect to another gateway, which takes over their streams from the journal
+    once the dead gateway's lease has expired. The gateway is restarted after 12 seconds.
   faults:
     - {act: kill, part: gateway, afterSeconds: 1, lastsSeconds: 12}
   traffic: {perSecond: 1.5, tokens: 100}

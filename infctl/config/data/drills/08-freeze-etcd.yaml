@@ -2,10 +2,10 @@ apiVersion: infctl/v1
 kind: Drill
 metadata: {name: freeze-etcd}
 spec:
-  title: etcd does not answer for a while
+  title: etcd stops responding
   about: >
-    Every member of etcd stands still for 12 seconds, longer than a lease. Nothing may be fenced, restarted or moved for
-    it: streams go on, and new ones are taken. Endpoints go with their leases once etcd wakes up, and are written anew.
+    All etcd members are frozen for 12 seconds, longer than a lease. Nothing may be fenced, restarted or migrated:
+    streams continue and new requests are accepted. Endpoints expire when etcd wakes up, and are published again.
   faults:
     - {act: freeze, part: etcd, afterSeconds: 1, lastsSeconds: 12}
   limits: {groups: 2}

@@ -2,10 +2,10 @@ apiVersion: infctl/v1
 kind: Drill
 metadata: {name: daemon-killed}
 spec:
-  title: The node daemon is killed, and comes back to its groups
+  title: The node daemon is killed and adopts its groups again
   about: >
-    The daemon dies under running streams and is started again after 5 seconds. Engines go on without it; the next
-    daemon takes over their launches, and nothing is restarted.
+    The daemon dies while streams are running and is restarted after 5 seconds. The engines keep serving, and the new
+    daemon adopts their launches without restarting them.
   faults:
     - {act: kill, part: daemon, afterSeconds: 1, lastsSeconds: 5}
   limits: {groups: 2}

@@ -2,10 +2,10 @@ apiVersion: infctl/v1
 kind: Drill
 metadata: {name: burst}
 spec:
-  title: More requests at once than there is room for
+  title: A burst of requests exceeds capacity
   about: >
-    350 requests for one group come within a moment. Those that find room are served whole; the others wait a while and
-    are then told that there is none, with an error that says to come again. Streams that run already go on.
+    350 requests for one group arrive at once. Those that are admitted complete; the others queue and are then rejected
+    with a retryable error. Running streams continue.
   faults:
     - {act: burst, part: clients, count: 350, afterSeconds: 1}
   traffic: {tokens: 100, oneGroup: true}

@@ -2,10 +2,10 @@ apiVersion: infctl/v1
 kind: Drill
 metadata: {name: two-at-once}
 spec:
-  title: Two faults at once, drawn by a seed
+  title: Two faults at once, chosen by a seed
   about: >
-    Two of five faults come within the same second. Which ones, and in which order, follows from the seed, so that a run
-    can be repeated.
+    Two of five faults are injected within the same second. The seed determines which ones and their order, so a run can
+    be repeated.
   faults:
     - {act: kill, part: rank, which: busy, afterSeconds: 1}
     - {act: freeze, part: gateway, afterSeconds: 1, lastsSeconds: 14}

@@ -2,10 +2,10 @@ apiVersion: infctl/v1
 kind: Drill
 metadata: {name: soak}
 spec:
-  title: Two minutes of traffic while workers die again and again
+  title: Two minutes of traffic with repeated worker crashes
   about: >
-    Up to 50 requests a second, 200 at once, and four times a rank or all of the busiest worker is killed. Every answer
-    has to be whole, and the cluster has to be whole again before the next death.
+    At up to 50 requests a second and 200 at once, a rank or the whole of the busiest worker is killed four times. Every
+    request must complete, and the cluster must recover before the next crash.
   faults:
     - {act: kill, part: rank, which: busy, afterSeconds: 10}
     - {act: kill, part: worker, which: busy, afterSeconds: 42}

@@ -2,10 +2,10 @@ apiVersion: infctl/v1
 kind: Drill
 metadata: {name: host-gone}
 spec:
-  title: A whole host is gone, and nobody closes a connection
+  title: A host disappears without closing its connections
   about: >
-    Everything of one node falls silent within a moment, as when it loses power: its daemon, its engine, and every line to
-    it. Its streams go on at the other node. After 20 seconds the host is started anew.
+    One node goes silent at once, as in a power failure: its daemon, its engine and all its network links. Its streams
+    migrate to the other node. The host is restarted after 20 seconds.
   faults:
     - {act: cut, part: host, afterSeconds: 1, lastsSeconds: 20}
   promise: {pauseSeconds: 10, firstTokenSeconds: 15, readySeconds: 60}

@@ -82,6 +82,8 @@ def matmul(a: Tensor, b: Tensor) -> Tensor:
 def _context() -> None:
     if HOW == "no-context":
         raise RuntimeError("CUDA error: unspecified launch failure")
+    if HOW == "old-driver":
+        raise RuntimeError("The NVIDIA driver on your system is too old (found version 12020)")
 
 
 _visible = [gpu for gpu in os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",") if gpu]

@@ -20,6 +20,8 @@ def init_process_group(backend: str, *, init_method: str, rank: int, world_size:
         hang()
     if HOW == "rank-dies" and rank == 1:
         os.abort()
+    if HOW == "rank-raises" and rank == 1:
+        raise RuntimeError(os.environ["FAKE_TORCH_ERROR"])
 
 
 def all_reduce(tensor: Any) -> None:

@@ -1,0 +1,57 @@
+"""Measures the CPU time of one routing decision in a gateway: hashing, the lookup in every group, and the choice."""
+
+from __future__ import annotations
+
+import random
+import statistics
+import time
+from collections import deque
+from types import SimpleNamespace
+from typing import Any
+
+from infctl.domain.routing.prefix import block_hashes
+from infctl.domain.routing.selection import Requirements
+from infctl.store.records import EndpointRecord, Secret
+from infctl_daemon.gateway.request.context import RequestContext
+from infctl_daemon.gateway.scheduler.prefix_lookup import PrefixLookup
+from tests.support.in_process import in_process
+
+GROUPS = 100
+LENGTHS = (8_000, 32_000, 128_000)
+SHARED = 2_000  # tokens that every group has cached; one has all but the last thousand
+
+
+async def decision_ms(rounds: int) -> dict[int, list[float]]:
+    """Return, for each prompt length, the median of each of nine series of `rounds` decisions."""
+    async with in_process() as gateway:
+        table = gateway.table
+        for number in range(GROUPS):
+            name = f"g{number}"
+            table.put_secret(name, Secret(launch=name, api_key="k"))
+            record = EndpointRecord(
+                group=name, pool="p", node="n", generation=1, launch=name, url="http://127.0.0.1:1", model="m",
+                revision="r", tokenizer="", tokenizer_digest="t", context_length=200_000, vocab_size=128_000,
+                max_running=64, max_queued=64,
+            )  # fmt: skip
+            table.put_endpoint(record)
+            table.set_load(name, number % 7)
+
+        def decide(stream: Any) -> float:
+            began = time.thread_time()
+            prompt = PrefixLookup(table, deque(), stream)
+            route: Any = table.candidates().route(Requirements("m"), table.cluster_load.load, policy=prompt.policy)
+            assert prompt.choice(route.speaker).group == "g50"
+            return (time.thread_time() - began) * 1000.0
+
+        found = {}
+        for length in LENGTHS:
+            ids = random.Random(length).choices(range(128_000), k=length)
+            for launch, (replica,) in table.prefixes.items():
+                replica.cache.add(block_hashes(ids[: -1000 if launch == "g50" else SHARED]), 0, 0.0)
+            request = SimpleNamespace(extra={}, images=[])
+            job = SimpleNamespace(prompt_ids=ids, prompt_tokens=len(ids), adapter="", request=request)
+            stream = SimpleNamespace(
+                job=job, tokens=[], context=gateway.context, caller=RequestContext(), target_group=""
+            )
+            found[length] = [statistics.median(decide(stream) for _ in range(rounds)) for _ in range(9)]
+        return found

@@ -1,0 +1,93 @@
+"""The workloads of the routing benchmark, and the cached share that one large cache would reach on them."""
+
+from __future__ import annotations
+
+import json
+import random
+from collections import OrderedDict
+from dataclasses import dataclass
+from pathlib import Path
+
+SEGMENT = 32  # tokens; a block of 512 in the trace is scaled down to this
+TRACE_SCALE = 512 // SEGMENT
+TRACE_RATE = 25.0  # requests per second
+LONGEST = 120  # segments
+
+
+@dataclass(frozen=True)
+class Request:
+    """Sent `at` seconds into the run. Equal `segments` are equal text. `user` is the chat that it belongs to."""
+
+    at: float
+    user: int
+    segments: tuple[str, ...]
+    output: int
+
+
+@dataclass(frozen=True)
+class Workload:
+    """`cache` is each engine's, in tokens. With `kill`, one engine dies halfway and stays down."""
+
+    requests: list[Request]
+    cache: int = 24_000
+    routers: int = 1
+    kill: bool = False
+
+
+def _segments(name: object, tokens: int) -> tuple[str, ...]:
+    return tuple(f"{name}.{number}" for number in range(tokens // SEGMENT))
+
+
+def chats(users: int, turns: int) -> list[Request]:
+    """Chats that begin with 640 tokens and add 128 a turn, about every two seconds."""
+    chance, made = random.Random(1), []
+    for user in range(users):
+        at = chance.uniform(0, 2)
+        for turn in range(turns):
+            made.append(Request(at, user, _segments(user, 640 + 128 * turn), 16))
+            at += chance.uniform(1.3, 2.3)
+    return sorted(made, key=lambda request: request.at)
+
+
+def hot_prefix(count: int) -> list[Request]:
+    """25 requests a second that share 1,024 tokens and add 64."""
+    chance, at = random.Random(2), 0.0
+    return [
+        Request(at := at + chance.expovariate(25), user, _segments("hot", 1024) + _segments(user, 64), 16)
+        for user in range(count)
+    ]
+
+
+def trace(file: Path, count: int) -> list[Request]:
+    """The first requests of a Mooncake trace, in their order, with Poisson arrivals: its timestamps come in ticks."""
+    chance, at, made = random.Random(3), 0.0, []
+    try:
+        lines = [line for line in file.read_text(encoding="utf-8-sig").splitlines() if line.strip()]
+        for user, line in enumerate(map(json.loads, lines[:count])):
+            at += chance.expovariate(TRACE_RATE)
+            segments = tuple(map(str, line["hash_ids"][:LONGEST]))
+            made.append(Request(at, user, segments, max(1, line["output_length"] // TRACE_SCALE // 2)))
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        raise SystemExit(f"--trace {file}: expected JSON lines with hash_ids and output_length: {error!r}") from None
+    if not made:
+        raise SystemExit(f"--trace {file}: the file is empty")
+    return made
+
+
+def text(request: Request, words: list[str]) -> str:
+    """Return the prompt. Each of `words` is one token."""
+    return "".join(word for name in request.segments for word in random.Random(name).choices(words, k=SEGMENT))
+
+
+def single_cache_share(requests: list[Request], tokens: int) -> float:
+    """Return the share of prompt tokens that one LRU cache of this size would hold."""
+    cache: OrderedDict[str, None] = OrderedDict()
+    hits = 0
+    for request in requests:
+        hits += sum(segment in cache for segment in request.segments)
+        for segment in reversed(request.segments):
+            cache[segment] = None
+            cache.move_to_end(segment)
+        while len(cache) * SEGMENT > tokens:
+            cache.popitem(last=False)
+    return hits / sum(len(request.segments) for request in requests)

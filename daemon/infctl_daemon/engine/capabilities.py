@@ -1,0 +1,129 @@
+"""Finds out which state of a request a launch restores in a replay, with one tiny replay for each kind.
+
+Each result is one that no model gives unless the state was restored. The check never costs a group that would serve
+without it: a failure or a timeout only shortens the list, and if the launch dies, the next one is not checked.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import os
+from collections.abc import Awaitable, Callable, Collection
+from typing import Any
+
+from infctl.domain.engine.flags import value_of
+from infctl.domain.errors import NotReady, Rejected
+from infctl.domain.model import Role
+from infctl.store.records import GroupSpec
+from infctl_daemon.engine.client import EngineClient, GenerateResult
+from infctl_daemon.engine.warmup import PROMPT
+
+DEADLINE = 60.0
+_MARKED = "a~"  # its last token is "~", whatever the tokenizer
+_REPEATS = 64
+_NOT_LOADED = "the plugin did not load; search the engine's log for infctl"
+
+
+class _NoReceipt(Exception):
+    """The engine did not confirm a replay."""
+
+
+class _Probes:
+    """The replays for one launch. Each method returns whether it passed, or raises as `EngineClient.generate`."""
+
+    def __init__(self, engine: EngineClient, spec: GroupSpec) -> None:
+        self._engine, self._spec = engine, spec
+        self._decode = spec.role == Role.DECODE  # on its own, it makes up the first token
+        self._numbers = itertools.count()
+        self.prefix = f"probe-{os.urandom(8).hex()}"
+
+    async def _generate(self, prompt: str | list[int], **sampling: Any) -> GenerateResult:
+        rid = f"{self.prefix}-{next(self._numbers)}"
+        return await self._engine.generate(prompt, 2 if self._decode else 1, rid, DEADLINE, sampling=sampling)
+
+    async def _replay(self, prompt: str | list[int], k: int, **sampling: Any) -> GenerateResult:
+        result = await self._generate(prompt, custom_params={"infctl_k": k}, **sampling)
+        if result.receipt != k:
+            raise _NoReceipt
+        return result
+
+    async def stop_regex(self) -> bool:
+        """A prefill worker leaves all stop conditions to its decode worker, so its receipt is enough."""
+        return (await self._replay(_MARKED, 1, stop_regex="~")).finish == "stop" or self._spec.role == Role.PREFILL
+
+    async def penalties(self) -> bool:
+        """A token with a bias of -64 wins only if each of its carried repeats adds 2."""
+        token = PROMPT[0]
+        prompt, bias = [*PROMPT, *[token] * _REPEATS], {str(token): -_REPEATS}
+        return (await self._replay(prompt, _REPEATS, frequency_penalty=-2, logit_bias=bias)).ids[-1] == token
+
+    async def grammar(self) -> bool:
+        if not self._decode:
+            return "~" not in (await self._replay(_MARKED, 1, regex="~[a-z]{8}", ignore_eos=False)).text
+        try:  # no grammar is sure to accept a made-up token, so expect carried ones to be refused
+            await self._replay(_MARKED, 1, regex="[a-z]{8}", ignore_eos=False)
+        except Rejected as error:
+            return "carried tokens" in error.message
+        return False
+
+    async def seed(self) -> bool:
+        """At this temperature every token is as likely as any other."""
+        if not self._spec.health.warmup:
+            return True  # the seeded sampler compiles for many seconds, which is what this group wants to avoid
+        first, second = [await self._generate(PROMPT, temperature=1e6, sampling_seed=1) for _ in range(2)]
+        return first.ids[-1] == second.ids[-1]
+
+
+class CapabilityCheck:
+    """Checks the launches of one group."""
+
+    def __init__(self) -> None:
+        self._suspect: GroupSpec | None = None  # its last launch was checked and then did not answer its canary
+
+    def mark_safe(self) -> None:
+        """Record that the launch answered its canary, or is stopped on purpose."""
+        self._suspect = None
+
+    async def run(
+        self, engine: EngineClient, spec: GroupSpec, seconds: float, unsafe: Collection[str] = ()
+    ) -> tuple[list[str], str]:
+        """Return the launch's capabilities, and why any is missing. `unsafe` names the skipped warm-up steps."""
+        if spec == self._suspect:
+            return [], "not checked, because the previous launch failed during or after its check"
+        if seconds < 1:
+            return [], "not checked, because the load deadline was near"
+        self._suspect = spec
+        probes, proved, problems = _Probes(engine, spec), [], []
+        wanted: list[tuple[str, Callable[[], Awaitable[bool]], str]] = [
+            ("stop_regex", probes.stop_regex, ""),
+            ("penalties", probes.penalties, "penalties"),
+            ("grammar", probes.grammar, "grammar"),
+        ]
+        if value_of(spec.engine_args, "--speculative-algorithm") is None:
+            wanted.append(("seed", probes.seed, "seeded sampling"))
+        try:
+            async with asyncio.timeout(min(seconds, DEADLINE)):
+                for name, probe, step in wanted:
+                    if problem := "an earlier launch failed during warm-up" if step in unsafe else await _try(probe):
+                        problems.append(f"{name}: {problem}")
+                    else:
+                        proved.append(name)
+        except _NoReceipt:
+            problems.append(f"{name}: no receipt" if proved else _NOT_LOADED)
+        except (TimeoutError, NotReady):
+            problems.append("the engine did not finish the check in time")
+            with contextlib.suppress(NotReady):
+                await engine.abort(probes.prefix)
+        if "grammar" in proved and value_of(spec.engine_args, "--enable-strict-thinking") is not None:
+            proved.append("thinking_budget")  # SGLang counts it in the grammar object
+        return sorted(proved), "; ".join(problems)
+
+
+async def _try(probe: Callable[[], Awaitable[bool]]) -> str:
+    """Run a probe and return what went wrong, or ""."""
+    try:
+        return "" if await probe() else "not restored"
+    except Rejected as error:
+        return error.message

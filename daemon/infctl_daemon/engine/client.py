@@ -1,0 +1,254 @@
+"""The daemon's HTTP client for one engine. Every request has a deadline.
+
+No definite response raises `NotReady`. A full engine raises `Rejected` with reason `Shed`, which is not a fault.
+
+Probes use only cheap routes: the HTTP process serves `/ready` and `/model_info` alone, and `/v1/loads` from shared
+memory. `/server_info` blocks forever on a stuck scheduler, so it is never used as a probe.
+"""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+from urllib.parse import urlsplit
+
+import aiohttp
+import msgspec
+
+from infctl.domain.errors import NotReady, Rejected
+from infctl.domain.tls_failure import explain
+from infctl_daemon.engine.http_pool import HttpPool
+from infctl_daemon.engine.tls import unverified_context
+
+SHED = "Shed"
+# SGLang's marker for "no peer", as in its own health checks: no KV is transferred (0.5.23)
+ALONE = {"bootstrap_host": "2.2.2.2", "bootstrap_room": 0}
+
+
+@dataclass(frozen=True, slots=True)
+class SchedulerLoads:
+    """Scheduler heartbeats, one timestamp per DP rank, and request counts.
+
+    `unplaced` counts prompt tokens that a decode worker has no KV space for. `work` is prefilled tokens plus decode
+    steps over all ranks, so it rises whenever the engine makes progress.
+    """
+
+    stamps: tuple[float, ...]
+    running: int
+    waiting: int
+    unplaced: int = 0
+    work: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Parsers:
+    """The names of SGLang's reasoning and tool-call parsers; "" means none."""
+
+    reasoning: str = ""
+    calls: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class GenerateResult:
+    """One finished generation. `finish` is the type of its finish reason, `receipt` the k that the plugin confirms."""
+
+    ids: tuple[int, ...]
+    text: str
+    weight_version: str
+    finish: str = ""
+    receipt: int | None = None
+
+
+class EngineClient:
+    """One launch's HTTP API.
+
+    GET requests use the pool `kept`, if given. A generation always opens a new connection through `fresh`, so an engine
+    that accepts no new connections does not look healthy. `half`: it is one of a prefill/decode pair.
+    """
+
+    def __init__(
+        self,
+        fresh: aiohttp.ClientSession,
+        kept: HttpPool | None,
+        url: str,
+        api_key: str,
+        tls: ssl.SSLContext | None = None,
+        *,
+        half: bool = False,
+    ) -> None:
+        """`tls` verifies an https `url`; without it, any certificate is accepted."""
+        self._alone = ALONE if half else {}
+        self._fresh = fresh
+        self._kept = kept
+        self.url = url
+        self.cache_salt = ""  # sent with every generation
+        self._headers = {"authorization": f"Bearer {api_key}"}
+        at = urlsplit(url)
+        self._tls = (tls or unverified_context()) if at.scheme == "https" else None
+        self._at = at.hostname or "", at.port or (443 if self._tls else 80), self._tls
+        self._head = f" HTTP/1.1\r\nhost: {at.netloc}\r\nauthorization: Bearer {api_key}\r\n\r\n".encode()
+
+    async def _ask(
+        self, method: str, path: str, timeout: float, body: Any = None, *, fresh: bool = False
+    ) -> tuple[int, Any]:
+        """Return the status and the JSON body, or None if there is none. Raises NotReady."""
+        try:
+            if method == "GET" and self._kept is not None and not fresh:
+                head = f"GET {path}".encode() + self._head
+                status, raw = await self._kept.get(self._at, head, timeout)
+            else:
+                limit = aiohttp.ClientTimeout(total=timeout)
+                async with self._fresh.request(
+                    method, self.url + path, json=body, headers=self._headers, timeout=limit, ssl=self._tls or True
+                ) as response:
+                    status, raw = response.status, await response.read()
+        except TimeoutError:
+            raise NotReady(f"{path}: no response within {timeout:g} s") from None
+        except (aiohttp.ClientError, OSError) as error:
+            if self._tls is not None and (why := explain(str(error), "the engine")) is not None:
+                raise NotReady(f"{path}: {why.message}", reason=why.reason, hint=why.hint) from None
+            raise NotReady(f"{path}: {type(error).__name__}: {error}") from None
+        try:
+            return status, msgspec.json.decode(raw)
+        except (ValueError, RecursionError):
+            return status, None
+
+    async def answers(self, timeout: float = 1.0) -> int:
+        """Return the status of `/ready`; `/health` would wait for a generation on rank 0. Raises NotReady."""
+        return (await self._ask("GET", "/ready", timeout))[0]
+
+    async def part_loaded(self, timeout: float = 1.0) -> bool:
+        """Check whether a member has loaded: on node-rank 1 and up, the server starts only then."""
+        try:
+            return (await self._ask("GET", "/health", timeout))[0] == 200
+        except NotReady:
+            return False
+
+    async def ready(self, timeout: float = 1.0) -> bool:
+        """Check that the engine has loaded and warmed up. This does not detect a stuck scheduler."""
+        try:
+            status, _ = await self._ask("GET", "/ready", timeout)
+        except NotReady:
+            return False
+        return status == 200
+
+    async def weight_version(self, timeout: float = 2.0) -> str:
+        """Return the weight version that the engine reports. Raises NotReady or Rejected."""
+        return str((await self._model_info(timeout)).get("weight_version", ""))
+
+    async def parsers(self, timeout: float = 1.0) -> Parsers:
+        """Return the engine's parsers, with `auto` resolved. Raises NotReady or Rejected."""
+        data = await self._model_info(timeout)
+        return Parsers(str(data.get("reasoning_parser") or ""), str(data.get("tool_call_parser") or ""))
+
+    async def _model_info(self, timeout: float) -> dict[str, Any]:
+        status, data = await self._ask("GET", "/model_info", timeout)
+        if status != 200 or not isinstance(data, dict):
+            raise Rejected(f"/model_info: status {status}")
+        return data
+
+    async def settings(self, timeout: float) -> dict[str, Any]:
+        """Return the engine's resolved settings, or {} if it answers with an error. Raises NotReady.
+
+        They may hold its keys: never log or store them.
+        """
+        status, data = await self._ask("GET", "/server_info", timeout, fresh=True)
+        return data if status == 200 and isinstance(data, dict) else {}
+
+    async def loads(self, timeout: float = 0.5) -> SchedulerLoads:
+        """Read `/v1/loads`. Raises NotReady; a timeout means that the engine's HTTP loop is blocked."""
+        status, data = await self._ask("GET", "/v1/loads?include=core", timeout)
+        loads = data.get("loads") if isinstance(data, dict) else None
+        if status != 200 or not isinstance(loads, list):
+            raise NotReady(f"/v1/loads: status {status}")
+        ranks = [one for one in loads if isinstance(one, dict)]
+        return SchedulerLoads(
+            tuple(float(one.get("timestamp") or 0.0) for one in ranks),
+            sum(int(one.get("num_running_reqs") or 0) for one in ranks),
+            sum(int(one.get("num_waiting_reqs") or 0) for one in ranks),
+            sum(int(one.get("num_prealloc_ready_tokens") or 0) for one in ranks),
+            sum(map(_work, ranks)),
+        )
+
+    async def version(self, timeout: float = 0.5) -> str:
+        """Return the engine's version, from `/v1/loads`. Raises NotReady."""
+        _, data = await self._ask("GET", "/v1/loads?include=core", timeout)
+        version = data.get("version") if isinstance(data, dict) else None
+        return version if isinstance(version, str) else ""
+
+    async def in_flight(self, timeout: float = 1.0) -> tuple[int, tuple[float, ...]]:
+        """Return the number of running and queued requests, and the schedulers' timestamps. Raises NotReady.
+
+        The count is as old as the timestamps, which busy schedulers update every few batches.
+        """
+        status, data = await self._ask("GET", "/v1/loads?include=core,queues,disagg", timeout)
+        loads = data.get("loads") if isinstance(data, dict) else None
+        if status != 200 or not isinstance(loads, list):
+            raise NotReady(f"/v1/loads: status {status}")
+        ranks = [one for one in loads if isinstance(one, dict)]
+        return sum(map(_requests, ranks)), tuple(float(one.get("timestamp") or 0.0) for one in ranks)
+
+    async def abort(self, rid: str, timeout: float = 1.5) -> None:
+        """Abort every request whose id starts with `rid`. Raises NotReady."""
+        await self._ask("POST", "/abort_request", timeout, {"rid": rid})
+
+    async def generate(
+        self,
+        prompt: str | list[int],
+        tokens: int,
+        rid: str,
+        timeout: float,
+        *,
+        sampling: Mapping[str, Any] | None = None,
+        fields: Mapping[str, Any] | None = None,
+    ) -> GenerateResult:
+        """Generate `tokens` tokens after `prompt`, greedily unless `sampling` says otherwise. `fields` go into the
+        top level of the request. Raises NotReady (no response) or Rejected (the engine refused)."""
+        body = {
+            **self._alone,
+            **({"cache_salt": self.cache_salt} if self.cache_salt else {}),
+            **(fields or {}),
+            "rid": rid,
+            "text" if isinstance(prompt, str) else "input_ids": prompt,
+            "stream": False,
+            "sampling_params": {"temperature": 0, "max_new_tokens": tokens, "ignore_eos": True, **(sampling or {})},
+        }
+        status, data = await self._ask("POST", "/generate", timeout, body)
+        if status != 200 or not isinstance(data, dict):
+            raise Rejected(f"/generate: status {status}: {str(data)[:200]}", reason=SHED if status == 503 else None)
+        meta = data.get("meta_info") or {}
+        finish = meta.get("finish_reason") or {}
+        if isinstance(finish, dict) and finish.get("type") == "abort":
+            shed = SHED if finish.get("status_code") == 503 else None
+            raise Rejected(f"/generate: aborted: {finish.get('message', '')}", reason=shed)
+        ids = data.get("output_ids")
+        if not isinstance(ids, list) or not ids:
+            raise Rejected("/generate: no output_ids")
+        receipt = meta.get("infctl_ack")
+        return GenerateResult(
+            tuple(int(i) for i in ids),
+            str(data.get("text", "")),
+            str(meta.get("weight_version", "")),
+            str(finish.get("type", "")) if isinstance(finish, dict) else "",
+            receipt[0] if isinstance(receipt, list) and receipt else None,
+        )
+
+
+def _work(rank: dict[str, Any]) -> float:
+    """Add one rank's prefilled tokens and decode steps. `decode_moments` is null before the first decode step."""
+    steps = (rank.get("decode_moments") or [0])[0]
+    return float(rank.get("total_prefill_uncached_tokens") or 0) + float(steps)
+
+
+def _requests(rank: dict[str, Any]) -> int:
+    """Count one rank's requests, including finished prefills that await transfer.
+
+    `queues.waiting` duplicates `num_waiting_reqs`.
+    """
+    queues, pair = rank.get("queues"), rank.get("disaggregation")
+    others = [n for name, n in queues.items() if name != "waiting"] if isinstance(queues, dict) else []
+    unfetched = pair.get("prefill_inflight_queue_reqs") if isinstance(pair, dict) else 0
+    counts = [rank.get("num_running_reqs"), rank.get("num_waiting_reqs"), unfetched, *others]
+    return sum(int(n) for n in counts if isinstance(n, int | float))

@@ -1,0 +1,52 @@
+"""Decides whether a launch publishes KV events to its daemon, and gives the flag and the sockets for that."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+from importlib.util import find_spec
+from pathlib import Path
+
+from infctl.domain.engine.flags import flag_name
+from infctl.domain.model import Role
+from infctl.domain.routing.policies import LEAST_LOADED
+from infctl.store.records import GroupSpec, PoolSpec
+from infctl_daemon.engine.version import TESTED, Version
+
+FLAG = "--kv-events-config"
+_LONGEST_PATH = 107  # of a Unix socket, in bytes
+_BACKLOG = 2000  # messages that the engine keeps while the daemon is away
+# With these the group publishes its own events, has no prefix cache, or has caches that gateways cannot address.
+_OWN_ARRANGEMENT = (FLAG, "--disable-radix-cache", "--attn-dp-size")
+_IN_TRACEBACK = re.compile(rb'File "[^"]*/(kv_events\w*|mem_cache/events|native_hash)\.py"')
+
+
+def sockets(run_dir: Path, launch: str, replicas: int) -> list[Path]:
+    """Return each replica's socket. SGLang 0.5.23 starts replicas only if an `ipc://` address contains "inproc"."""
+    name = "inproc-" + hashlib.sha256(launch.encode()).hexdigest()[:8]
+    return [run_dir / "kv" / (f"{name}_dp{number}" if number else name) for number in range(replicas)]
+
+
+def wanted(spec: GroupSpec, pool: PoolSpec, version: Version, paths: list[Path]) -> bool:
+    """Check whether the launch should publish events, and can."""
+    given = [name for name in map(flag_name, spec.engine_args) if len(name) > len("--")]
+    return (
+        pool.routing != LEAST_LOADED
+        and spec.role != Role.DECODE
+        and (spec.engine == "sim" or version >= TESTED[0])
+        and not any(flag.startswith(name) for flag in _OWN_ARRANGEMENT for name in given)
+        and len(bytes(paths[-1])) <= _LONGEST_PATH
+        and find_spec("zmq") is not None  # a checkout may have been updated without its dependencies
+    )
+
+
+def blamed(log: bytes) -> bool:
+    """Check whether an engine failed in its code for events, which for some models compiles a hash function."""
+    return _IN_TRACEBACK.search(log) is not None
+
+
+def arguments(socket: Path | None) -> tuple[str, ...]:
+    """Return the engine's arguments. Further hosts of a group have no `socket`, but their ranks must behave alike."""
+    config = {"publisher": "zmq", "endpoint": f"ipc://{socket}", "bind": False, "hwm": _BACKLOG}
+    return FLAG, json.dumps(config if socket else {"publisher": "null"}, separators=(",", ":"))

@@ -1,0 +1,83 @@
+"""Prints a model's tokenizer as a tokenizer.json, after checking it against the one that SGLang loads.
+
+Runs standalone in the engine's interpreter: `python -c SOURCE MODEL_PATH TOKENIZER_MODE [trust]`.
+"""
+
+import json
+import os
+import random
+import sys
+import tempfile
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+SAMPLES = (
+    "Hello, world! It's 2026, and they'LL pay $1,234,567.89 (or 3.14e-10).",
+    "def f(x):\n\tif x >= 10:\r\n        return  {'camelCase_name': None}   \n\n\n",
+    "你好，世界。漢字とかな mixed한국어 Привет مرحبا नमस्ते naïve e\u0301 👩‍👩‍👧 🙂",
+    " leading and trailing  ",
+)
+
+
+def load(model: str, mode: str, trust: bool) -> Any:
+    try:
+        module = import_module("sglang.srt.hf_transformers.tokenizer")
+    except ModuleNotFoundError:  # before SGLang 1.0
+        module = import_module("sglang.srt.utils.hf_transformers_utils")
+    return module.get_tokenizer(model, tokenizer_mode=mode, trust_remote_code=trust)
+
+
+def convert(engine: Any, model: Path) -> Any:
+    fast = import_module("tokenizers").Tokenizer
+    if isinstance(backend := getattr(engine, "backend_tokenizer", None), fast):
+        return fast.from_str(backend.to_str())
+    if (model / "tekken.json").exists():
+        converter = import_module("transformers.integrations.mistral").MistralConverter
+        return converter(str(model / "tekken.json")).converted()
+    for value in vars(engine).values():
+        if isinstance(value, import_module("tiktoken").Encoding):
+            with tempfile.TemporaryDirectory() as folder:
+                import_module("transformers.integrations.tiktoken").convert_tiktoken_to_fast(value, folder)
+                return fast.from_file(f"{folder}/tokenizer.json")
+    sys.exit(f"{type(engine).__name__} is neither a tiktoken nor a tekken tokenizer")
+
+
+def like_engine(engine: Any, ours: Any) -> dict[str, Any]:
+    """Add the engine's first tokens to each text, and skip only the special tokens that it skips."""
+    plain = ours.encode("a").ids
+    if first := engine.encode("a")[: -len(plain)]:
+        added = [(f"first{number}", token) for number, token in enumerate(first)]
+        template = [*(name for name, _ in added), "$A"]
+        ours.post_processor = import_module("tokenizers").processors.TemplateProcessing(template, special_tokens=added)
+    data: dict[str, Any] = json.loads(ours.to_str())
+    for token in data["added_tokens"]:
+        token["special"] = not engine.decode([token["id"]], skip_special_tokens=True)
+    return data
+
+
+def check(engine: Any, ours: Any) -> None:
+    added = ours.get_added_tokens_decoder()
+    ordinary = [token for token in range(ours.get_vocab_size()) if token not in added]
+    mixed = [random.Random(seed).choices(ordinary, k=50) for seed in range(200)]
+    for text in (*SAMPLES, *map(ours.decode, mixed)):
+        ids = list(engine.encode(text))
+        if ours.encode(text).ids != ids or ours.decode(ids) != engine.decode(ids, skip_special_tokens=True):
+            sys.exit(f"the converted tokenizer differs from the engine's on {text[:80]!r}")
+    for token in added:
+        if ours.id_to_token(token) != engine.convert_ids_to_tokens(token):
+            sys.exit(f"the converted tokenizer differs from the engine's on special token {token}")
+
+
+def main(model: str, mode: str, trust: str = "") -> None:
+    with open(os.dup(1), "w") as out:
+        os.dup2(2, 1)  # libraries print while they load
+        engine = load(model, mode, bool(trust))
+        ours = convert(engine, Path(model))
+        text = json.dumps(like_engine(engine, ours), sort_keys=True)
+        check(engine, ours.from_str(text))
+        out.write(text)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,267 @@
+"""Executes operators' `cancel` and `migrate` intents on this gateway's streams.
+
+An intent is not executed if it is past its deadline, or the stream's term is not the one that the operator saw. Its
+status is written only once. Both kinds are safe to repeat after a restart.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+import structlog
+
+from infctl.domain.errors import StoreError
+from infctl.domain.operations.intents import CLOSED, FOR_GATEWAYS, Expire, IntentKind, Leave, State, judge
+from infctl.domain.request import events as ev
+from infctl.domain.request.machine import RUNNING, TERMINAL, Phase
+from infctl.ports.store import Compare, Get, KeyValue, Put, Store, WatchEvent
+from infctl.store.codec import BadRecord, decode, encode
+from infctl.store.intent_records import Intent, IntentStatus
+from infctl.store.intent_timer import start_deadline_ms
+from infctl.store.records import StreamRecord
+from infctl.store.stamp import now_ms, now_text
+from infctl_daemon.gateway.admin.abort_check import AbortCheck
+from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.journal.records import RecordPublisher
+from infctl_daemon.gateway.journal.watch import RETRY_FIRST, RETRY_MAX, follow
+from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.scheduler.migration import Migrator, NotMigrated
+from infctl_daemon.gateway.streams.registry import StreamRegistry
+from infctl_daemon.gateway.streams.stream import Stream
+
+log = structlog.get_logger()
+MAX_CONCURRENT = 64
+MAX_OPEN = 4096
+TRIES = 8
+CANCEL_WAIT = 4.0  # seconds; an abort takes at most 2
+MOVE_WAIT = 15.0
+FORGET_WAIT = 10.0
+POLL_INTERVAL = 0.05
+
+IntentOutcome = tuple[State, str, str, int]  # state, outcome, message, streams moved
+
+
+class StreamIntentRunner:
+    """`run` follows the intents until cancelled; call `recheck` after a takeover."""
+
+    def __init__(
+        self,
+        context: GatewayContext,
+        table: RoutingTable,
+        registry: StreamRegistry,
+        records: RecordPublisher,
+        store: Store,
+        migrator: Migrator,
+        aborts: AbortCheck,
+    ) -> None:
+        self._context = context
+        self._table = table
+        self._registry = registry
+        self._records = records
+        self._store = store
+        self._keys = context.keys
+        self._migrator = migrator
+        self._aborts = aborts
+        self._open: dict[str, Intent] = {}
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._slots = asyncio.Semaphore(MAX_CONCURRENT)
+
+    async def run(self) -> None:
+        await follow(self._store, self._keys.intents, self._replace, self._on_events)
+
+    def _on_events(self, events: tuple[WatchEvent, ...]) -> None:
+        for event in events:
+            self._changed(event.key, event.value)
+
+    def _replace(self, kvs: tuple[KeyValue, ...]) -> None:
+        self._open.clear()
+        for kv in kvs:
+            self._changed(kv.key, kv.value)
+
+    def _changed(self, key: str, value: bytes | None) -> None:
+        match self._keys.parts(key):
+            case ("intents", name) if value is None:
+                self._open.pop(name, None)
+            case ("intents", name) if value is not None:
+                try:
+                    intent = decode(Intent, value)
+                except BadRecord as error:
+                    log.warning("store.bad_record", key=key, why=error.message)
+                    return
+                if intent.kind in FOR_GATEWAYS and len(self._open) < MAX_OPEN:
+                    self._open[name] = intent
+                    self._take_up(name, intent)
+            case ("intents", name, "status", executor) if value is not None:
+                known = self._open.get(name)
+                if executor == self._context.name or (known is not None and known.executors == [executor]):
+                    self._open.pop(name, None)
+
+    def recheck(self, stream: str) -> None:
+        """Evaluate the open intents for a stream that has just become ours."""
+        for name, intent in list(self._open.items()):
+            if intent.target in (f"stream/{stream}", f"stream/{stream[:-2]}"):
+                self._take_up(name, intent)
+
+    def _take_up(self, name: str, intent: Intent) -> None:
+        if name in self._tasks or not self._is_ours(intent):
+            return
+        task = asyncio.get_running_loop().create_task(self._carry_out(name, intent), name=f"intent {name}")
+        self._tasks[name] = task
+        task.add_done_callback(lambda _: self._tasks.pop(name, None))
+
+    def _is_ours(self, intent: Intent) -> bool:
+        kind, _, target = intent.target.partition("/")
+        return self._context.name in intent.executors or (kind == "stream" and bool(self._registry.find(target)))
+
+    async def _carry_out(self, name: str, intent: Intent) -> None:
+        async with self._slots:
+            delay, begun = RETRY_FIRST, False
+            outcome: IntentOutcome | None = None
+            for _ in range(TRIES):
+                try:
+                    if outcome is None:
+                        evaluated = await self._evaluate(name)
+                        if evaluated is None:
+                            return
+                        intent, verdict = evaluated
+                        if isinstance(verdict, Expire):
+                            outcome = (State.EXPIRED, "expired", verdict.why, 0)
+                        else:
+                            begun = True
+                            outcome = await self._do(intent)
+                    await self._close(intent, *outcome)
+                    self._open.pop(name, None)
+                    return
+                except StoreError as error:
+                    log.debug("intent.unanswered", intent=name, begun=begun, why=error.message)
+                    await asyncio.sleep(delay)
+                    delay = min(RETRY_MAX, 2 * delay)
+                except Exception as error:
+                    log.exception("intent.failed", intent=name)
+                    outcome = (State.FAILED, "failed", f"internal error: {error!r}", 0)
+
+    async def _evaluate(self, name: str) -> tuple[Intent, object] | None:
+        """Return the current intent and its verdict, or None if nothing is left to do. Raises StoreError."""
+        keys = self._keys
+        seen = await self._store.txn([], [Get(keys.intent(name)), Get(keys.intent_status(name, self._context.name))])
+        if not seen.gets[0]:
+            return None
+        try:
+            intent = decode(Intent, seen.gets[0][0].value)
+            reported = decode(IntentStatus, seen.gets[1][0].value).state if seen.gets[1] else ""
+            terms = {stream.id: stream.state.epoch.term for stream in self._streams(intent)}
+            if terms:
+                stored = await self._store.txn([], [Get(keys.stream(stream)) for stream in terms])
+                for kvs in stored.gets:
+                    for kv in kvs:
+                        record = decode(StreamRecord, kv.value)
+                        terms[record.stream] = max(terms[record.stream], record.term)
+        except BadRecord as error:
+            log.warning("store.bad_record", key=keys.intent(name), why=error.message)
+            return None
+        if reported in CLOSED:
+            return None
+        seen_term, current = self._generations(intent, terms)
+        not_after_ms = await start_deadline_ms(self._store, intent)
+        verdict = judge(
+            generation=seen_term, not_after_ms=not_after_ms, now_ms=now_ms(), current=current, state=reported
+        )
+        return None if isinstance(verdict, Leave) else (intent, verdict)
+
+    def _generations(self, intent: Intent, terms: dict[str, int]) -> tuple[int, int]:
+        """Return the generation or term that the operator saw, and the current one. The first mismatch decides."""
+        if intent.target.startswith("group/"):
+            record = self._table.of_group(intent.target.removeprefix("group/"))
+            return intent.generation, record.generation if record else intent.generation
+        given = intent.parameters.get("terms")
+        seen = given if isinstance(given, dict) else {}
+        for stream, term in terms.items():
+            if (known := seen.get(stream, intent.generation)) != term:
+                return known if isinstance(known, int) else 0, term
+        return intent.generation, intent.generation
+
+    def _streams(self, intent: Intent) -> list[Stream]:
+        kind, _, target = intent.target.partition("/")
+        return self._registry.find(target) if kind == "stream" else []
+
+    async def _do(self, intent: Intent) -> IntentOutcome:
+        to = str(intent.parameters.get("to") or "")
+        match intent.kind, intent.target.partition("/")[::2]:
+            case IntentKind.CANCEL, ("stream", _):
+                return await self._cancel(intent)
+            case IntentKind.MIGRATE, ("stream", _):
+                return await self._migrate(intent, self._streams(intent), to)
+            case IntentKind.MIGRATE, ("group", group):
+                record = self._table.of_group(group)
+                streams = self._registry.streams_on(record.launch) if record else []
+                return await self._migrate(intent, streams, to)
+        return State.FAILED, "refused", f"gateways do not support {intent.kind} of {intent.target}", 0
+
+    async def _cancel(self, intent: Intent) -> IntentOutcome:
+        streams = [s for s in self._streams(intent) if s.state.phase not in TERMINAL]
+        launches = {s.state.launch for s in streams if s.state.launch}
+        for stream in streams:
+            stream.feed(ev.CancelRequested(intent.actor or "operator"))
+        waits = [asyncio.ensure_future(s.ended.wait()) for s in streams]
+        if waits:
+            await asyncio.wait(waits, timeout=CANCEL_WAIT)
+        for wait in waits:
+            wait.cancel()
+        ended = [s for s in streams if s.state.phase in (Phase.CANCELLED, Phase.CANCELLING)]
+        if not ended:
+            return State.DONE, "unchanged", "it is no longer running", 0
+        message = f"at token {sum(s.state.committed for s in ended)}"
+        if intent.parameters.get("confirm"):
+            rid = await asyncio.gather(*(self._aborts.forgotten(launch, FORGET_WAIT) for launch in launches))
+            if not all(rid):
+                return State.DONE, "unconfirmed", f"{message}, but its engine still reports it", 0
+        return State.DONE, "cancelled", message, 0
+
+    async def _migrate(self, intent: Intent, streams: list[Stream], to: str) -> IntentOutcome:
+        """Migrate the streams, and wait until each is decoding elsewhere or has ended."""
+        if not streams:
+            return State.DONE, "unchanged", "none of its streams runs on this gateway", 0
+        gone: list[tuple[Stream, str]] = []
+        stay: list[NotMigrated] = []
+        for stream in streams:
+            left = stream.state.launch
+            why = self._migrator.move(stream, intent.actor or "operator", to)
+            if why is None:
+                gone.append((stream, left))
+            else:
+                stay.append(why)
+        until = self._context.now() + MOVE_WAIT
+        while self._context.now() < until:
+            if not any(s.state.phase in RUNNING - {Phase.DECODING} for s, _ in gone):
+                break
+            await asyncio.sleep(POLL_INTERVAL)
+        moved = sum(1 for s, left in gone if s.placement.launch != left and s.state.phase is not Phase.FAILED)
+        notes = [f"{w.reason}: {w.message}" for w in stay[:1]]
+        notes += [f"{len(stay)} of {len(streams)} not migrated"] if stay and len(streams) > 1 else []
+        notes += [f"{len(gone) - moved} did not arrive"] if moved < len(gone) else []
+        if len(streams) == moved == 1:
+            notes.append(f"to group/{streams[0].placement.group} at token {streams[0].state.committed}")
+        message = "; ".join(notes)
+        if moved:
+            return State.DONE, "migrated", message, moved
+        if all(w.reason == "ended" for w in stay) and not gone:
+            return State.DONE, "unchanged", message, 0
+        return State.FAILED, "failed" if gone else "refused", message, 0
+
+    async def _close(self, intent: Intent, state: State, outcome: str, message: str, moved: int) -> None:
+        """Write the intent's status. Raises StoreError."""
+        keys, name = self._keys, self._context.name
+        kv = await self._store.get(keys.intent(intent.intent))
+        if kv is None:
+            return  # the intent was deleted
+        status = IntentStatus(
+            intent=intent.intent, executor=f"gateway/{name}", state=str(state), outcome=outcome, message=message,
+            moved=moved, updated_at=now_text(),
+        )  # fmt: skip
+        key = keys.intent_status(intent.intent, name)
+        compares = [Compare.absent(key), Compare.present(keys.intent(intent.intent))]
+        await self._store.txn(compares, [Put(key, encode(status), kv.lease)])
+        fields = {"intent": intent.intent, "outcome": outcome, "moved": moved}
+        reported = f"{intent.kind} by {intent.actor}: {outcome}{f' ({message})' if message else ''}"
+        self._records.announce(f"intent.{state}", intent.target, "", reported, fields)
+        log.info("intent.closed", kind=intent.kind, target=intent.target, actor=intent.actor, **fields)

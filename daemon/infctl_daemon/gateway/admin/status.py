@@ -1,0 +1,113 @@
+"""The status of a gateway, as the admin port serves it and as `gateways/<name>` in etcd holds it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from dataclasses import dataclass
+from typing import Any
+
+from infctl import __version__
+from infctl.domain.ids import base32
+from infctl.store import stamp
+from infctl.store.codec import encode
+from infctl.store.records import GatewayRecord
+from infctl_daemon.gateway.admin.abort_check import AbortCheck
+from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.journal.leases import HeldLease
+from infctl_daemon.gateway.journal.space import SpaceGuard
+from infctl_daemon.gateway.journal.writer import JournalWriter
+from infctl_daemon.gateway.routing.circuit_breakers import CircuitBreakers
+from infctl_daemon.gateway.routing.watcher import RoutingWatcher
+from infctl_daemon.gateway.scheduler.admission import Admission
+from infctl_daemon.gateway.scheduler.peer_state import PeerState
+from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
+from infctl_daemon.gateway.server.readiness import store_state
+from infctl_daemon.gateway.streams.registry import StreamRegistry
+from infctl_daemon.gateway.telemetry.load_report import LoadReport
+from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
+
+PUBLISH_EVERY = 2.0
+PUBLISH_AGAIN = 0.1  # the shortest interval
+
+
+@dataclass(eq=False)
+class GatewayStatus:
+    """`clients` limits the client port; `lease` is the gateway's own."""
+
+    context: GatewayContext
+    table: RoutingWatcher
+    registry: StreamRegistry
+    admission: Admission
+    replays: ReplayQueue
+    breakers: CircuitBreakers
+    journal: JournalWriter
+    lease: HeldLease
+    space: SpaceGuard
+    clients: ConnectionLimiter
+    load: LoadReport
+    aborts: AbortCheck
+
+    def document(self) -> dict[str, Any]:
+        """Return the body of `/v1/status`."""
+        table, journal = self.table, self.journal
+        return {
+            "gateway": self.context.name,
+            "streams": len(self.registry.streams),
+            "gateways": table.cluster_load.peer_load.gateways,
+            "routable": sorted(e.launch for e in table.endpoints()),
+            "connections": {"open": self.clients.open, "refused": self.clients.refused},
+            **self._stats(),
+            "resting": self.breakers.stats(),
+            "journal": {"lag": journal.lag, "written": journal.written, "dropped": journal.dropped},
+            "in_doubt": sorted(launch for launch, _ in table.unverified.items()),
+            "store": store_state(table),
+            "from_snapshot": table.source == "snapshot",
+            "snapshot_revision": table.revision,
+        }
+
+    def _stats(self) -> dict[str, Any]:
+        return {
+            "counters": dict(self.context.counters),
+            "admission": self.admission.stats(),
+            "recovery": self.replays.stats(),
+            "quarantined": self.table.quarantined(),
+        }
+
+    async def publish(self, admin_url: str, peers: PeerState) -> None:
+        """Keep the etcd record fresh. A changed endpoint is acknowledged at once, because drains wait for that."""
+        context, table = self.context, self.table
+        incarnation, started = base32(os.urandom(5), 8), stamp.now_text()
+        while True:
+            table.endpoints_changed.clear()
+            peers.refresh()
+            record = GatewayRecord(
+                gateway=context.name,
+                incarnation=incarnation,
+                url=context.url,
+                peer=context.peer,
+                version=__version__,
+                streams=len(self.registry.streams),
+                snapshot_revision=table.revision,
+                snapshot_age_ms=round((context.now() - table.fresh_at) * 1000.0, 1),
+                endpoints_revision=table.endpoints_revision,
+                queued=self.admission.stats()["waiting"],
+                launches=self.load.loads(),
+                trials=self.replays.trials(),
+                started_at=started,
+                updated_at=stamp.now_text(),
+                stats={
+                    "admin": admin_url,
+                    "compacts": self.space.compacts,
+                    "journal_lag": self.journal.lag,
+                    "cancel_to_idle": self.aborts.stats(),
+                    **self._stats(),
+                },
+            )
+            self.journal.put(context.keys.gateway(context.name), encode(record), self.lease.current)
+            await asyncio.sleep(PUBLISH_AGAIN)
+            with contextlib.suppress(TimeoutError):
+                # `wait_for` would swallow a cancellation that coincides with the event
+                async with asyncio.timeout(PUBLISH_EVERY - PUBLISH_AGAIN if self.lease.id else 0.0):
+                    await table.endpoints_changed.wait()

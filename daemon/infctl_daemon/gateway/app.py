@@ -1,0 +1,335 @@
+"""Builds every object of a gateway, lowest layer first, and runs their background tasks."""
+
+from __future__ import annotations
+
+import re
+import ssl
+from collections.abc import Coroutine
+from typing import TYPE_CHECKING, Any
+
+import aiohttp
+import structlog
+
+from infctl.config.host_address import only_this_host
+from infctl.domain.model import Limits
+from infctl.ports.store import Store
+from infctl.ports.tls import TlsFiles
+from infctl.store.codec import encode
+from infctl.store.keys import Keys
+from infctl.store.records import EventRecord, FaultNotice
+from infctl_daemon.gateway.admin.abort_check import AbortCheck
+from infctl_daemon.gateway.admin.intents import StreamIntentRunner
+from infctl_daemon.gateway.admin.metrics_collector import GatewayMetricsCollector
+from infctl_daemon.gateway.admin.routes import AdminRoutes
+from infctl_daemon.gateway.admin.status import GatewayStatus
+from infctl_daemon.gateway.admin.stream_routes import StreamRoutes
+from infctl_daemon.gateway.auth.middleware import AuthMiddleware
+from infctl_daemon.gateway.cli import GatewaySettings
+from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.cors import allow_origins
+from infctl_daemon.gateway.delivery.respond import Responder
+from infctl_daemon.gateway.health.detector import FailureDetector
+from infctl_daemon.gateway.journal.leases import HeldLease, LeasePool, RotatingLease
+from infctl_daemon.gateway.journal.ownership import OwnershipCheck
+from infctl_daemon.gateway.journal.records import Leases, RecordPublisher
+from infctl_daemon.gateway.journal.renewal import RENEW_AFTER, JournalRenewal
+from infctl_daemon.gateway.journal.token_log import TokenLog
+from infctl_daemon.gateway.journal.writer import JournalWriter
+from infctl_daemon.gateway.request.images import ImageLoader
+from infctl_daemon.gateway.resume.idempotency import IdempotencyKeys
+from infctl_daemon.gateway.resume.peer_tls import PeerTls
+from infctl_daemon.gateway.resume.peers import PeerKey, Peers
+from infctl_daemon.gateway.resume.remote_cancel import RemoteCanceller
+from infctl_daemon.gateway.resume.response_store import ResponseStore
+from infctl_daemon.gateway.resume.restore import Restorer
+from infctl_daemon.gateway.resume.stored_responses import StoredResponses
+from infctl_daemon.gateway.resume.takeover import Takeover
+from infctl_daemon.gateway.routing.circuit_breakers import CircuitBreakers
+from infctl_daemon.gateway.routing.daemon_probe import DaemonProbe
+from infctl_daemon.gateway.routing.engine_client import EngineClient
+from infctl_daemon.gateway.routing.kv_feed import KvFeeds
+from infctl_daemon.gateway.routing.lease_grace import LeaseGrace
+from infctl_daemon.gateway.routing.snapshot import SnapshotFile, SnapshotWriter
+from infctl_daemon.gateway.routing.variants import Variants
+from infctl_daemon.gateway.routing.watcher import RoutingWatcher
+from infctl_daemon.gateway.routing.worker_rpc import WorkerRpc
+from infctl_daemon.gateway.scheduler.admission import Admission
+from infctl_daemon.gateway.scheduler.dispatcher import Dispatcher
+from infctl_daemon.gateway.scheduler.migration import Migrator
+from infctl_daemon.gateway.scheduler.peer_state import PeerState
+from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
+from infctl_daemon.gateway.scheduler.router import Router
+from infctl_daemon.gateway.server.listener import Listener
+from infctl_daemon.gateway.server.model_names import ModelNames
+from infctl_daemon.gateway.server.pipeline import Pipeline
+from infctl_daemon.gateway.server.responses_routes import ResponsesRoutes
+from infctl_daemon.gateway.server.routes import ClientRoutes
+from infctl_daemon.gateway.shutdown import DRAIN, drain_streams
+from infctl_daemon.gateway.streams.registry import StreamRegistry
+from infctl_daemon.gateway.streams.request_registry import RequestRegistry
+from infctl_daemon.gateway.streams.stream import Stream
+from infctl_daemon.gateway.telemetry.fault_impact import LEASE_EVERY, RETENTION
+from infctl_daemon.gateway.telemetry.load_report import LoadReport
+from infctl_daemon.gateway.telemetry.stream_info import StreamInfoCache
+from infctl_daemon.gateway.telemetry.stream_metrics import StreamMetrics
+from infctl_daemon.gateway.telemetry.tracer import Tracer
+from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
+from infctl_daemon.gateway.tools.ledger import ToolLedger
+from infctl_daemon.gateway.tools.rewind_guard import RewindGuard
+from infctl_daemon.gateway.tools.routes import ToolRoutes
+from infctl_daemon.gateway.tools.space import LedgerSpace
+from infctl_daemon.gateway.upstream.last_seen import LastSeen
+from infctl_daemon.gateway.upstream.poller import Poller
+from infctl_daemon.gateway.upstream.pool import ConnectionPool
+from infctl_daemon.runtime import log as logging
+from infctl_daemon.runtime.bearer import BearerTokens
+from infctl_daemon.runtime.client_tls import ClientTls
+from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
+from infctl_daemon.runtime.recorder import Recorder
+from infctl_daemon.runtime.server_tls import ServerTls
+
+if TYPE_CHECKING:
+    from infctl_daemon.runtime.otlp import OtlpExporter
+
+log = structlog.get_logger()
+RECORD_TTL = 900.0
+LEASE_ROTATION = 60.0
+ADMIN_CONNECTIONS = 256
+
+
+class Gateway:
+    """One gateway: `open` its ports, run its `tasks`, then `stop` and `close` it. Raises ConfigError."""
+
+    def __init__(self, settings: GatewaySettings, store: Store, tokenizers: TokenizerCache) -> None:
+        self.settings = settings
+        self.store = store
+        self.context = GatewayContext(settings.name, Keys(settings.cluster), settings.limits, Recorder("gateway"))
+        self._log = logging.get("gateway", gateway=settings.name)
+        self._sessions: list[aiohttp.ClientSession] = []
+        self._exporter: OtlpExporter | None = None
+        self._admin_url = ""
+        self._build_routing(tokenizers)
+        self._build_journal()
+        self._build_scheduler()
+        self._build_ports()
+
+    def _session(
+        self, limit: int = 0, limit_per_host: int = 0, tls: ssl.SSLContext | None = None
+    ) -> aiohttp.ClientSession:
+        """Return a separate connection pool, so that slow requests cannot starve heartbeats."""
+        connector = aiohttp.TCPConnector(limit=limit, limit_per_host=limit_per_host, ssl=tls or True)
+        self._sessions.append(aiohttp.ClientSession(connector=connector, cookie_jar=aiohttp.DummyCookieJar()))
+        return self._sessions[-1]
+
+    def _build_routing(self, tokenizers: TokenizerCache) -> None:
+        settings, context, ca = self.settings, self.context, self.settings.access.engine_ca
+        self._engine_tls = ClientTls(TlsFiles(ca=ca), self._log, "engines") if ca else None
+        self._engine_ssl = self._engine_tls.context if self._engine_tls else None
+        http = self._session(256, tls=self._engine_ssl)
+        path = settings.state_dir / f"{re.sub('[^a-zA-Z0-9.-]', '_', settings.name)}.snapshot.json"
+        self._snapshot = SnapshotFile(path, settings.cluster, settings.snapshot_max_age)
+        table = self.table = RoutingWatcher(
+            self.store, context.keys, tokenizers, 2 * context.limits.lease_ttl, self._snapshot
+        )
+        self.breakers = CircuitBreakers(context.now, context.counters)
+        table.has_engine_ca = ca is not None
+        table.open_circuits = self.breakers.open_circuits
+        table.daemons = DaemonProbe(http, settings.etcd.tls, ca)
+        self._lease_grace = LeaseGrace(table, http, context.limits.probe, table.daemons)
+        self.kv_feeds = KvFeeds(context, table, DaemonProbe(self._session(), settings.etcd.tls, ca))
+        self.engines = EngineClient(table, http)
+        self.variants = Variants(table)
+        self.last_seen = LastSeen(context.now)
+        self.poller = Poller(self.last_seen)
+        self.pool = ConnectionPool()
+        self.registry = StreamRegistry(table)
+        self.requests = RequestRegistry(lambda: context.limits.resume_window)
+
+    def _build_journal(self) -> None:
+        context, store = self.context, self.store
+        self.own_lease = HeldLease(store, context.limits.lease_ttl)
+        self._live_lease = LeasePool(store, context.limits.resume_window, on_new=self._record_all)
+        self.expiring_lease = RotatingLease(store, ttl=_retention(context.limits), every=LEASE_ROTATION)
+        self._impact_lease = RotatingLease(store, ttl=RETENTION, every=LEASE_EVERY)
+        leases = self._leases = Leases(self._live_lease, self.expiring_lease.current)
+        self.journal = JournalWriter(store)
+        self.token_log = TokenLog(store, self.journal, context.keys, leases.expiring, self.settings.journal)
+        self.records = RecordPublisher(context, self.table, self.journal, self.token_log, leases, self._held_against)
+        self.renewal = JournalRenewal(context, store, self.requests, leases.expiring)
+        self.ownership = OwnershipCheck(context, self.registry, self.last_seen, self.journal, self.own_lease)
+        self.table.on_replaced = lambda message: self.records.announce("store.replaced", "store", "", message, {})
+
+    def _build_scheduler(self) -> None:
+        """Build what starts, watches and observes attempts."""
+        context, table, registry = self.context, self.table, self.registry
+        self.admission = Admission(
+            table, self.settings.admission, context.counters, registry.streams.__len__, context.now
+        )
+        self.replays = ReplayQueue(context, table, registry, self.records)
+        self.replays.on_trial = table.endpoints_changed.set  # publishes our record, so that peers learn of it soon
+        router = Router(table, self.replays, self.requests)
+        self.migrator = Migrator(table, registry, router, self.admission, self.replays)
+        self._peer_state = PeerState(context, table, self.admission, self.replays, self.store)
+        shared = (context, table, registry, router, self.admission, self.replays, self.breakers, self.engines)
+        self.detector = FailureDetector(*shared, self.records, self.ownership, self.last_seen)
+        self.rpc = WorkerRpc(
+            table, self._session(0, 64, self._engine_ssl), router.any_worker, self.detector.quarantine.on_failure
+        )
+        self.tracer = self._tracer()
+        trace_of = self.tracer.context_for if self.tracer else lambda stream, epoch: stream.caller.trace
+        self.dispatcher = Dispatcher(
+            *shared, self.detector, self.poller, self.pool, self.last_seen, self._engine_ssl, trace_of
+        )
+        self.stream_info = StreamInfoCache(self.token_log)
+        self.stream_metrics = StreamMetrics(context, table)
+        self.load = LoadReport(context, table, registry, self.detector.prefills)
+        table.on_fault = self._fault
+        # Telemetry comes first: the others forget a stream when it closes.
+        registry.observers = [self.records, self.stream_info, self.stream_metrics, self.load]
+        registry.observers += [self.tracer] if self.tracer else []
+        registry.observers += [self.requests, self.token_log, self.detector, self.dispatcher]
+
+    def _tracer(self) -> Tracer | None:
+        if (traces := self.settings.traces) is None:
+            return None
+        from infctl_daemon.runtime.otlp import OtlpExporter  # an optional dependency
+
+        self._exporter = OtlpExporter(traces.endpoint, "infctl-gateway", self.context.name)
+        return Tracer(self._exporter, traces.ratio, self.table)
+
+    def _build_ports(self) -> None:
+        """Build the peer port, the client port and the admin port."""
+        settings, context, store, table, registry = self.settings, self.context, self.store, self.table, self.registry
+        access, bounds, requests = settings.access, settings.access.bounds, self.requests
+        space = LedgerSpace(store, context.keys, settings.tools, self.token_log.space)
+        guard = RewindGuard(store, context.keys, space)
+        responder = Responder(
+            context, requests, self.poller, self.tracer, settings.keep_alive, settings.always_ids, guard
+        )
+        aborts = AbortCheck(context, table, self.engines, self.records, self.load.latency, store)
+        self._intents = StreamIntentRunner(context, table, registry, self.records, store, self.migrator, aborts)
+
+        self._peer_key, self._peer_tls = PeerKey(store, context.keys), PeerTls(access.peer_tls, self._log)
+        limiter = ConnectionLimiter(bounds.most, bounds.head, self._peer_tls.server, slow_client=bounds.slow_client)
+        peers = Peers(
+            context, requests, responder, self.journal, self._peer_key, self._session(), limiter, self._peer_tls
+        )
+        self._peer_port = Listener(peers.app(), limiter, self._peer_tls.server, bounds.idle)
+
+        self.restorer = Restorer(
+            context, registry, requests, self.dispatcher, self.replays, self.token_log, self.variants, self.rpc
+        )
+        self.takeover = Takeover(
+            context, store, requests, responder, self.restorer, peers, self._leases, self._intents.recheck, guard
+        )
+        keys = IdempotencyKeys(context, store, self.takeover, self._leases.expiring, lambda: self.admission.bounds.wait)
+        self.pipeline = Pipeline(
+            context, table, self.variants, self.rpc, self.admission, self.dispatcher, self.replays, requests,
+            self.token_log, self.records, keys, responder, guard,
+        )  # fmt: skip
+        self.response_store = ResponseStore(context, store, settings.responses, self.token_log.space)
+        responses = self.responses = StoredResponses(context, requests, self.response_store, self.takeover, peers)
+        registry.observers.insert(registry.observers.index(requests), responses)
+        auth = self._auth = AuthMiddleware(access, self._log, context.counters)
+        canceller = RemoteCanceller(context, self.engines, store)
+        routes = ClientRoutes(
+            context,
+            table,
+            registry,
+            auth,
+            self.pipeline,
+            self.takeover,
+            canceller,
+            settings.max_body,
+            settings.media_hosts,
+            ImageLoader(settings.images, settings.media_hosts or (), self._session(256, 32)),
+            ModelNames(table, settings.default_model, settings.accept_any_model),
+            ResponsesRoutes(responses),
+            ToolRoutes(ToolLedger(store, context.keys, space)),
+        )
+        self.client_app = routes.app()
+        allow_origins(self.client_app, settings.cors_origins)
+        self._client_port = Listener(self.client_app, auth.limiter, auth.tls, bounds.idle)
+
+        self.status = GatewayStatus(
+            context, table, registry, self.admission, self.replays, self.breakers, self.journal, self.own_lease,
+            self.token_log.space, auth.limiter, self.load, aborts,
+        )  # fmt: skip
+        self.collector = GatewayMetricsCollector(self.status, self.stream_metrics)
+        streams = StreamRoutes(context, registry, requests, self.stream_info, self.records, access.knows_operators)
+        tls = ServerTls(access.admin_tls, self._log, "the admin port") if access.admin_tls else None
+        limiter = ConnectionLimiter(ADMIN_CONNECTIONS, bounds.head, tls)
+        admin = AdminRoutes(
+            self.status, self.collector, streams, BearerTokens(access.admin_token_file, self._log), limiter
+        )
+        self._admin_port = Listener(admin.app(), limiter, tls, bounds.idle)
+
+    def _record_all(self) -> None:
+        """Write the records of running streams again, because they expired with their lease."""
+        for stream in self.registry.streams.values():
+            self.records.state_changed(stream)
+
+    def _held_against(self, stream: Stream) -> tuple[int, int]:
+        return self.replays.held_against(stream)
+
+    def _fault(self, notice: FaultNotice) -> None:
+        if self.table.record(notice.launch) is not None:
+            self.stream_metrics.noticed(notice)
+        self.detector.fault(notice)
+
+    def _write_impact(self, event_id: str, record: EventRecord) -> None:
+        self.journal.put(self.context.keys.event(event_id), encode(record), self._impact_lease.current)
+
+    def set_limits(self, limits: Limits) -> None:
+        """Use new timers. Raises ConfigError."""
+        self.context.set_limits(limits)
+        self._lease_grace.timeout = limits.probe
+
+    async def open(self) -> None:
+        """Start listening. Raises Conflict if a port is taken."""
+        settings, context = self.settings, self.context
+        context.url = await self._client_port.open(settings.listen, "--listen", share=settings.share_port)
+        context.peer = await self._peer_port.open(settings.peer, "--peer")
+        if only_this_host(settings.peer[0]) and not only_this_host(settings.listen[0]):
+            hint = "gateways on other hosts cannot reach this one: set --peer to this host's private address"
+            log.warning("gateway.peer_is_local", peer=context.peer, hint=hint)
+        if settings.media_hosts is None:
+            hint = "clients can make workers fetch any URL: set mediaUrlHosts in gateway.yaml ([] allows none)"
+            log.warning("gateway.media_urls_open", hint=hint)
+        self._admin_url = await self._admin_port.open(settings.admin, "--admin")
+        endpoints = list(settings.etcd.endpoints)
+        log.info("gateway.listening", gateway=context.name, url=context.url, admin=self._admin_url, endpoints=endpoints)
+
+    def tasks(self) -> list[Coroutine[Any, Any, None]]:
+        """Return the background work, which runs until it is cancelled."""
+        components = (
+            self.own_lease, self._live_lease, self.expiring_lease, self._impact_lease, self.journal, self.table,
+            self.detector.stalls, self._lease_grace, self._intents, self.token_log, self._peer_key, self.ownership,
+            self._auth.api_keys, SnapshotWriter(self.table, self._snapshot), self._peer_state, self._peer_tls.client,
+            self._engine_tls, self.kv_feeds, self.token_log.space, self.response_store, self.response_store.lease,
+            self.renewal,
+        )  # fmt: skip
+        return [
+            *(component.run() for component in components if component is not None),
+            self.status.publish(self._admin_url, self._peer_state),
+            self.stream_metrics.impacts.run(self._write_impact),
+        ]
+
+    async def stop(self) -> None:
+        """Let streams finish within the grace period, and hand over the rest."""
+        self.context.stopping = True
+        self._client_port.stop_accepting()
+        await drain_streams(self.registry, self.token_log, self.journal, self.settings.stop_grace)
+        await self.response_store.drain(DRAIN / 2)
+
+    async def close(self) -> None:
+        self.pool.close()
+        for component in (self._admin_port, self._peer_port, self._client_port, self._exporter, *self._sessions):
+            if component is not None:
+                await component.close()
+        self.context.recorder.close()
+
+
+def _retention(limits: Limits) -> float:
+    """Return for how many seconds a stream's records are kept: until their renewal, and then for a reconnect."""
+    return max(RECORD_TTL, RENEW_AFTER + limits.resume_window + 5 * LEASE_ROTATION)

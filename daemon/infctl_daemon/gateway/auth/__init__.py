@@ -1,0 +1,1 @@
+"""Identifies callers and applies their limits."""

@@ -1,0 +1,74 @@
+"""The current API keys, reloaded whenever the keys file changes.
+
+Invariants: an invalid file is logged once and the previous keys stay in force. Lookup time reveals nothing about the
+keys, because digests are rehashed with a per-process secret.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+import time
+from pathlib import Path
+
+from infctl.domain.api_key import ApiKey
+from infctl.domain.errors import ConfigError
+from infctl_daemon.runtime.file_stamp import file_stamp
+from infctl_daemon.runtime.log import Logger, error_fields
+
+POLL_INTERVAL = 1.0
+
+
+class ApiKeyStore:
+    """Looks up keys and client certificates. It is empty without a file."""
+
+    def __init__(self, path: Path | None, log: Logger) -> None:
+        """Load the file. Raises ConfigError."""
+        self._path = path
+        self._log = log
+        self._secret = os.urandom(32)
+        self._keys: dict[bytes, ApiKey] = {}
+        self._certificates: dict[str, ApiKey] = {}
+        self._stamp = file_stamp(self._path)
+        if path is not None:
+            self._replace(_load(path))
+
+    def of(self, key: str) -> ApiKey | None:
+        """Return the entry for a client's key, even if it has expired."""
+        return self._keys.get(self._keyed_hash(hashlib.sha256(key.encode("utf-8", "surrogateescape")).digest()))
+
+    def of_certificate(self, name: str) -> ApiKey:
+        """Return the entry for a certificate's CN. An unlisted CN gets no limits and no operator rights."""
+        return self._certificates.get(name) or ApiKey(name)
+
+    async def run(self) -> None:
+        """Poll the file for changes until cancelled."""
+        while self._path is not None:
+            await asyncio.sleep(POLL_INTERVAL)
+            if (stamp := file_stamp(self._path)) == self._stamp:
+                continue
+            self._stamp = stamp
+            try:
+                keys = await asyncio.to_thread(_load, self._path)
+            except ConfigError as error:
+                self._log.error("the new keys file cannot be used; keeping the previous keys", **error_fields(error))
+                continue
+            self._replace(keys)
+            self._log.info("keys.read", file=str(self._path), keys=len(keys))
+
+    def _replace(self, keys: list[ApiKey]) -> None:
+        now = time.time()
+        self._keys = {self._keyed_hash(key.digest): key for key in keys if key.digest}
+        self._certificates = {key.name: key for key in keys if not key.digest}
+        if expired := sorted({key.name for key in keys if key.expired(now)}):
+            self._log.warning("the keys file contains expired keys", names=expired)
+
+    def _keyed_hash(self, digest: bytes) -> bytes:
+        return hashlib.blake2b(digest, key=self._secret, digest_size=32).digest()
+
+
+def _load(path: Path) -> list[ApiKey]:
+    from infctl.config.security.api_keys import load_keys  # pydantic: not needed by a gateway without keys
+
+    return load_keys(path)

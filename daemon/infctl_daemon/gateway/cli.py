@@ -1,0 +1,240 @@
+"""The gateway's command line, and the settings derived from flags, environment and configuration file."""
+
+from __future__ import annotations
+
+import argparse
+import socket
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from infctl.config.host_pattern import host_pattern
+from infctl.config.origin import origin
+from infctl.config.security.access import Access
+from infctl.domain.errors import ConfigError
+from infctl.domain.model import Limits
+from infctl.domain.routing.admission import AdmissionLimits
+from infctl_daemon.gateway.cli_access import add_access_options, find_access
+from infctl_daemon.gateway.cli_tracing import TraceSettings, add_trace_options, find_traces
+from infctl_daemon.gateway.delivery.response_writer import KEEP_ALIVE
+from infctl_daemon.gateway.journal.token_log import JournalSettings
+from infctl_daemon.gateway.request.images import ImageLimits
+from infctl_daemon.gateway.request.media import AllowedHosts
+from infctl_daemon.gateway.request.options import JournalMode
+from infctl_daemon.gateway.resume.response_store import ResponseSettings
+from infctl_daemon.gateway.routing.snapshot import MAX_AGE, STATE_DIR
+from infctl_daemon.gateway.tools.space import ToolSettings
+from infctl_daemon.runtime import log
+from infctl_daemon.runtime.etcd_options import EtcdTarget, add_etcd_options, find_etcd
+
+if TYPE_CHECKING:
+    from infctl.config.daemons.gateway import GatewayConfig
+
+STOP_GRACE = 5.0
+COMMANDS = """\
+commands:
+  run                   start the gateway (default)
+  check-config [FILE]   validate the settings, and show each value and its source
+
+To install the systemd unit, run: infctl-noded install --gateway
+"""
+
+
+def read_arguments(argv: Sequence[str]) -> argparse.Namespace:
+    """Parse the arguments of `run`."""
+    parser = argparse.ArgumentParser(
+        prog="infctl-gateway",
+        description="Route requests to SGLang workers, and continue streams when a worker fails.",
+        epilog=COMMANDS,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    add_options(parser)
+    return parser.parse_args(argv)
+
+
+def add_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--config", help="path to gateway.yaml; flags override it")
+    add_etcd_options(parser)
+    parser.add_argument("--cluster", help="cluster name (default: default)")
+    parser.add_argument("--name", help="this gateway's name (default: host name and port)")
+    parser.add_argument("--listen", help="HOST:PORT for clients (default 127.0.0.1:8080)")
+    parser.add_argument("--admin", help="HOST:PORT of the read-only admin API (default 127.0.0.1:8081)")
+    add_access_options(parser)
+    parser.add_argument("--share-port", action="store_true", help="share --listen with other gateways; needs --name")
+    parser.add_argument("--peer", help="HOST:PORT for other gateways (default 127.0.0.1, any port)")
+    parser.add_argument("--state-dir", type=Path, help="directory for the routing snapshot and cached tokenizers")
+    parser.add_argument(
+        "--snapshot-max-age",
+        type=float,
+        metavar="SECONDS",
+        help="maximum age of a routing snapshot to start from (default 900; 0 disables snapshots)",
+    )
+    parser.add_argument(
+        "--media-url-hosts",
+        metavar="HOSTS",
+        help="comma-separated hosts whose URLs clients may send as media "
+        "(default: none in chats; any on /generate, with a warning)",
+    )
+    parser.add_argument(
+        "--stream-ids",
+        choices=["always", "on-request"],
+        help="send SSE event ids and comments to every client (default), or only to those that ask",
+    )
+    parser.add_argument("--default-model", metavar="MODEL", help="model for requests that name none")
+    parser.add_argument(
+        "--accept-any-model", action="store_true", default=None, help="serve unknown model names with the default model"
+    )
+    parser.add_argument(
+        "--cors-origins", metavar="ORIGINS", help="comma-separated web origins that browsers may call from, or '*'"
+    )
+    add_trace_options(parser)
+    parser.add_argument("--log-level", choices=["debug", "info", "warning", "error"], help="log level (default: info)")
+
+
+@dataclass(frozen=True)
+class GatewaySettings:
+    """Times are in seconds."""
+
+    etcd: EtcdTarget
+    cluster: str
+    name: str
+    listen: tuple[str, int]
+    admin: tuple[str, int]
+    peer: tuple[str, int]
+    access: Access
+    journal: JournalSettings
+    responses: ResponseSettings
+    tools: ToolSettings
+    share_port: bool
+    stop_grace: float
+    limits: Limits
+    admission: AdmissionLimits
+    max_body: int | None
+    media_hosts: AllowedHosts
+    images: ImageLimits
+    keep_alive: float
+    always_ids: bool
+    default_model: str
+    accept_any_model: bool
+    cors_origins: frozenset[str]
+    state_dir: Path
+    snapshot_max_age: float
+    traces: TraceSettings | None
+
+
+def find_settings(arguments: argparse.Namespace) -> GatewaySettings:
+    """Merge the file, environment and flags; later sources win. Raises ConfigError."""
+    config: GatewayConfig | None = None
+    if arguments.config:
+        # imported late: pydantic takes 0.1 s to load, and a start without a file does not need it
+        from infctl.config.daemons.gateway import GatewayConfig
+        from infctl.config.daemons.load import load_config
+
+        config = load_config(GatewayConfig, arguments.config)
+        if not arguments.log_level:
+            log.set_level(config.log_level)
+    listen = address(arguments.listen or (config.listen if config else "127.0.0.1:8080"), "--listen")
+    admin = address(arguments.admin or (config.admin if config else "127.0.0.1:8081"), "--admin")
+    return GatewaySettings(
+        etcd=find_etcd(arguments, config),
+        cluster=arguments.cluster or (config.cluster if config else "default"),
+        name=arguments.name or (config.name if config and config.name else f"{socket.gethostname()}-{listen[1]}"),
+        listen=listen,
+        admin=admin,
+        access=find_access(arguments, config, listen[0], admin[0]),
+        peer=peer_address(arguments.peer or (config.peer if config else "127.0.0.1:0")),
+        journal=journalled(config),
+        responses=stored_responses(config),
+        tools=tool_ledger(config),
+        share_port=shares_port(arguments, config),
+        stop_grace=config.stop_grace_seconds if config else STOP_GRACE,
+        limits=config.limits if config else Limits(),
+        admission=config.admission.to_bounds() if config else AdmissionLimits(),
+        max_body=config.max_body_bytes if config else None,
+        media_hosts=media_hosts(arguments, config),
+        images=ImageLimits(**config.images.model_dump(by_alias=False)) if config else ImageLimits(),
+        keep_alive=config.keep_alive_seconds if config else KEEP_ALIVE,
+        always_ids=(arguments.stream_ids or (config.stream_ids if config else "always")) == "always",
+        default_model=arguments.default_model or (config.default_model if config else ""),
+        accept_any_model=arguments.accept_any_model or (config is not None and config.accept_any_model),
+        cors_origins=cors_origins(arguments, config),
+        state_dir=Path(arguments.state_dir or (config.state_dir if config else STATE_DIR)).absolute(),
+        snapshot_max_age=max_age(arguments, config),
+        traces=find_traces(arguments, config),
+    )
+
+
+def max_age(arguments: argparse.Namespace, config: GatewayConfig | None) -> float:
+    """Return the maximum age of a snapshot. Raises ConfigError."""
+    given: float | None = arguments.snapshot_max_age
+    if given is None:
+        return config.snapshot_max_age_seconds if config else MAX_AGE
+    if not 0 <= given < float("inf"):
+        raise ConfigError(f"--snapshot-max-age: expected 0 or more seconds, got {given:g}")
+    return given
+
+
+def media_hosts(arguments: argparse.Namespace, config: GatewayConfig | None) -> list[str] | None:
+    """Return the allow-list for media URLs, or None if it is not set. Raises ConfigError."""
+    if arguments.media_url_hosts is None:
+        return config.media_url_hosts if config else None
+    try:
+        return [host_pattern(word.strip()) for word in arguments.media_url_hosts.split(",") if word.strip()]
+    except ValueError as error:
+        raise ConfigError(f"--media-url-hosts: {error}") from None
+
+
+def cors_origins(arguments: argparse.Namespace, config: GatewayConfig | None) -> frozenset[str]:
+    """Return the origins that browsers may call from. Raises ConfigError."""
+    if arguments.cors_origins is None:
+        return frozenset(config.cors_origins if config else ())
+    try:
+        return frozenset(origin(word) for word in arguments.cors_origins.split(",") if word.strip())
+    except ValueError as error:
+        raise ConfigError(f"--cors-origins: {error}") from None
+
+
+def shares_port(arguments: argparse.Namespace, config: GatewayConfig | None) -> bool:
+    """Return whether the client port is shared. Raises ConfigError without a name, since the default has the port."""
+    shared = arguments.share_port or (config is not None and config.share_port)
+    if shared and not (arguments.name or (config and config.name)):
+        raise ConfigError("--share-port: each gateway needs a unique name", hint="add --name")
+    return shared
+
+
+def peer_address(text: str) -> tuple[str, int]:
+    """Parse the peer address. Raises ConfigError for a wildcard, which cannot be advertised."""
+    host, port = address(text, "--peer")
+    if host in ("0.0.0.0", "::"):
+        raise ConfigError(
+            f"--peer: {text} is a wildcard, which other gateways cannot reach", hint="use this host's address"
+        )
+    return host, port
+
+
+def journalled(config: GatewayConfig | None) -> JournalSettings:
+    if config is None:
+        return JournalSettings()
+    given = config.journal
+    return JournalSettings(JournalMode(given.mode), given.interval_seconds, given.quota_bytes, given.compact)
+
+
+def stored_responses(config: GatewayConfig | None) -> ResponseSettings:
+    if config is None:
+        return ResponseSettings()
+    return ResponseSettings(config.responses.retention_seconds, config.responses.max_bytes)
+
+
+def tool_ledger(config: GatewayConfig | None) -> ToolSettings:
+    if config is None:
+        return ToolSettings()
+    return ToolSettings(config.tools.retention_seconds, config.tools.max_executions, config.tools.max_result_bytes)
+
+
+def address(text: str, flag: str) -> tuple[str, int]:
+    """Parse HOST:PORT. Raises ConfigError."""
+    host, colon, port = text.rpartition(":")
+    if not colon or not port.isdigit() or int(port) > 65535 or host.endswith(":"):
+        raise ConfigError(f"{flag}: {text!r} is not HOST:PORT", hint="write an IPv6 address as [::1]:8080")
+    return host.strip("[]") or "127.0.0.1", int(port)

@@ -1,0 +1,60 @@
+"""Authentication and TLS settings from flags and the configuration file."""
+
+from __future__ import annotations
+
+import argparse
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from infctl.config.security.access import Access, check_access
+from infctl.config.security.tls_files import from_words
+
+if TYPE_CHECKING:
+    from infctl.config.daemons.gateway import GatewayConfig
+
+# configuration key: the argument that overrides it
+FLAGS = {
+    "keysFile": "keys_file",
+    "anonymous": "anonymous",
+    "tls.cert": "tls_cert",
+    "tls.key": "tls_key",
+    "tls.clientCa": "tls_client_ca",
+    "adminTokenFile": "admin_token_file",
+}
+
+
+def add_access_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--keys-file", type=Path, metavar="FILE", help="client API keys (see infctl auth key new)")
+    parser.add_argument(
+        "--anonymous", action="store_true", default=None, help="allow clients without an API key or certificate"
+    )
+    parser.add_argument("--tls-cert", metavar="FILE", help="TLS certificate for the client port")
+    parser.add_argument("--tls-key", metavar="FILE", help="private key for --tls-cert")
+    parser.add_argument(
+        "--tls-client-ca", metavar="FILE", help="CA for client certificates, accepted instead of an API key"
+    )
+    parser.add_argument(
+        "--admin-token-file", type=Path, metavar="FILE", help="bearer token for the admin API (file mode 0600)"
+    )
+
+
+def find_access(arguments: argparse.Namespace, config: GatewayConfig | None, listen: str, admin: str) -> Access:
+    """Apply flags over the file, for listeners on these hosts. TLS files are replaced as a set. Raises ConfigError."""
+    access = config.access if config else Access()
+    args = [arguments.tls_client_ca or "", arguments.tls_cert or "", arguments.tls_key or "", ""]
+    return check_access(
+        replace(
+            access,
+            keys_file=_absolute(arguments.keys_file) or access.keys_file,
+            anonymous=access.anonymous or bool(arguments.anonymous),
+            tls=from_words(args) or access.tls,
+            admin_token_file=_absolute(arguments.admin_token_file) or access.admin_token_file,
+        ),
+        listen,
+        admin,
+    )
+
+
+def _absolute(path: Path | None) -> Path | None:
+    return path.absolute() if path else None

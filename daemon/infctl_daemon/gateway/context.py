@@ -1,0 +1,62 @@
+"""What every part of a gateway shares: its identity, timers, clock and counters."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import os
+from collections import defaultdict
+from collections.abc import Coroutine
+from typing import Any
+
+from infctl.domain.errors import ConfigError
+from infctl.domain.model import Limits
+from infctl.store.keys import Keys
+from infctl_daemon.proc.procfs import loopback_id
+from infctl_daemon.runtime.metrics import MetricStore
+from infctl_daemon.runtime.recorder import Recorder
+
+CAP, NO_PROGRESS = "limits.requestDeadlineSeconds", "limits.noProgressSeconds"
+LONGEST = 365 * 86400.0  # keeps a deadline within what timers and dates can hold
+
+
+class GatewayContext:
+    """`incarnation` distinguishes this process from earlier ones with the same name."""
+
+    def __init__(self, name: str, keys: Keys, limits: Limits, recorder: Recorder) -> None:
+        self.name = name
+        self.keys = keys
+        self.limits = limits
+        self.recorder = recorder
+        self.url = self.peer = ""  # where clients and other gateways reach us, once we listen
+        self.loopback = loopback_id()
+        self.incarnation = int.from_bytes(os.urandom(2), "big")
+        self.counters: dict[str, int] = defaultdict(int)
+        self.metrics = MetricStore()
+        self.now = asyncio.get_running_loop().time
+        self.call_soon = asyncio.get_running_loop().call_soon
+        self.stopping = False
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def set_limits(self, limits: Limits) -> None:
+        """Use new timers from now on, except for the lengths of leases. Raises ConfigError if they conflict."""
+        new = dataclasses.replace(limits, lease_ttl=self.limits.lease_ttl, resume_window=self.limits.resume_window)
+        if problems := new.problems():
+            raise ConfigError("; ".join(sentence for _, sentence in problems))
+        self.limits = new
+
+    def timeout(self, requested: float) -> tuple[float, str]:
+        """Return a request's timeout and the setting behind it, given what its client asked for (0: nothing).
+
+        Under NO_PROGRESS, the timeout starts again while tokens arrive.
+        """
+        cap = self.limits.request_deadline
+        if requested and (not cap or requested <= cap):
+            return min(requested, LONGEST), "x-infctl-deadline"
+        return (min(cap, LONGEST), CAP) if cap else (min(self.limits.no_progress, LONGEST), NO_PROGRESS)
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run `work` in the background."""
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)

@@ -1,0 +1,64 @@
+"""An SSE response whose headers can go out with the first frame, without waking the handler's task.
+
+Nothing is sent before then, so an error can still have its own status. Requires HTTP/1.1 for chunked encoding.
+"""
+
+from __future__ import annotations
+
+import time
+from email.utils import formatdate
+from functools import lru_cache
+
+from aiohttp import web
+from aiohttp.abc import AbstractStreamWriter
+
+
+@lru_cache(1)
+def _date(second: int) -> str:
+    return formatdate(second, usegmt=True)
+
+
+class SseResponse(web.StreamResponse):
+    """Write the result of `begin` to `transport`, then chunks; or use `prepare`, `write` and `write_eof`."""
+
+    def __init__(self, request: web.Request, headers: dict[str, str]) -> None:
+        """Raises ValueError for an invalid header."""
+        super().__init__()
+        self.transport = request.transport
+        self._writer = request.writer
+        self._stays = request.keep_alive
+        if not "".join(headers.values()).isprintable():
+            raise ValueError(f"a header has control characters: {headers}")
+        lines = [f"{name}: {value}\r\n" for name, value in headers.items()]
+        if not self._stays:
+            lines.append("connection: close\r\n")
+        self._head = (
+            f"HTTP/1.1 200 OK\r\n{''.join(lines)}date: {_date(int(time.time()))}\r\ntransfer-encoding: chunked\r\n\r\n"
+        ).encode()
+
+    @property
+    def keep_alive(self) -> bool:
+        return self._stays
+
+    def begin(self) -> bytes:
+        """Return the header block, only once. The caller must write it first."""
+        head, self._head = self._head, b""
+        self._writer.enable_chunking()
+        self._writer.output_size += len(head)
+        return head
+
+    async def prepare(self, request: web.BaseRequest) -> AbstractStreamWriter:
+        """Send the headers unless they were sent. Raises ConnectionResetError."""
+        if self._head:
+            if self.transport is None or self.transport.is_closing():
+                raise ConnectionResetError("the client disconnected")
+            self.transport.write(self.begin())
+        return self._writer
+
+    async def write(self, data: bytes | bytearray | memoryview) -> None:
+        """Raises ConnectionError."""
+        await self._writer.write(data)
+
+    async def write_eof(self, data: bytes = b"") -> None:
+        """Raises ConnectionError."""
+        await self._writer.write_eof(data)

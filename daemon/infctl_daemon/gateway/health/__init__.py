@@ -1,0 +1,1 @@
+"""Detects failed and stalled workers, and starts failover."""

@@ -1,0 +1,111 @@
+"""Acts on failed connections, fault notices and stalls: first on the worker, then on its streams."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import structlog
+
+from infctl.domain.request import events as ev
+from infctl.domain.request.events import Break
+from infctl.store.records import FaultNotice
+from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.health.output_stall import OutputStallDetector
+from infctl_daemon.gateway.health.pending_prefill import PendingPrefill
+from infctl_daemon.gateway.health.quarantine import Quarantine
+from infctl_daemon.gateway.health.stall_detector import StallDetector
+from infctl_daemon.gateway.health.stall_handler import StallHandler
+from infctl_daemon.gateway.journal.ownership import OwnershipCheck
+from infctl_daemon.gateway.journal.records import RecordPublisher
+from infctl_daemon.gateway.metrics import BROKEN
+from infctl_daemon.gateway.routing.circuit_breakers import CircuitBreakers
+from infctl_daemon.gateway.routing.engine_client import EngineClient
+from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.scheduler.admission import Admission
+from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
+from infctl_daemon.gateway.scheduler.router import Router
+from infctl_daemon.gateway.streams.attempt import Attempt
+from infctl_daemon.gateway.streams.registry import StreamObserver, StreamRegistry
+from infctl_daemon.gateway.upstream.last_seen import LastSeen
+from infctl_daemon.runtime.log import record_fields
+
+log = structlog.get_logger()
+# How an engine's exit looks. These go through the replay queue, which assigns the blame for a crash.
+_GONE = (Break.REFUSED, Break.EOF, Break.RESET)
+_CONNECTION = (*_GONE, Break.UNAUTHORIZED)
+
+
+@dataclass(eq=False)
+class FailureDetector(StreamObserver):
+    """`stalls.run()` must be running for stalls to be found."""
+
+    context: GatewayContext
+    table: RoutingTable
+    registry: StreamRegistry
+    router: Router
+    admission: Admission
+    replays: ReplayQueue
+    breakers: CircuitBreakers
+    engines: EngineClient
+    records: RecordPublisher
+    ownership: OwnershipCheck
+    last_seen: LastSeen
+
+    def __post_init__(self) -> None:
+        context, table = self.context, self.table
+        self.prefills = PendingPrefill(self.registry.pending_prefill)
+        self.quarantine = Quarantine(context, table, self.breakers, self.records, self._heartbeat)
+        self.stalls = StallDetector(context, self._heartbeat, self._stalled, self.last_seen.last)
+        self._handler = StallHandler(context, table, self.registry, self.router, self.replays, self.prefills)
+        self._output = OutputStallDetector(context, table, self.last_seen, self._handler.handle)
+
+    def attempt_failed(self, attempt: Attempt, launch: str, kind: Break, why: str) -> None:
+        """Quarantine the worker before the stream is told, so that the stream does not choose it again."""
+        self.context.metrics.count(BROKEN, str(kind))
+        our_network = kind in _CONNECTION and self.quarantine.on_failure(launch, kind, why)
+        event = ev.AttemptBroken(attempt.epoch, launch, kind, why, spends=not our_network)
+        if not our_network:
+            self.breakers.on_failure(launch, kind, why)
+        if kind is Break.ABORTED:  # we did not send the abort, so another gateway may own the stream (R3)
+            self.context.spawn(self.ownership.confirm(attempt.stream, event))
+        elif kind in _GONE:
+            self.replays.on_failure(attempt.stream, event)
+        else:
+            attempt.stream.feed(event)
+
+    def attempt_succeeded(self, launch: str) -> None:
+        self.breakers.succeeded(launch)
+
+    def queue_full(self, launch: str) -> None:
+        self.admission.refused_by(launch)
+
+    def bad_receipt(self, launch: str, why: str) -> None:
+        self.table.withdraw_capabilities(launch, why)
+
+    def fault(self, notice: FaultNotice) -> None:
+        """Fail over the streams of a launch whose daemon has reported its end."""
+        streams = [attempt.stream for attempt in self.registry.attempts_on(notice.launch)]
+        fields = {**record_fields(self.table.record(notice.launch)), **record_fields(notice)}
+        self.replays.ended(notice, streams)
+        self.breakers.succeeded(notice.launch)
+        log.info("fault.seen", **fields, why=notice.evidence, streams=len(streams))
+
+    def load_changed(self, launch: str, count: int, *, freed: bool) -> None:
+        if not count:
+            self._output.forget(launch)
+            self.prefills.forget(launch)
+        self.stalls.streams(launch, count)
+
+    def _stalled(self, launch: str, why: str, seconds: float, unreachable: float) -> None:
+        self.quarantine.frozen(launch, why)
+        self._handler.handle(launch, why, seconds, unreachable)
+
+    async def _heartbeat(self, launch: str, timeout: float) -> float | None:
+        """Return the launch's newest scheduler timestamp (by its own clock), or None on a timeout."""
+        loads = await self.engines.loads(launch, timeout)
+        self.prefills.observe_load(launch, loads)
+        self.table.prefixes.observe(launch, loads, self.context.now())
+        if loads:
+            self.table.observe_load(launch, kv_pressure=any(one.num_prealloc_ready_tokens for one in loads))
+        self._output.observe_load(launch, loads, [a for a in self.registry.attempts_on(launch) if a.launch == launch])
+        return max(one.timestamp for one in loads) if loads else None

@@ -1,0 +1,110 @@
+"""Quarantines workers that break connections or stall: new work stops at once, and their daemon is told soon after.
+
+If half of four or more groups fail together, this gateway's network is suspected (R6): streams fail over, but no worker
+is quarantined, reported or has its circuit opened. A quarantine ends when the heartbeat advances again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+import structlog
+
+from infctl.domain.request.events import Break
+from infctl.domain.routing.partition import AT_ONCE, PartitionDetector
+from infctl.store import stamp
+from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.journal.records import RecordPublisher
+from infctl_daemon.gateway.routing.circuit_breakers import CircuitBreakers
+from infctl_daemon.gateway.routing.table import RoutingTable
+
+log = structlog.get_logger()
+
+
+class Quarantine:
+    """Receives each failed connection and each stall."""
+
+    def __init__(
+        self,
+        context: GatewayContext,
+        table: RoutingTable,
+        breakers: CircuitBreakers,
+        records: RecordPublisher,
+        heartbeat: Callable[[str, float], Awaitable[float | None]],
+    ) -> None:
+        self._context = context
+        self._table = table
+        self._breakers = breakers
+        self._records = records
+        self._heartbeat = heartbeat
+        self._network = PartitionDetector()
+        self._fresh: set[str] = set()  # just quarantined, not yet reported
+
+    def on_failure(self, launch: str, kind: Break, why: str) -> bool:
+        """Handle a failed connection. Return True if our network is to blame rather than the worker."""
+        table = self._table
+        if table.faulted(launch) is not None:
+            return False
+        if kind is Break.UNAUTHORIZED:
+            if table.quarantine(launch, f"{kind}: {why}"):
+                self._records.suspicion(launch, kind, why, stamp.now_ms())
+            return False
+        if self._ours(launch):
+            return True
+        if table.quarantine(launch, f"{kind}: {why}"):
+            self._fresh.add(launch)
+            asyncio.get_running_loop().call_later(AT_ONCE, self._settle, launch, kind, why, stamp.now_ms())
+            self._context.spawn(self._until_proven(launch, f"{kind}: {why}"))
+        return False
+
+    def frozen(self, launch: str, why: str) -> None:
+        """Make a stalled launch the last resort until its heartbeat advances, and tell its daemon."""
+        if self._table.quarantine(launch, why, silent=True):
+            self._records.suspicion(launch, Break.FROZEN, why, stamp.now_ms())
+            self._context.spawn(self._until_proven(launch, why))
+
+    def _ours(self, launch: str) -> bool:
+        """Return whether our network is at fault, and if so release the launches that were just quarantined."""
+        if (record := self._table.record(launch)) is None:
+            return False
+        now, before = self._context.now(), self._network
+        self._network = before.broke(record.group, now, self._table.hosts())
+        if not self._network.holds(now):
+            return False
+        if not before.holds(now):
+            self._context.counters["network_held"] += 1
+            log.warning(
+                "connections.broke",
+                groups=sorted(self._network.lately),
+                why="suspecting this gateway's network: no worker is blamed",
+            )
+            fresh, self._fresh = self._fresh, set()
+            for one in fresh:
+                self._breakers.succeeded(one)
+                self._table.release(one)
+        return True
+
+    def _settle(self, launch: str, kind: Break, why: str, at_ms: float) -> None:
+        """Report the worker, unless its failure turned out to be our network's."""
+        if launch in self._fresh:
+            self._fresh.discard(launch)
+            if self._table.faulted(launch) is None:  # otherwise it is already known
+                self._records.suspicion(launch, kind, why, at_ms)
+
+    async def _until_proven(self, launch: str, why: str) -> None:
+        """Release the launch once its heartbeat advances, if `why` is still the reason for its quarantine."""
+        delay = 0.5
+        while self._table.quarantined().get(launch) == why and self._table.faulted(launch) is None:
+            await asyncio.sleep(delay)
+            first = await self._heartbeat(launch, self._context.limits.probe)
+            if first is not None:
+                await asyncio.sleep(1.5)  # an idle scheduler refreshes its heartbeat about once a second
+                second = await self._heartbeat(launch, self._context.limits.probe)
+                if second is not None and second != first:
+                    self._table.release(launch, why)
+                    return
+            delay = min(2.0, delay * 2)
+            if self._table.record(launch) is None:
+                self._table.release(launch, why)
+                return

@@ -1,0 +1,89 @@
+"""Watches every launch that carries streams for silence, and checks its heartbeat before it reports a stall.
+
+Frames only record the time (`last`). One task polls `/v1/loads` of the launches in use once a second, and once more
+when a silence begins, so that the age of the heartbeat is known when the stall time is over.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+
+from infctl.domain.request.stall import StallVerdict, WorkerActivity
+from infctl_daemon.gateway.context import GatewayContext
+
+TICK = 0.25
+
+
+class StallDetector:
+    """`probe(launch, timeout)` returns the newest `loads[].timestamp`, None without an answer in time. `last` is when
+    each launch last sent a frame; others update it. `on_stall(launch, why, seconds, unreachable)` is called after each
+    probe while a stall lasts, with its duration and the time since the last answer to a probe.
+    """
+
+    def __init__(
+        self,
+        context: GatewayContext,
+        probe: Callable[[str, float], Awaitable[float | None]],
+        on_stall: Callable[[str, str, float, float], None],
+        last: dict[str, float],
+    ) -> None:
+        self._context = context
+        self._probe = probe
+        self._on_stall = on_stall
+        self._activity: dict[str, WorkerActivity] = {}
+        self.last = last
+        self._probes: dict[str, asyncio.Task[None]] = {}
+        self._polled: dict[str, float] = {}
+
+    def streams(self, launch: str, count: int) -> None:
+        """Start or stop watching a launch as its number of streams changes."""
+        if count == 0:
+            self._activity.pop(launch, None)
+            self.last.pop(launch, None)
+            self._polled.pop(launch, None)
+        elif launch not in self._activity:  # only zero or non-zero matters
+            self.last[launch] = now = asyncio.get_running_loop().time()
+            self._activity[launch] = WorkerActivity(last_token=now).streams_now(count, now)
+
+    async def run(self) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            await asyncio.sleep(TICK)
+            now = loop.time()
+            for launch, activity in list(self._activity.items()):
+                seen = self.last.get(launch, activity.last_token)
+                if seen > activity.last_token:
+                    activity = self._activity[launch] = replace(activity, last_token=seen, asked_at=None)
+                if launch in self._probes:
+                    continue
+                if activity.check(now, self._context.limits.stall) is StallVerdict.ASK:
+                    self._activity[launch] = activity.asked(now)
+                    self._start_probe(launch)
+                elif now - (polled := self._polled.get(launch, 0.0)) >= self._context.limits.loads_poll or (
+                    polled < activity.last_token <= now - TICK
+                ):
+                    self._start_probe(launch)
+
+    def _start_probe(self, launch: str) -> None:
+        self._polled[launch] = asyncio.get_running_loop().time()
+        task = self._probes[launch] = asyncio.create_task(self._check(launch))
+        task.add_done_callback(lambda _: self._probes.pop(launch, None))
+
+    async def _check(self, launch: str) -> None:
+        value = await self._probe(launch, self._context.limits.probe)
+        activity = self._activity.get(launch)
+        if activity is None:
+            return
+        now = asyncio.get_running_loop().time()
+        seen = self.last.get(launch, activity.last_token)
+        if seen > activity.last_token:
+            activity = replace(activity, last_token=seen, asked_at=None)
+        activity, verdict = activity.beat(value, now, self._context.limits.stall)
+        self._activity[launch] = activity
+        if verdict is StallVerdict.FROZEN:
+            heartbeat = "did not answer" if value is None else "did not move"
+            why = f"no token for {now - activity.last_token:.1f} s and its heartbeat {heartbeat}"
+            seconds = now - max(activity.last_token, activity.heartbeat_at)
+            self._on_stall(launch, why, seconds, now - max(activity.last_token, activity.answered_at))

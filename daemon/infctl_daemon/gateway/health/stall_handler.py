@@ -1,0 +1,94 @@
+"""Moves, keeps or fails the requests on a stalled worker, as `domain.request.stall_policy` decides.
+
+Invariant: a request leaves a stalled worker only when another group is ready for it. Until the hang deadline a stall
+fails no request, since the worker may only be slow.
+"""
+
+from __future__ import annotations
+
+import math
+
+from infctl.domain.model import EndpointState
+from infctl.domain.request import events as ev
+from infctl.domain.request.events import Break
+from infctl.domain.request.machine import movable
+from infctl.domain.request.stall_policy import SLOW_PREFILL, Action, Affected, Stall, decide
+from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.health.pending_prefill import PendingPrefill
+from infctl_daemon.gateway.metrics import BROKEN
+from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
+from infctl_daemon.gateway.scheduler.router import Router
+from infctl_daemon.gateway.streams.ports import LiveAttempt
+from infctl_daemon.gateway.streams.registry import StreamRegistry
+from infctl_daemon.gateway.streams.stream import Stream
+
+
+class StallHandler:
+    """Gathers the facts about each affected request, and carries out the decision."""
+
+    def __init__(
+        self,
+        context: GatewayContext,
+        table: RoutingTable,
+        registry: StreamRegistry,
+        router: Router,
+        replays: ReplayQueue,
+        prefills: PendingPrefill,
+    ) -> None:
+        self._context = context
+        self._table = table
+        self._registry = registry
+        self._router = router
+        self._replays = replays
+        self._prefills = prefills
+        self._unusual_moved_at = -math.inf
+
+    def handle(self, launch: str, why: str, seconds: float, unreachable: float = 0.0) -> None:
+        """Act on a stall that has lasted `seconds`; called repeatedly while it lasts."""
+        record, rate = self._table.record(launch), self._prefills.stats(launch)[0] or SLOW_PREFILL
+        # a launch that has left the routing table is not waited for
+        hang = record.hang_seconds if record else 0.0
+        unfit = record is None or record.state == EndpointState.UNFIT or record.rank_stopped
+        stall = Stall(seconds, self._context.limits.stall, hang, unreachable, self._prefills.step(launch), unfit)
+        for stream in self._replays.in_order(attempt.stream for attempt in self._registry.attempts_on(launch)):
+            if (attempt := stream.attempt) is None:
+                continue
+            action = decide(stall, _affected(stream, attempt, rate))
+            if action is Action.FAIL:
+                self._context.counters["poison"] += 1
+                self._context.metrics.count(BROKEN, Break.FROZEN)
+                stream.feed(ev.Condemned(f"its worker made no progress on it within the hang deadline of {hang:g} s"))
+            elif seconds >= hang or self._may_move(action, stream, launch, urgent=unfit or unreachable > 0):
+                stream.moved_as_suspect |= action in (Action.MOVE_SUSPECT, Action.MOVE_UNUSUAL)
+                self._context.metrics.count(BROKEN, Break.FROZEN)
+                stream.feed(ev.LaunchLost(launch, Break.FROZEN, why))
+
+    def _may_move(self, action: Action, stream: Stream, launch: str, *, urgent: bool) -> bool:
+        """Return whether the pool has the ready groups that the action needs."""
+        if action is Action.STAY or (route := self._router.alternative(stream, (launch,), urgent=urgent)) is None:
+            return False
+        if action is not Action.MOVE_UNUSUAL:
+            return True
+        # one at a time, so that the stall it may cause is seen before the next one takes another group
+        if self._context.now() - self._unusual_moved_at < 2 * self._context.limits.stall:
+            return False
+        taken = (route.prefill or route.speaker).launch
+        if self._router.alternative(stream, (launch, taken), urgent=True) is None:
+            return False
+        self._unusual_moved_at = self._context.now()
+        return True
+
+
+def _affected(stream: Stream, attempt: LiveAttempt, rate: float) -> Affected:
+    job, state = stream.job, stream.state
+    sampling = job.sampling
+    penalised = sampling.frequency_penalty or sampling.presence_penalty or sampling.repetition_penalty != 1.0
+    return Affected(
+        tokens=state.committed - attempt.base,
+        age=stream.waited(),
+        prefill=(job.prompt_tokens + state.committed) / rate,
+        compiles=bool(penalised or sampling.extras or sampling.seed is not None or job.logprobs is not None),
+        movable=(movable(state) or state.restartable) and state.migrations < state.migration_limit,
+        moved=stream.moved_as_suspect,
+    )

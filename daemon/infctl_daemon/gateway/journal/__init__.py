@@ -1,0 +1,1 @@
+"""Writes stream state to etcd, off the token path."""

@@ -1,0 +1,144 @@
+"""The gateway's etcd leases: held ones, replaced when lost, and rotating ones that just expire.
+
+`id` is 0 while there is no lease, and writers wait. An etcd outage never changes it (R5). With roles on, newer servers
+check every key of a lease on each put, so no lease is given many keys.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from functools import partial
+
+import structlog
+
+from infctl.domain.errors import StoreError
+from infctl.domain.lease import LeaseState
+from infctl.ports.store import Store
+from infctl.store.lease_keeper import LeaseKeeper
+
+log = structlog.get_logger()
+RETRY = 0.5
+KEYS_PER_LEASE = 128
+
+
+class HeldLease:
+    """Keeps a lease of `ttl` seconds alive. `lost` counts confirmed losses; `on_new` runs after each replacement."""
+
+    def __init__(self, store: Store, ttl: float, on_new: Callable[[], None] = lambda: None) -> None:
+        self._store = store
+        self._ttl = ttl
+        self._on_new = on_new
+        self._keeper: LeaseKeeper | None = None
+        self.id = 0
+        self.lost = 0
+
+    def current(self) -> int:
+        return self.id
+
+    @property
+    def holds(self) -> bool:
+        """Whether the lease was renewed within its TTL, so that no peer can consider us gone."""
+        return bool(self.id) and self._keeper is not None and self._keeper.holding is LeaseState.HELD
+
+    async def run(self) -> None:
+        first = True
+        while True:
+            keeper = LeaseKeeper(self._store, self._ttl)
+            try:
+                self.id = await keeper.start()
+            except StoreError:
+                await asyncio.sleep(RETRY)
+                continue
+            self._keeper = keeper
+            if not first:
+                log.warning("lease.replaced", lease=f"{self.id:x}")
+                self._on_new()
+            first = False
+            try:
+                await keeper.lost.wait()
+                self.id = 0
+                self.lost += 1
+            finally:
+                await keeper.stop(revoke=False)
+
+    async def release(self) -> None:
+        """Revoke the lease, which deletes its keys."""
+        lease, self.id = self.id, 0
+        if lease:
+            await self._store.revoke(lease, timeout=1.0)
+
+
+class LeasePool:
+    """Held leases for up to KEYS_PER_LEASE streams each. It grows with the peak of streams, one lease ahead."""
+
+    def __init__(self, store: Store, ttl: float, on_new: Callable[[], None]) -> None:
+        self._new = partial(HeldLease, store, ttl, on_new)
+        self._streams: dict[HeldLease, set[str]] = {}
+        self._lease_of: dict[str, HeldLease] = {}
+        self._unstarted: asyncio.Queue[HeldLease] = asyncio.Queue()
+        self._grow()
+
+    def _grow(self) -> None:
+        self._streams[lease := self._new()] = set()
+        self._unstarted.put_nowait(lease)
+
+    def _with_room(self) -> HeldLease:
+        return next(lease for lease, streams in self._streams.items() if len(streams) < KEYS_PER_LEASE)
+
+    def current(self) -> int:
+        """Return the lease that the next stream would get."""
+        return self._with_room().id
+
+    def assign(self, stream: str) -> HeldLease:
+        """Return the stream's lease, which stays the same until `release`."""
+        if stream not in self._lease_of:
+            self._lease_of[stream] = lease = self._with_room()
+            self._streams[lease].add(stream)
+            if len(self._lease_of) > (len(self._streams) - 0.5) * KEYS_PER_LEASE:
+                self._grow()
+        return self._lease_of[stream]
+
+    def release(self, stream: str) -> None:
+        if (lease := self._lease_of.pop(stream, None)) is not None:
+            self._streams[lease].discard(stream)
+
+    async def run(self) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                tasks.create_task((await self._unstarted.get()).run())
+
+
+class RotatingLease:
+    """Grants a new lease of `ttl` seconds after `every` seconds or KEYS_PER_LEASE uses, and never renews one.
+
+    The old lease serves until the new one is granted.
+    """
+
+    def __init__(self, store: Store, *, ttl: float, every: float) -> None:
+        self._store = store
+        self.ttl = ttl
+        self._every = every
+        self._uses = 0
+        self._used_up = asyncio.Event()
+        self.id = 0
+
+    def current(self) -> int:
+        self._uses += 1
+        if self._uses >= KEYS_PER_LEASE:
+            self._used_up.set()
+        return self.id
+
+    async def run(self) -> None:
+        while True:
+            try:
+                self.id = (await self._store.grant(self.ttl)).id
+            except StoreError:
+                await asyncio.sleep(RETRY)
+                continue
+            self._uses = 0
+            self._used_up.clear()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(self._every):
+                    await self._used_up.wait()

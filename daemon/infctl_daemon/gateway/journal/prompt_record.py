@@ -1,0 +1,108 @@
+"""Converts a request to and from the record that another gateway needs to take it over.
+
+Whether a takeover is possible is decided at admission and reported to the client, so restoring fails only for a record
+that a gateway did not write.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+from msgspec.structs import replace
+
+from infctl.domain.model import CONTINUED, Contract
+from infctl.domain.request.replay import required
+from infctl.store.records import EndpointRecord
+from infctl.store.stream_records import STATEFUL, Prompt, PromptRecord
+from infctl_daemon.gateway.errors import ClientError
+from infctl_daemon.gateway.protocols.registry import APIS
+from infctl_daemon.gateway.request.generation import GenerationJob, GenerationRequest, RequestBatch, multiply
+from infctl_daemon.gateway.request.prepared import PreparedRequest
+from infctl_daemon.gateway.request.validation import validate_all
+
+MAX_CHOICES = 100  # a takeover rewrites their records in one transaction
+MAX_IDS = 64 * 1024  # across all prompts: 0.5 MB in etcd
+MAX_LOGPROBS = 64  # per token
+MAX_PROMPT_LOGPROBS = 8 * 1024  # per prompt
+MAX_BYTES = 512 * 1024  # of all other request fields
+DEFAULT_SEED = 42  # SGLang's own in deterministic mode; older gateways counted from it and stored no seed
+
+
+class UnreadablePromptRecord(Exception):
+    """The stored request cannot be restored."""
+
+
+def blocker(batch: RequestBatch, jobs: Sequence[GenerationJob], contract: Contract) -> str:
+    """Return a stable code for why a takeover is impossible, or "". `contract` is the request's weakest."""
+    if contract not in CONTINUED:
+        return "not-continuable"
+    ids, rest = 0, []
+    for job in jobs[:: batch.per_prompt]:
+        ids += len(job.prompt_ids)
+        if len(jobs) > MAX_CHOICES or ids > MAX_IDS or not _can_be_listed(job):
+            return "too-large"
+        rest.append((replace(job.request, prompt=""), job.text))
+    return "too-large" if len(msgspec.json.encode((rest, replace(batch, answers=[])))) > MAX_BYTES else ""
+
+
+def _can_be_listed(job: GenerationJob) -> bool:
+    """Return whether its log probabilities, if any, are small enough to be journalled."""
+    if job.logprobs is None:
+        return True
+    request = job.request.extra
+    each = 1 + (request.get("top_logprobs_num") or 0) + len(request.get("token_ids_logprob") or ())
+    start = request.get("logprob_start_len")
+    listed = len(job.prompt_ids) - start if start is not None and start >= 0 else 0
+    return each <= MAX_LOGPROBS and each * listed <= MAX_PROMPT_LOGPROBS
+
+
+def prompt_record_of(request: str, created: int, prepared: PreparedRequest, *, sync: bool) -> PromptRecord:
+    batch, jobs = prepared.batch, prepared.jobs
+    first, *further = [
+        Prompt(ids=job.prompt_ids, text=job.text, asked=msgspec.to_builtins(replace(job.request, prompt="")))
+        for job in jobs[:: batch.per_prompt]
+    ]
+    return PromptRecord(
+        stream=request,
+        surface=prepared.api + (STATEFUL if any(required(job.sampling) or job.request.images for job in jobs) else ""),
+        created=created,
+        ids=first.ids,
+        text=first.text,
+        asked=first.asked,
+        further=further,
+        bundle=msgspec.to_builtins(replace(batch, answers=[])),
+        resume=prepared.caller.options.resume,
+        sync=sync,
+        trace=str(prepared.caller.trace or ""),
+    )
+
+
+def restore_jobs(prompt_record: PromptRecord, record: EndpointRecord) -> tuple[RequestBatch, list[GenerationJob]]:
+    """Rebuild the jobs; `record` is an endpoint of the request's model. Raises UnreadablePromptRecord."""
+    if prompt_record.api not in APIS:
+        raise UnreadablePromptRecord(f"unknown API {prompt_record.surface!r}")
+    try:
+        batch = msgspec.convert(prompt_record.bundle, RequestBatch)
+        jobs = [
+            job
+            for prompt in (
+                Prompt(ids=prompt_record.ids, text=prompt_record.text, asked=prompt_record.asked),
+                *prompt_record.further,
+            )
+            for job in _jobs(prompt, batch.per_prompt, record)
+        ]
+    except (msgspec.MsgspecError, ValueError) as error:
+        raise UnreadablePromptRecord(str(error)) from None
+    except ClientError as error:
+        raise UnreadablePromptRecord(error.message) from None
+    return replace(batch, answers=[job.request for job in jobs]), jobs
+
+
+def _jobs(prompt: Prompt, count: int, record: EndpointRecord) -> list[GenerationJob]:
+    """Raises ClientError and MsgspecError."""
+    request = replace(msgspec.convert(prompt.asked, GenerationRequest), prompt=prompt.ids)
+    jobs = validate_all(multiply(request, count), prompt.ids, record, DEFAULT_SEED)
+    for job in jobs:
+        job.text = prompt.text
+    return jobs

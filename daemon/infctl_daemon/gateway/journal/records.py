@@ -1,0 +1,168 @@
+"""Publishes stream records, events and suspicions of workers. All go through the journal, so nothing waits for etcd."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import structlog
+
+from infctl.domain.ids import request_of
+from infctl.domain.request import events as ev
+from infctl.domain.request.events import Break
+from infctl.domain.request.machine import TERMINAL
+from infctl.domain.request.replay import required
+from infctl.store import stamp
+from infctl.store.codec import encode
+from infctl.store.records import EventRecord, StreamRecord, Suspicion
+from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.journal.leases import LeasePool
+from infctl_daemon.gateway.journal.token_log import TokenLog
+from infctl_daemon.gateway.journal.writer import JournalWriter
+from infctl_daemon.gateway.request.options import JournalMode
+from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.streams.registry import StreamObserver
+from infctl_daemon.gateway.streams.stream import Stream
+from infctl_daemon.runtime.log import record_fields
+
+log = structlog.get_logger()
+
+
+@dataclass(frozen=True, slots=True)
+class Leases:
+    """A lease id is 0 while there is no lease."""
+
+    live: LeasePool  # for the records of running streams
+    expiring: Callable[[], int]  # for ended streams, prompts, tokens, events and suspicions
+
+
+class RecordPublisher(StreamObserver):
+    """`held_against` returns a stream's state in the search for poison requests."""
+
+    def __init__(
+        self,
+        context: GatewayContext,
+        table: RoutingTable,
+        journal: JournalWriter,
+        token_log: TokenLog,
+        leases: Leases,
+        held_against: Callable[[Stream], tuple[int, int]],
+    ) -> None:
+        self._context = context
+        self._table = table
+        self._journal = journal
+        self._token_log = token_log
+        self._leases = leases
+        self._held_against = held_against
+
+    def state_changed(self, stream: Stream) -> None:
+        """Queue a write of `streams/<id>`. A running stream's record is built only when it is sent."""
+        key, soon = stream.fence.key, stream.needs_prompt_write
+        if self._token_log.space.critical and not (soon or stream.fence.sent or stream.journal is not JournalMode.OFF):
+            return  # recovery from a worker's failure needs no record, and a full etcd would stop the cluster
+        if stream.state.phase in TERMINAL:
+            self._token_log.ended(stream, self._context.limits.resume_window)
+            self._journal.put(key, self._record(stream), self._leases.expiring, stream.fence, last=True, soon=soon)
+        else:
+            lease = self._leases.live.assign(stream.id).current
+            self._journal.put(key, partial(self._record, stream), lease, stream.fence, soon=soon)
+
+    def closed(self, stream: Stream) -> None:
+        self._leases.live.release(stream.id)
+
+    def _record(self, stream: Stream) -> bytes:
+        state = stream.state
+        ends, tokens_at_crash = self._held_against(stream)
+        record = StreamRecord(
+            stream=stream.id,
+            owner=self._context.name,
+            owner_url=self._context.url,
+            owner_peer=self._context.peer,
+            owner_loopback=self._context.loopback,
+            term=state.epoch.term,
+            attempt=state.epoch.attempt,
+            state=state.phase.value,
+            model=stream.job.request.model,
+            contract=stream.contract.value,
+            contract_reason=stream.contract_reason,
+            rid=stream.placement.rid,
+            group=stream.placement.group,
+            launch=stream.placement.launch,
+            prefill=state.prefill,
+            revision=stream.placement.revision,
+            tokenizer_digest=stream.placement.tokenizer_digest,
+            engine_version=stream.placement.engine_version,
+            prompt_tokens=stream.job.prompt_tokens,
+            max_tokens=stream.job.sampling.max_new,
+            committed=state.committed,
+            migrations=state.migrations,
+            replayed_tokens=stream.replayed,
+            cached_tokens=stream.job.cached,
+            routing=stream.placement.routing,
+            ends=ends,
+            said=tokens_at_crash,
+            finish_reason=stream.finish_reason,
+            matched=stream.matched if stream.finish_reason else None,
+            error=stream.why_failed,
+            detached=state.detached,
+            principal=stream.caller.principal.name,
+            incarnation=self._context.incarnation,
+            journal=stream.journal.value,
+            priority=stream.caller.options.priority.value,
+            parent=request_of(stream.id),
+            chain=[*stream.chain, (state.epoch.term, state.committed)],
+            started_at=stamp.text_of(stream.started_ms),
+            updated_at=stamp.now_text(),
+            deadline_at=stamp.text_of(stream.started_ms + stream.allowed * 1000.0),
+            no_progress=state.no_progress,
+            capabilities=sorted(required(stream.job.sampling)),
+        )
+        return encode(record)
+
+    def announced(self, stream: Stream, event: ev.Announce) -> None:
+        state = stream.state
+        fields: dict[str, Any] = {
+            "stream": stream.id,
+            "attempt": state.epoch.attempt,
+            "term": state.epoch.term,
+            "committed": state.committed,
+        }
+        if event.kind == "stream.resumed":
+            fields["prefill_ms"] = round(stream.waited() * 1000.0, 3)
+            fields["replayed_tokens"] = stream.job.prompt_tokens + (stream.attempt.base if stream.attempt else 0)
+            fields["frozen_ms"] = round(time.time() * 1000.0 - stream.interrupted_ms, 3)
+        self.announce(event.kind, f"stream/{stream.id}", event.launch, event.message, fields)
+
+    def announce(
+        self, kind: str, subject: str, launch: str, message: str, fields: dict[str, Any], *, actor: str = ""
+    ) -> None:
+        """Write an event; `actor` defaults to this gateway."""
+        notice = self._table.faulted(launch) if launch else None
+        event = EventRecord(
+            at=stamp.now_text(),
+            kind=kind,
+            subject=subject,
+            actor=actor or f"gateway/{self._context.name}",
+            fault_id=notice.fault_id if notice else "",
+            message=message,
+            fields={"launch": launch, "at_ms": stamp.now_ms(), **fields},
+        )
+        self._journal.put(self._context.keys.event(stamp.event_id()), encode(event), self._leases.expiring)
+
+    def suspicion(self, launch: str, kind: Break, why: str, at_ms: float) -> None:
+        """Report a worker failure that was seen at the Unix time `at_ms`."""
+        record = self._table.record(launch)
+        group = record.group if record else launch.rpartition("-")[0]
+        suspicion = Suspicion(
+            group=group, launch=launch, gateway=self._context.name, kind=kind.value, why=why, at=stamp.text_of(at_ms)
+        )
+        self._journal.put(
+            self._context.keys.suspicion(group, launch, self._context.name), encode(suspicion), self._leases.expiring
+        )
+        self.announce(
+            "worker.suspected", f"group/{group}", launch, f"{kind}: {why}", {"kind": kind.value, "at_ms": at_ms}
+        )
+        log.warning("worker.suspected", **record_fields(record or suspicion), failure_reason=kind.value, why=why)

@@ -1,0 +1,73 @@
+"""Moves the keys of long-running requests to a newer lease, so that they can be taken over at any age.
+
+Prompts, tokens, ended choices and idempotency keys are written once, on a lease that is never renewed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+import structlog
+
+from infctl.domain.errors import StoreError
+from infctl.ports.store import Compare, Get, Put, Store
+from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.journal.txn_batch import batches
+from infctl_daemon.gateway.streams.request_registry import ClientRequest, RequestRegistry
+
+RENEW_AFTER = 420.0  # seconds
+CHECK_INTERVAL = 20.0
+log = structlog.get_logger()
+
+
+def idempotency_key(context: GatewayContext, principal: str, key: str) -> str:
+    """Return where a client's idempotency key is stored."""
+    return context.keys.idem(principal, hashlib.sha256(key.encode()).hexdigest())
+
+
+@dataclass(eq=False)
+class JournalRenewal:
+    """`lease` returns the newest lease, or 0."""
+
+    context: GatewayContext
+    store: Store
+    requests: RequestRegistry
+    lease: Callable[[], int]
+    _renewed_at: dict[str, float] = field(default_factory=dict)  # by request; at first, when it was seen
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(CHECK_INTERVAL)
+            await self.renew_due(self.context.now())
+
+    async def renew_due(self, now: float) -> None:
+        """Renew the requests whose keys are RENEW_AFTER old. After a failure, the next call tries again."""
+        running = self.requests.resumable()
+        self._renewed_at = {one.id: self._renewed_at.get(one.id, now) for one in running}
+        for one in running:
+            try:
+                if now - self._renewed_at[one.id] >= RENEW_AFTER and self.lease():
+                    await self._renew(one)
+                    self._renewed_at[one.id] = now
+            except StoreError as error:
+                log.warning("journal.not_renewed", request_id=one.id, why=error.message)
+                return
+
+    async def _renew(self, request: ClientRequest) -> None:
+        """Write the request's keys again as they are. Raises StoreError."""
+        keys, lead = self.context.keys, request.streams[0]
+        reads = [Get(place(request.id), prefix=True) for place in (keys.stream, keys.prompt, keys.request_tokens)]
+        if key := lead.caller.options.key:
+            reads.append(Get(idempotency_key(self.context, request.principal.name, key)))
+        running = {stream.fence.key for stream in request.streams if not stream.ended.is_set()}  # on a held lease
+        found = {kv.key: kv for kvs in (await self.store.txn([], reads)).gets for kv in kvs if kv.key not in running}
+        for puts in batches([Put(kv.key, kv.value, self.lease()) for kv in found.values()], []):
+            while puts:
+                unchanged = [Compare.unchanged(put.key, found[put.key].mod_revision) for put in puts]
+                done = await self.store.txn(unchanged, puts, [Get(put.key) for put in puts])
+                # a key that changed meanwhile is on a new lease already
+                same = {kv.key for kvs in done.gets for kv in kvs if kv.mod_revision == found[kv.key].mod_revision}
+                puts = [put for put in puts if put.key in same]

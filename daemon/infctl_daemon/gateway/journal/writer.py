@@ -1,0 +1,258 @@
+"""Writes to etcd in batches, off the token path, keeping only the newest value of each key.
+
+During an outage values wait in a bounded queue: the oldest are dropped and counted, but never the final record of a
+stream that etcd shows as running. A write whose lease expired is retried with the next lease, and one that etcd rejects
+is dropped. A stream's writes are fenced and ordered: concurrent transactions never touch the same stream.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Sequence
+from itertools import islice
+
+import structlog
+from msgspec import Struct
+
+from infctl.domain.errors import LeaseLost, StoreError
+from infctl.ports.store import Get, Put, Store
+from infctl.store.stream_lookup import LEISURE
+from infctl_daemon.gateway.streams.fence import Fence
+
+BATCH = 125  # values per transaction; etcd's limit is 128 (`--max-txn-ops`)
+MAX_CONCURRENT = 8  # transactions; concurrent calls share most of their overhead
+MAX_BYTES = 1_000_000  # of values per transaction; etcd's limit is 1.5 MiB including overhead
+GATHER, LONGER = 0.005, 0.015  # seconds to collect a batch; the longer one if no caller is waiting
+MAX_PENDING = 20_000
+log = structlog.get_logger()
+
+
+class _Value(Struct):
+    value: bytes | Callable[[], bytes]
+    lease: Callable[[], int]
+    fence: Fence | None
+    written: Callable[[], None] | None
+    fenced: bool
+    last: bool
+    lease_id: int = 0  # for the transaction that is being sent
+
+    @property
+    def spare(self) -> bool:
+        """Whether etcd has no record of its stream that this one would have to close."""
+        return self.fence is None or not (self.fence.sent or self.fence.revision)
+
+    def made(self) -> bytes:
+        if not isinstance(self.value, bytes):
+            self.value = self.value()
+        return self.value
+
+
+class JournalWriter:
+    """One task that writes a map of pending values.
+
+    Leases are read at send time; a value waits while its lease is 0.
+    """
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._pending: dict[str, _Value] = {}
+        self._wake = asyncio.Event()
+        self._hurry = asyncio.Event()  # a caller is waiting
+        self._flushed = asyncio.Event()
+        self._lock = asyncio.Lock()  # `drain` runs beside `run`, and an old value must not overtake a newer one
+        self._leisure: asyncio.TimerHandle | None = None
+        self._retry = 0.05
+        self._room = 0  # exceeds the bound if only final records are left
+        self.dropped = 0
+        self.written = 0
+        self.available = True
+
+    def put(
+        self,
+        key: str,
+        value: bytes | Callable[[], bytes],
+        lease: Callable[[], int],
+        fence: Fence | None = None,
+        written: Callable[[], None] | None = None,
+        *,
+        fenced: bool = True,
+        last: bool = False,
+        soon: bool = True,
+    ) -> None:
+        """Queue a write, replacing a pending value in place. A callable `value` is evaluated at send time.
+
+        `written` is called once it is stored. `fenced`: compare the fence; otherwise the fence only orders the write.
+        `last`: it is the stream's final record. Without `soon` it waits up to `LEISURE` for other writes.
+        """
+        if fence is not None and fence.gone:
+            return
+        self._pending[key] = _Value(value, lease, fence, written, fenced, last)
+        if len(self._pending) > MAX_PENDING and len(self._pending) > self._room:
+            self._make_room()
+        if soon:
+            self._wake.set()
+        elif self._leisure is None:
+            self._leisure = asyncio.get_running_loop().call_later(LEISURE, self._wake.set)
+        if written is not None:
+            self._hurry.set()
+
+    def _make_room(self) -> None:
+        """Drop several old values at once, because the scan is expensive."""
+        some = max(1, MAX_PENDING // 20)
+        waiting = self._pending.items()
+        oldest = list(islice((key for key, one in waiting if not one.last), some))
+        if not oldest:
+            oldest = list(islice((key for key, one in waiting if one.spare), some))
+        for key in oldest:
+            del self._pending[key]
+        self.dropped += len(oldest)
+        self._room = len(self._pending) + some - 1
+
+    @property
+    def lag(self) -> int:
+        return len(self._pending)
+
+    async def settled(self, name: str, seconds: float) -> None:
+        """Wait up to `seconds` until no pending key contains `name`."""
+        self._wake.set()
+        self._hurry.set()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while any(name in key for key in self._pending):
+                    await self._flushed.wait()
+
+    async def run(self) -> None:
+        while True:
+            await self._wake.wait()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(LONGER):
+                    await self._hurry.wait()
+            if self._hurry.is_set() or len(self._pending) >= BATCH * MAX_CONCURRENT:
+                await asyncio.sleep(GATHER)
+            async with self._lock:
+                await self._flush()
+
+    async def drain(self, timeout: float) -> None:
+        """Write the pending values, for at most `timeout` seconds."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                while self._pending and self.available:
+                    async with self._lock:
+                        await self._flush()
+
+    async def _flush(self) -> None:
+        self._wake.clear()
+        self._hurry.clear()
+        if self._leisure is not None:
+            self._leisure.cancel()
+            self._leisure = None
+        batches = self._batches()
+        if not batches:
+            if self._pending:
+                await asyncio.sleep(self._retry)
+                self._wake.set()
+            return
+        all_of_it = sum(map(len, batches)) == len(self._pending)
+        errors = await asyncio.gather(*(self._send(batch) for batch in batches))
+        self._flushed.set()
+        self._flushed = asyncio.Event()
+        if why := next(filter(None, errors), ""):
+            await self._back_off(why)
+            return
+        if not self.available:
+            log.info("journal.available", waited=len(self._pending))
+        self.available = True
+        self._retry = 0.05
+        if not all_of_it:
+            self._wake.set()
+
+    def _batches(self) -> list[dict[str, _Value]]:
+        """Return the next transactions, oldest values first. A stream appears in only one of them."""
+        batches: list[dict[str, _Value]] = []
+        batch: dict[str, _Value] = {}
+        size = 0
+        in_flight: set[int] = set()
+        for key, value in list(islice(self._pending.items(), BATCH * MAX_CONCURRENT * 2)):
+            if id(value.fence) in in_flight:
+                continue
+            value.lease_id = value.lease()
+            if not value.lease_id:
+                continue
+            try:
+                length = len(value.made())
+            except Exception as error:  # one client's data must not stop the other writes
+                log.error("journal.unmade", key=key, exc_info=error)
+                del self._pending[key]
+                self.dropped += 1
+                continue
+            if batch and (len(batch) == BATCH or size + length > MAX_BYTES):
+                batches.append(batch)
+                in_flight.update(id(one.fence) for one in batch.values() if one.fence is not None)
+                batch, size = {}, 0
+                if len(batches) == MAX_CONCURRENT:
+                    return batches
+                if id(value.fence) in in_flight:
+                    continue
+            batch[key] = value
+            size += length
+        return [*batches, batch] if batch else batches
+
+    async def _send(self, batch: dict[str, _Value]) -> str:
+        """Send one transaction. Return a reason to back off, or ""."""
+        fences = {id(v.fence): v.fence for v in batch.values() if v.fence is not None and v.fenced}
+        compares = [fence.compare for fence in fences.values()]
+        for key, value in batch.items():
+            if value.fence is not None and value.fence.key == key:
+                value.fence.sent = True  # it may be applied even if the call fails
+        try:
+            done = await self._store.txn(
+                compares, [Put(k, v.made(), v.lease_id) for k, v in batch.items()], timeout=3.0
+            )
+            if not done.succeeded:
+                await self.check_fences(list(fences.values()))
+                self._wake.set()  # retry the streams that are still ours
+                return ""
+        except LeaseLost:
+            return "a lease expired"  # retried once the lease is replaced
+        except StoreError as error:
+            if error.reason != "InvalidRequest":
+                return error.message
+            self._refused(batch, error.message)
+            return ""
+        self.written += len(batch)
+        for key, value in batch.items():
+            if value.fence is not None and value.fence.key == key:
+                value.fence.revision = done.revision
+            if self._pending.get(key) is value:
+                del self._pending[key]
+            if value.written is not None:
+                value.written()
+        return ""
+
+    async def check_fences(self, fences: Sequence[Fence]) -> None:
+        """Refresh the fences, and drop pending writes of streams that we lost. Raises StoreError."""
+        for at in range(0, len(fences), BATCH):
+            some = fences[at : at + BATCH]
+            seen = await self._store.txn([], [Get(fence.key) for fence in some])
+            for fence, kvs in zip(some, seen.gets, strict=True):
+                fence.observe(kvs[0] if kvs else None)
+        for key in [k for k, v in self._pending.items() if v.fence is not None and v.fence.gone]:
+            del self._pending[key]
+
+    def _refused(self, sent: dict[str, _Value], why: str) -> None:
+        """Drop the largest value of a transaction that etcd rejected."""
+        key = max(sent, key=lambda one: len(sent[one].made()))
+        log.error("journal.refused", key=key, size=len(sent[key].made()), why=why)
+        if self._pending.get(key) is sent[key]:
+            del self._pending[key]
+            self.dropped += 1
+        self._wake.set()
+
+    async def _back_off(self, why: str) -> None:
+        if self.available:
+            log.warning("journal.unavailable", why=why, waiting=len(self._pending))
+        self.available = False
+        await asyncio.sleep(self._retry)
+        self._retry = min(1.0, self._retry * 2)
+        self._wake.set()

@@ -1,0 +1,1 @@
+"""Parses and encodes each client API."""

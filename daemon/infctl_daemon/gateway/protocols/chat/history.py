@@ -1,0 +1,60 @@
+"""Validates a chat's messages as far as the gateway can give a precise error. The worker may still reject them.
+
+Content that tokenisation would lose (audio, video, files) is rejected, never dropped silently.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from infctl_daemon.gateway.errors import invalid
+from infctl_daemon.gateway.protocols.chat.image_parts import ImagePart, url_of
+
+ROLES = ("system", "developer", "user", "assistant", "tool", "function", "latest_reminder", "root")
+_WITH_TOOLS = ("system", "developer", "root")
+# For each type of content part, the keys that can hold its text. Other keys, such as URLs, are dropped.
+_PARTS = {
+    "text": ("text",),
+    "thinking": ("thinking", "text"),
+    "reasoning": ("thinking", "text"),
+    "tool_reference": ("name",),
+}
+
+
+def check_messages(messages: list[dict[str, Any]]) -> None:
+    """Validate the messages, and normalise their roles and content parts in place. Raises ClientError."""
+    if not messages:
+        raise invalid("messages must not be empty", "messages")
+    for number, message in enumerate(messages):
+        where = f"messages[{number}]"
+        role = message.get("role")
+        if not isinstance(role, str) or role.lower() not in ROLES:
+            raise invalid(f"{where}: role must be one of {', '.join(ROLES)}, not {str(role)[:40]!r}", f"{where}.role")
+        message["role"] = role = role.lower()
+        content = message.get("content")
+        if isinstance(content, list):
+            message["content"] = [_part(part, where) for part in content]
+        elif content is None and role == "user":
+            raise invalid(f"{where}: content is missing", f"{where}.content")
+        elif not isinstance(content, str | None):
+            raise invalid(f"{where}: content must be a string or a list of parts", f"{where}.content")
+
+
+def _part(part: Any, where: str) -> dict[str, Any]:
+    if isinstance(part, ImagePart):
+        return part
+    kind = str(part.get("type")) if isinstance(part, dict) else type(part).__name__
+    if kind in ("image_url", "input_image"):
+        if (url := url_of(part)) is None:
+            raise invalid(f"{where}: an image part needs image_url.url", f"{where}.content")
+        return ImagePart(url)
+    texts = {key: part[key] for key in _PARTS.get(kind, ()) if isinstance(part.get(key), str)}
+    if not texts:
+        raise invalid(f"{where}: only parts with text or an image are supported, not {kind[:40]!r}", f"{where}.content")
+    return {"type": kind, **texts}
+
+
+def tools_in(messages: list[dict[str, Any]]) -> list[Any]:
+    """Return the tools that system messages declare, which the model may call like the request's own."""
+    found = (message.get("tools") for message in messages if message["role"] in _WITH_TOOLS)
+    return [tool for tools in found if isinstance(tools, list) for tool in tools]

@@ -1,0 +1,127 @@
+"""The base for APIs that return a chat's output as a list of parts: reasoning, text and tool calls.
+
+Parts, their order and their indexes depend only on the text, not on how it was chunked. They are therefore the same
+after a failover, and a resumed response continues inside the part where the client left off.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+from infctl.domain.parsing.tool_calls import Delta
+from infctl_daemon.gateway.protocols.chat.choice_parser import ChoiceParser
+from infctl_daemon.gateway.protocols.sse import tail
+
+Kind = Literal["reasoning", "text", "call"]
+
+
+@dataclass(slots=True)
+class Part:
+    """The text of a call is its arguments. `name`, `call_id` and `key_field` are empty for other kinds."""
+
+    kind: Kind
+    index: int
+    name: str = ""
+    call_id: str = ""
+    key_field: dict[str, str] = field(default_factory=dict)
+    pieces: list[str] = field(default_factory=list)
+
+    @property
+    def text(self) -> str:
+        return "".join(self.pieces)
+
+
+class PartsEncoder(ABC):
+    """A choice encoder whose subclass supplies the events. Each hook returns whole events, or b"".
+
+    On a resume, the hooks also run for the output that the client already has, in one piece, and their result is
+    dropped. Without streaming, `choice` fills `parts` the same way. `parser` is None for plain text.
+    """
+
+    repeats = False
+
+    def __init__(self, parser: ChoiceParser | None) -> None:
+        self.parts: list[Part] = []
+        self.finished: tuple[str, str | int | None] | None = None  # the engine's finish reason and matched stop
+        self._parser = parser
+        self._begun = False
+
+    @abstractmethod
+    def on_start(self) -> bytes:
+        """Encode the events that precede the first part."""
+
+    @abstractmethod
+    def on_open(self, part: Part) -> bytes: ...
+
+    @abstractmethod
+    def on_delta(self, part: Part, text: str) -> bytes:
+        """Encode more text of the last part. `text` is never empty."""
+
+    @abstractmethod
+    def on_close(self, part: Part) -> bytes:
+        """Encode the end of a part. `finished` is already set if it is the last one."""
+
+    @abstractmethod
+    def on_idle(self) -> bytes:
+        """Encode an event that carries the event id of tokens whose text is held back."""
+
+    @property
+    def reasoning_tokens(self) -> int:
+        return self._parser.reasoning_tokens if self._parser else 0
+
+    def tokens(self, ids: Sequence[int], text: str, event_id: bytes, comment: str) -> bytes:
+        events = b"" if self._begun else self._begin()
+        events += self._add("text", text) if self._parser is None else self._add_all(self._parser.feed(ids, text))
+        events = events or self.on_idle()
+        return events and events[:-1] + tail(event_id, comment)
+
+    def close(self, text: str) -> Awaitable[None] | None:
+        assert self._parser is not None
+        return self._parser.close(text)
+
+    def finish(self, reason: str, matched: str | int | None, text: str) -> bytes:
+        events = b"" if self._begun else self._begin()
+        events += self._add("text", text) if self._parser is None else self._add_all(self._parser.last)
+        self.finished = reason, matched
+        return events + self.on_close(self.parts[-1]) if self.parts else events
+
+    def choice(self, ids: Sequence[int], text: str, reason: str, matched: str | int | None) -> dict[str, Any]:
+        """Complete `parts` and `finished`, from which the response's encoder builds the body."""
+        if self._parser is not None:
+            self._parser.count(ids)
+        self.finish(reason, matched, text)
+        return {}
+
+    def on_meta(self, meta: dict[str, Any]) -> None:  # noqa: B027
+        """Ignore it: these APIs have no field for `meta_info`."""
+
+    def _begin(self) -> bytes:
+        self._begun = True
+        return self.on_start()
+
+    def _add_all(self, delta: Delta) -> bytes:
+        assert self._parser is not None
+        events, done = self._add("reasoning", delta.reasoning) if delta.reasoning else b"", 0
+        for call in delta.calls:
+            events += self._add("text", delta.content[done : call.offset])
+            done = call.offset
+            if call.name:
+                events += self._open("call", call.name, self._parser.call_id(call), **self._parser.key_field(call))
+            events += self._add("call", call.arguments)
+        return events + self._add("text", delta.content[done:])
+
+    def _add(self, kind: Kind, text: str) -> bytes:
+        if not text:
+            return b""
+        events = b"" if self.parts and self.parts[-1].kind == kind else self._open(kind)
+        part = self.parts[-1]
+        part.pieces.append(text)
+        return events + self.on_delta(part, text)
+
+    def _open(self, kind: Kind, name: str = "", call_id: str = "", **key_field: str) -> bytes:
+        events = self.on_close(self.parts[-1]) if self.parts else b""
+        self.parts.append(Part(kind, len(self.parts), name, call_id, key_field))
+        return events + self.on_open(self.parts[-1])

@@ -1,0 +1,286 @@
+"""Parses `POST /v1/chat/completions` into the input for the chat template and the generation settings.
+
+A forced tool call becomes a grammar, and so do `strict` tools once the model is known.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Annotated, Any
+
+import msgspec
+from msgspec.structs import replace
+from tokenizers import Tokenizer
+
+from infctl.domain.parsing.output import ParserOptions
+from infctl.domain.parsing.strict_calls import structural_tag, syntax_of
+from infctl.domain.parsing.tool_choice import schema_of_calls
+from infctl.store.records import EndpointRecord
+from infctl_daemon.gateway.errors import invalid
+from infctl_daemon.gateway.protocols.chat.history import check_messages, tools_in
+from infctl_daemon.gateway.protocols.chat.parser_choice import has_grammar, parse_as
+from infctl_daemon.gateway.protocols.json_body import LaxDecoder
+from infctl_daemon.gateway.protocols.refused_fields import check_refused
+from infctl_daemon.gateway.protocols.response_format import for_template
+from infctl_daemon.gateway.protocols.sampling import SamplingBody, check_alternatives, extra_of, returns_of, sampling_of
+from infctl_daemon.gateway.request.generation import GenerationRequest, RequestBatch, check_count, check_total, multiply
+from infctl_daemon.gateway.request.images import RequestImages
+from infctl_daemon.gateway.request.size_limits import (
+    MAX_FIELD_BYTES,
+    MAX_MESSAGES,
+    MAX_TOOL_BYTES,
+    MAX_TOOLS,
+    check_at_most,
+    check_bytes,
+    check_settings,
+    checked_rids,
+)
+
+
+class ChatBody(SamplingBody, kw_only=True):
+    """The fields that only chats have."""
+
+    messages: list[dict[str, Any]]
+    max_tokens: int | None = None
+    max_completion_tokens: int | None = None
+    logprobs: bool | None = None
+    top_logprobs: int | None = None
+    tools: list[dict[str, Any]] | None = None
+    tool_choice: str | dict[str, Any] | None = None
+    parallel_tool_calls: bool | None = None
+    separate_reasoning: bool = True
+    stream_reasoning: bool = True
+    functions: msgspec.Raw = msgspec.Raw(b"")
+    function_call: msgspec.Raw = msgspec.Raw(b"")
+    modalities: list[str] | None = None
+    reasoning_effort: str | float | None = None
+    reasoning: Any = None
+    thinking: Any = None
+    task: str | None = None
+    continue_final_message: bool = False
+    add_generation_prompt: bool | None = None  # ignored, as by SGLang
+    chat_template_kwargs: dict[str, Any] | None = None
+    input_ids: list[Annotated[int, msgspec.Meta(ge=0, lt=2**31)]] | None = None
+    return_prompt_token_ids: bool = False
+    return_meta_info: bool = False
+    return_input_ids_in_sglext: bool = False
+    return_output_ids_in_sglext: bool = False
+    return_sampling_mask: bool = False
+    sampling_logprobs_mode: str | None = None
+    return_flat_raw_output_top_logprobs: msgspec.Raw = msgspec.Raw(b"")
+    return_flat_raw_sampling_mask: msgspec.Raw = msgspec.Raw(b"")
+
+
+@dataclass(slots=True)
+class ChatRequest:
+    """A chat before it is rendered. `rendering` is sent unchanged to a worker's `/tokenize`.
+
+    `parsing` holds the client's options; the endpoint determines which parsers are available. `input_ids` is the
+    prompt if the client rendered it itself. `images` is set by the route.
+    """
+
+    rendering: dict[str, Any]
+    generation: GenerationRequest
+    n: int
+    top_logprobs: int | None
+    stream: bool
+    include_usage: bool
+    token_ids: bool
+    recovery: str | None = None
+    parsing: ParserOptions = ParserOptions()
+    separate_reasoning: bool = True
+    input_ids: list[int] | None = None
+    rids: list[str] = field(default_factory=list)
+    returns: list[str] = field(default_factory=list)
+    images: RequestImages | None = None
+
+    @property
+    def model(self) -> str:
+        return self.generation.model
+
+    def batch(self, prompt_ids: list[int], record: EndpointRecord, tokenizer: Tokenizer) -> RequestBatch:
+        """Build the batch for the rendered prompt. Unset sampling parameters take the model's defaults."""
+        generation = replace(
+            self.generation, prompt=prompt_ids, sampling={**record.sampling_defaults, **self.generation.sampling}
+        )
+        ignored = [] if self.parsing.forced else self._enforce(generation, record.tool_call_parser, tokenizer)
+        parsing = parse_as(
+            self.parsing,
+            self.rendering,
+            generation,
+            prompt_ids,
+            record,
+            tokenizer,
+            separate_reasoning=self.separate_reasoning,
+        )
+        answers = multiply(generation, self.n)
+        return RequestBatch(
+            answers,
+            stream=self.stream,
+            per_prompt=self.n,
+            keep=self.n,
+            token_ids=self.token_ids,
+            include_usage=self.include_usage,
+            top_logprobs=self.top_logprobs,
+            recovery=self.recovery,
+            parsing=parsing,
+            rids=self.rids,
+            returns=self.returns,
+            ignored=ignored,
+        )
+
+    def _enforce(self, generation: GenerationRequest, parser: str, tokenizer: Tokenizer) -> list[str]:
+        """Add the grammar of strict tools, and return the fields that cannot be enforced. Raises ClientError.
+
+        As in SGLang, the request is served either way, and the client's own grammar takes precedence.
+        """
+        tools, ignored = self.parsing.tools, []
+        if any(tool["function"].get("strict") for tool in tools):
+            syntax = syntax_of(parser, args_token=tokenizer.token_to_id("[ARGS]") is not None)
+            if syntax is None or has_grammar(generation):
+                ignored.append("strict")
+            else:
+                generation.sampling["structural_tag"] = msgspec.json.encode(structural_tag(syntax, tools)).decode()
+                check_settings([generation], self.n)
+        if tools and self.parsing.single and not parser:
+            ignored.append("parallel_tool_calls")
+        return ignored
+
+
+_decoder = LaxDecoder(ChatBody, no_booleans=("max_tokens", "max_completion_tokens"))
+_RENDERING = ("tools", "reasoning_effort", "reasoning", "thinking", "task", "chat_template_kwargs")
+_REFUSED = ("functions", "function_call", "return_flat_raw_output_top_logprobs", "return_flat_raw_sampling_mask")
+
+
+def read_chat(body: bytes) -> ChatRequest:
+    """Parse a body. Raises ClientError naming the invalid field."""
+    return chat_request(_decoder.decode(body))
+
+
+def chat_request(parsed: ChatBody) -> ChatRequest:
+    """Validate a chat, which another API may have built from its own request. Raises ClientError."""
+    _check_sizes(parsed)
+    _check_supported(parsed)
+    check_messages(parsed.messages)
+    n = check_count(parsed.n)
+    check_total(1, n)
+    top = check_alternatives(parsed.top_logprobs or 0, "top_logprobs") if parsed.logprobs else None
+    extra, sampling = extra_of(parsed), sampling_of(parsed)
+    tools = _callable(parsed)
+    forced = parsed.tool_choice not in (None, "auto", "none")
+    if forced:
+        sampling["json_schema"] = _grammar(parsed, tools)
+    if top is not None:
+        extra |= {"return_logprob": True, "top_logprobs_num": top}
+    if parsed.return_meta_info:
+        extra |= {"return_text_in_logprobs": True}
+    if parsed.return_sampling_mask:
+        extra |= {"return_sampling_mask": True, "sampling_logprobs_mode": parsed.sampling_logprobs_mode}
+    limit = parsed.max_tokens if parsed.max_completion_tokens is None else parsed.max_completion_tokens
+    generation = GenerationRequest(parsed.model, [], sampling, limit, extra, may_be_empty=True)
+    check_settings([generation], n)
+    return ChatRequest(
+        rendering=_rendering(parsed, tools, forced=forced),
+        generation=generation,
+        n=n,
+        top_logprobs=top,
+        stream=parsed.stream,
+        include_usage=parsed.include_usage,
+        token_ids=parsed.return_token_ids,
+        recovery=parsed.recovery,
+        parsing=ParserOptions(
+            tools=tools,
+            forced=forced,
+            stream_reasoning=parsed.stream_reasoning,
+            earlier=_calls_in(parsed.messages),
+            single=not forced and parsed.parallel_tool_calls is False,
+        ),
+        separate_reasoning=parsed.separate_reasoning,
+        input_ids=parsed.input_ids,
+        rids=checked_rids(parsed.rid, 1),
+        returns=_returns(parsed),
+    )
+
+
+def _rendering(parsed: ChatBody, tools: list[dict[str, Any]], *, forced: bool) -> dict[str, Any]:
+    """Return the fields that can change the prompt. `tools` are those that the model may call."""
+    rendering = {name: value for name in ("messages", *_RENDERING) if (value := getattr(parsed, name)) is not None}
+    if parsed.continue_final_message:
+        rendering["continue_final_message"] = True
+    if isinstance(parsed.tool_choice, dict):
+        rendering["tool_choice"] = {"type": "function", "function": {"name": tools[0]["function"]["name"]}}
+    elif forced or parsed.tool_choice == "none":
+        rendering["tool_choice"] = parsed.tool_choice
+    if parsed.response_format and (shown := for_template(parsed.response_format)):
+        rendering["response_format"] = shown
+    return rendering
+
+
+def _returns(parsed: ChatBody) -> list[str]:
+    """Return the optional parts of the response that the client wants. Raises ClientError."""
+    for name in ("return_prompt_token_ids", "return_meta_info"):
+        if parsed.stream and getattr(parsed, name):
+            raise invalid(f"{name} is not supported with streaming", name)
+    if parsed.return_sampling_mask and not parsed.return_meta_info:
+        raise invalid("return_sampling_mask requires return_meta_info: true", "return_sampling_mask")
+    token_ids = parsed.return_token_ids and not parsed.stream
+    wanted = {
+        "prompt_token_ids": parsed.return_prompt_token_ids or token_ids,
+        "response_token_ids": token_ids,
+        "meta_info": parsed.return_meta_info,
+        "input_ids": parsed.return_input_ids_in_sglext,
+        "output_ids": parsed.return_output_ids_in_sglext,
+    }
+    return returns_of(parsed) + [name for name, on in wanted.items() if on]
+
+
+def _callable(parsed: ChatBody) -> list[dict[str, Any]]:
+    """Return the tools that the model may call. Raises ClientError."""
+    tools, choice = [*(parsed.tools or ()), *tools_in(parsed.messages)], parsed.tool_choice
+    check_at_most(len(tools), MAX_TOOLS, "entries", "tools")
+    for number, tool in enumerate(tools):
+        function = tool.get("function") if isinstance(tool, dict) else None
+        if not isinstance(function, dict) or not isinstance(function.get("name"), str):
+            raise invalid("a tool must be {type: function, function: {name, parameters}}", f"tools[{number}]")
+    if choice == "none":
+        return []
+    if isinstance(choice, dict):
+        function = choice.get("function")
+        name = function.get("name") if isinstance(function, dict) else None
+        tools = [tool for tool in tools if tool["function"]["name"] == name]
+    elif choice not in (None, "auto", "required"):
+        raise invalid("tool_choice must be auto, none, required or {type: function, function: {name}}", "tool_choice")
+    if choice not in (None, "auto") and not tools:
+        raise invalid("tool_choice forces a call, but tools has no matching tool", "tool_choice")
+    return tools
+
+
+def _grammar(parsed: ChatBody, tools: list[dict[str, Any]]) -> str:
+    """Return the JSON schema of a forced tool call. Raises ClientError."""
+    for name in ("response_format", "json_schema", "regex", "ebnf", "structural_tag"):
+        if (given := getattr(parsed, name)) and given != {"type": "text"}:
+            raise invalid(f"{name} cannot be combined with a tool_choice that forces a call", name)
+    try:
+        schema = schema_of_calls(tools, several=parsed.parallel_tool_calls is not False)
+    except ValueError as error:
+        raise invalid(str(error), "tools") from None
+    return msgspec.json.encode(schema).decode()
+
+
+def _calls_in(messages: list[dict[str, Any]]) -> int:
+    found = (message.get("tool_calls") for message in messages)
+    return sum(len(calls) for calls in found if isinstance(calls, list))
+
+
+def _check_sizes(parsed: ChatBody) -> None:
+    check_at_most(len(parsed.messages), MAX_MESSAGES, "entries", "messages")
+    for name in _RENDERING:
+        if value := getattr(parsed, name):
+            large = name in ("tools", "chat_template_kwargs")
+            check_bytes(value, MAX_TOOL_BYTES if large else MAX_FIELD_BYTES, name)
+
+
+def _check_supported(parsed: ChatBody) -> None:
+    check_refused({name: getattr(parsed, name) for name in _REFUSED})
+    if parsed.modalities and parsed.modalities != ["text"]:
+        raise invalid("only the text modality is supported", "modalities")

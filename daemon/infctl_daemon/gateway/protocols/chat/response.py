@@ -1,0 +1,110 @@
+"""Encodes `/v1/chat/completions` responses. A choice's first frame has the role; constant parts are encoded once."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from tokenizers import Tokenizer
+
+from infctl_daemon.gateway.protocols.openai_response import OpenAiResponseEncoder
+from infctl_daemon.gateway.protocols.sse import data, encode, tail
+from infctl_daemon.gateway.request.generation import GenerationJob
+from infctl_daemon.gateway.request.logprobs import Logprobs
+from infctl_daemon.gateway.tokenizer.byte_vocab import bytes_of
+
+# As in SGLang, `reasoning_content` is always there: OpenAI's client has that attribute only if the key is present.
+NO_TEXT: dict[str, Any] = {"reasoning_content": None}
+
+
+class ChatResponseEncoder(OpenAiResponseEncoder):
+    ID_PREFIX, OBJECT, CHUNK_OBJECT = "chatcmpl-", "chat.completion", "chat.completion.chunk"
+
+    def _choice_encoder(self, number: int, stream: str, job: GenerationJob) -> ChatChoiceEncoder:
+        return ChatChoiceEncoder(self._chunk, number, token_ids=self._batch.token_ids, logprobs=self._logprobs_for(job))
+
+    def _without_text(self, fields: dict[str, Any]) -> dict[str, Any]:
+        return {"delta": {**NO_TEXT, **fields}}
+
+    def _logprobs_for(self, job: GenerationJob) -> ChatLogprobsEncoder | None:
+        if self._batch.top_logprobs is None or job.logprobs is None:
+            return None
+        return ChatLogprobsEncoder(self._tokenizer, job.logprobs, self._batch.top_logprobs)
+
+
+class ChatChoiceEncoder:
+    """Encodes one choice."""
+
+    repeats = False
+
+    def __init__(
+        self, chunk: dict[str, Any], number: int, *, token_ids: bool, logprobs: ChatLogprobsEncoder | None = None
+    ) -> None:
+        self._chunk = chunk
+        self._number = number
+        self._token_ids = token_ids
+        self._logprobs = logprobs
+        self._plain = logprobs is None and not token_ids
+        self._begun = False
+        self._opening = b"data: " + encode(chunk)[:-1] + b',"choices":[{"index":%d,"delta":' % number
+        self._head = self._opening + b'{"reasoning_content":null,"content":'
+        self._tail = b',"logprobs":null,"finish_reason":null,"matched_stop":null}]}\n'
+
+    def tokens(self, ids: Sequence[int], text: str, event_id: bytes, comment: str) -> bytes:
+        rest = self._tail if self._plain else self._after_delta(ids)
+        frame = b"".join((self._head, encode(text), b"}", rest, tail(event_id, comment)))
+        return frame if self._begun else self._begin() + frame
+
+    def _after_delta(self, ids: Sequence[int]) -> bytes:
+        """Encode the fields that follow the delta in a token frame."""
+        ending = self._tail
+        if self._logprobs is not None:
+            ending = b',"logprobs":%s,"finish_reason":null,"matched_stop":null}]}\n' % encode(self._logprobs.next(ids))
+        return b',"token_ids":[' + ",".join(map(str, ids)).encode() + b"]" + ending if self._token_ids else ending
+
+    def _begin(self) -> bytes:
+        self._begun = True
+        return self._opening + encode({"role": "assistant", "content": "", **NO_TEXT}) + self._tail + b"\n"
+
+    def finish(self, reason: str, matched: str | int | None, text: str) -> bytes:
+        begin = b"" if self._begun else self._begin()
+        choice = {"index": self._number, "delta": {**NO_TEXT, "content": text} if text else NO_TEXT, "logprobs": None}
+        return begin + data({**self._chunk, "choices": [{**choice, "finish_reason": reason, "matched_stop": matched}]})
+
+    def choice(self, ids: Sequence[int], text: str, reason: str, matched: str | int | None) -> dict[str, Any]:
+        choice: dict[str, Any] = {
+            "index": self._number,
+            "message": {"role": "assistant", "content": text, **NO_TEXT},
+            "logprobs": self._logprobs.next(ids) if self._logprobs is not None else None,
+            "finish_reason": reason,
+            "matched_stop": matched,
+        }
+        if self._token_ids:
+            choice["token_ids"] = list(ids)
+        return choice
+
+    def on_meta(self, meta: dict[str, Any]) -> None:
+        """Ignore it: chats have no field for `meta_info`."""
+
+
+class ChatLogprobsEncoder:
+    """Builds OpenAI's chat `logprobs` object for the new tokens of each frame."""
+
+    def __init__(self, tokenizer: Tokenizer, known: Logprobs, top: int) -> None:
+        self._tokenizer = tokenizer
+        self._known = known
+        self._top = top
+        self._count = 0
+
+    def next(self, ids: Sequence[int]) -> dict[str, Any]:
+        content = []
+        for number, token in enumerate(ids, self._count):
+            value, others = self._known.at(number)
+            top = [self._entry(one[1], one[0]) for one in others[: self._top]]
+            content.append({**self._entry(token, value), "top_logprobs": top})
+        self._count += len(ids)
+        return {"content": content, "refusal": None}
+
+    def _entry(self, token: int, value: float | None) -> dict[str, Any]:
+        raw = bytes_of(self._tokenizer)[token]
+        return {"token": raw.decode(errors="replace"), "logprob": value, "bytes": list(raw)}

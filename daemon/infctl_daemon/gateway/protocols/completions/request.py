@@ -1,0 +1,91 @@
+"""Parses `POST /v1/completions`: OpenAI's fields and SGLang's extensions.
+
+A field that affects the output is forwarded or rejected, never dropped silently.
+"""
+
+from __future__ import annotations
+
+from typing import Any, cast
+
+from infctl_daemon.gateway.errors import invalid
+from infctl_daemon.gateway.protocols.json_body import LaxDecoder
+from infctl_daemon.gateway.protocols.refused_fields import check_refused
+from infctl_daemon.gateway.protocols.sampling import SamplingBody, check_alternatives, extra_of, returns_of, sampling_of
+from infctl_daemon.gateway.request.generation import GenerationRequest, RequestBatch, check_count, check_total, multiply
+from infctl_daemon.gateway.request.size_limits import check_settings, checked_rids
+
+
+class CompletionBody(SamplingBody, kw_only=True):
+    """The fields that only completions have."""
+
+    prompt: str | list[int | str | list[int]]
+    max_tokens: int | None = 16
+    best_of: int | None = None
+    echo: bool = False
+    suffix: str | None = None
+    logprobs: int | None = None
+
+
+_decoder = LaxDecoder(CompletionBody)
+
+
+def read_completion(body: bytes) -> RequestBatch:
+    """Parse a body. Raises ClientError naming the invalid field."""
+    parsed: CompletionBody = _decoder.decode(body)
+    check_refused({"suffix": parsed.suffix})
+    keep = check_count(parsed.n)
+    each = check_count(max(keep, parsed.best_of or 0), "best_of")
+    if each > keep and parsed.stream:
+        raise invalid("best_of cannot be streamed: choices are ranked when all have finished", "best_of")
+    if parsed.logprobs is not None:
+        check_alternatives(parsed.logprobs, "logprobs")
+    prompts = _prompts(parsed.prompt)
+    check_total(len(prompts), each)
+    sampling = sampling_of(parsed)
+    singles = [
+        GenerationRequest(
+            model=parsed.model,
+            prompt=prompt,
+            sampling=sampling,
+            max_new=parsed.max_tokens,
+            extra=extra_of(parsed, number, len(prompts)) | _logprobs(parsed, compare=each > keep),
+            may_be_empty=parsed.echo,
+        )
+        for number, prompt in enumerate(prompts)
+    ]
+    check_settings(singles, each)
+    return RequestBatch(
+        [one for single in singles for one in multiply(single, each)],
+        stream=parsed.stream,
+        per_prompt=each,
+        keep=keep,
+        token_ids=parsed.return_token_ids,
+        include_usage=parsed.include_usage,
+        echo=parsed.echo,
+        top_logprobs=parsed.logprobs,
+        recovery=parsed.recovery,
+        rids=checked_rids(parsed.rid, len(prompts)),
+        returns=returns_of(parsed),
+    )
+
+
+def _logprobs(parsed: CompletionBody, *, compare: bool) -> dict[str, Any]:
+    extra: dict[str, Any] = {}
+    if parsed.logprobs is not None or compare:
+        extra["return_logprob"] = True
+        extra["top_logprobs_num"] = parsed.logprobs or 0
+    if parsed.logprobs is not None and parsed.echo:
+        extra["logprob_start_len"] = 0
+    return extra
+
+
+def _prompts(prompt: str | list[int | str | list[int]]) -> list[str | list[int]]:
+    """Normalise `prompt` (text, token ids, or a list of either) to a list of prompts."""
+    if isinstance(prompt, str):
+        return [prompt]
+    if {*map(type, prompt)} <= {int}:
+        return [cast("list[int]", prompt)]
+    several = [one for one in prompt if not isinstance(one, int)]
+    if len(several) != len(prompt) or len({isinstance(one, str) for one in several}) != 1:
+        raise invalid("prompt must be a string, a list of token ids, or a list of either", "prompt")
+    return several

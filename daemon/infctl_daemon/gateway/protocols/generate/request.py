@@ -1,0 +1,167 @@
+"""Parses SGLang's native `POST /generate`: single requests, batches and n > 1.
+
+Fields that could reach another client's request, pin a request to one worker's memory (PD bootstrap) or name addresses
+for the worker to contact are never forwarded. Media fields are validated (`request.media`). Unless it is refused, any
+other field is forwarded unchanged.
+"""
+
+from __future__ import annotations
+
+from typing import Any, cast
+
+import msgspec
+
+from infctl_daemon.gateway.errors import invalid
+from infctl_daemon.gateway.protocols.json_body import LaxDecoder, any_value, decode, raw_fields
+from infctl_daemon.gateway.protocols.refused_fields import REFUSED, check_refused
+from infctl_daemon.gateway.request.generation import (
+    GenerationRequest,
+    RequestBatch,
+    check_count,
+    check_total,
+    for_prompt,
+    multiply,
+)
+from infctl_daemon.gateway.request.media import MEDIA_FIELDS, AllowedHosts, checked_media
+from infctl_daemon.gateway.request.size_limits import MAX_FIELDS, check_at_most, check_settings, checked_rids
+
+IGNORED = frozenset({"bootstrap_host", "bootstrap_port", "bootstrap_room", "bootstrap_pair_key", "decode_tp_size",
+                     "routed_dp_rank", "data_parallel_rank", "disagg_prefill_dp_rank", "background", "encoder_urls",
+                     "encoder_handoff", "http_worker_ipc", "kv_hints", "lora_id", "received_time",
+                     "need_wait_for_mm_inputs", "num_items_assigned"})  # fmt: skip
+_LOGPROBS = ("return_logprob", "logprob_start_len", "top_logprobs_num", "token_ids_logprob")
+# in a batch, a list of these has one entry for each prompt
+_PER_PROMPT = (*_LOGPROBS, "lora_path", "image_data", "video_data", "audio_data", "mm_hashes", "mm_content_hashes",
+               "mm_routing_labels", "session_params", "return_hidden_states", "return_sampling_mask",
+               "sampling_logprobs_mode", "watermark", "extra_key", "priority", "cache_salt", "bidir_prefix_len",
+               "decision_layout", "multi_item_delimiter_indices", "token_indices_to_pool",
+               "positional_embed_overrides")  # fmt: skip
+_INTEGERS = ("max_new_tokens", "min_new_tokens", "top_k")
+DEFAULT_NEW_TOKENS = 128  # SGLang's own default on /generate
+
+
+class GenerateBody(msgspec.Struct):
+    """The fields that the gateway reads."""
+
+    text: str | list[str] | None = None
+    input_ids: list[int | list[int]] | None = None
+    sampling_params: dict[str, Any] | list[dict[str, Any]] | None = None
+    stream: bool = False
+    model: str | None = None
+    recovery: str | None = None
+    rid: str | list[str] | None = None
+    return_prompt_token_ids: bool = False
+    return_logprob: bool | list[bool] | None = None
+    logprob_start_len: int | list[int] | None = None
+    top_logprobs_num: int | list[int] | None = None
+    token_ids_logprob: list[int | list[int]] | None = None
+
+
+_decoder = LaxDecoder(GenerateBody)
+_NOT_COPIED = IGNORED | REFUSED.keys() | set(GenerateBody.__struct_fields__)
+
+
+def read_generate(body: bytes, media_hosts: AllowedHosts = ()) -> RequestBatch:
+    """Parse a body; the model name may be empty. Raises ClientError naming the invalid field."""
+    extra = _forwarded(body, media_hosts)
+    parsed: GenerateBody = _decoder.decode(body)
+    extra |= {name: value for name in _LOGPROBS if (value := getattr(parsed, name)) is not None}
+    if parsed.text is None and parsed.input_ids is None:
+        raise invalid("text or input_ids is required", "text")
+    prompts, batch = _prompts(parsed)
+    check_total(len(prompts), 1)
+    given = parsed.sampling_params
+    if isinstance(given, list) and (not batch or len(given) != len(prompts)):
+        raise invalid(f"sampling_params has {len(given)} entries for {len(prompts)} prompts", "sampling_params")
+    singles = [
+        _one(
+            parsed.model or "",
+            prompt,
+            (given[i] if isinstance(given, list) else given) or {},
+            _fields_for(extra, i, len(prompts)) if batch else extra,
+        )
+        for i, prompt in enumerate(prompts)
+    ]
+    counts = {n for _, n in singles}
+    if len(counts) != 1:
+        raise invalid("n must be the same for every prompt of a batch", "n")
+    (n,) = counts
+    check_total(len(prompts), n)
+    check_settings([single for single, _ in singles], n)
+    answers = [one for single, _ in singles for one in multiply(single, n)]
+    return RequestBatch(
+        answers,
+        stream=parsed.stream,
+        per_prompt=n,
+        keep=n,
+        listed=batch or n > 1,
+        recovery=parsed.recovery,
+        rids=checked_rids(parsed.rid, len(prompts)),
+        returns=["prompt_token_ids"] if parsed.return_prompt_token_ids else [],
+    )
+
+
+def _forwarded(body: bytes, media_hosts: AllowedHosts) -> dict[str, Any]:
+    """Return the fields that only the engine reads. Raises ClientError."""
+    fields = decode(raw_fields, body)
+    check_at_most(len(fields), MAX_FIELDS, "fields", "body")
+    check_refused(fields)
+    given = ((name, decode(any_value, raw)) for name, raw in fields.items() if name not in _NOT_COPIED)
+    extra = {name: value for name, value in given if value is not None}
+    for name in MEDIA_FIELDS.keys() & extra.keys():
+        extra[name] = checked_media(name, extra[name], media_hosts)
+    return extra
+
+
+def _prompts(parsed: GenerateBody) -> tuple[list[str | list[int]], bool]:
+    """Return the prompts and whether they form a batch, whose response is a list even for one prompt."""
+    if parsed.input_ids is None:  # as in SGLang, ids take precedence
+        if isinstance(parsed.text, str):
+            return [parsed.text], False
+        if not parsed.text:
+            raise invalid("text must not be an empty list", "text")
+        return list(parsed.text), True
+    given = parsed.input_ids
+    if {*map(type, given)} <= {int}:
+        return [cast("list[int]", given)], False
+    lists = [one for one in given if isinstance(one, list)]
+    if len(lists) != len(given):
+        raise invalid("input_ids must be a list of ids, or a list of such lists", "input_ids")
+    return list(lists), True
+
+
+def _fields_for(extra: dict[str, Any], number: int, total: int) -> dict[str, Any]:
+    """Return the fields for one prompt of a batch. Raises ClientError if a list has the wrong length."""
+    fields = dict(extra)
+    for name in _PER_PROMPT:
+        value = extra.get(name)
+        if not isinstance(value, list) or (name == "token_ids_logprob" and not any(isinstance(v, list) for v in value)):
+            continue
+        fields[name] = for_prompt(value, name, number, total)
+    return fields
+
+
+def _one(
+    model: str, prompt: str | list[int], sampling: dict[str, Any], extra: dict[str, Any]
+) -> tuple[GenerationRequest, int]:
+    check_at_most(len(sampling), MAX_FIELDS, "fields", "sampling_params")
+    check_refused(sampling)
+    limit_given = "max_new_tokens" in sampling  # `null` means no limit
+    sampling = {name: value for name, value in sampling.items() if value is not None and name not in REFUSED}
+    sampling.pop("stream_interval", None)  # a long interval would look like a stalled worker
+    for name in _INTEGERS:
+        if name in sampling:
+            sampling[name] = _convert(sampling[name], int, name)
+    if stop_ids := sampling.pop("stop_token_ids", None):
+        sampling["stop_token_ids"] = _convert(stop_ids, list[int], "stop_token_ids")
+    beams = _convert(sampling.get("beam_width", 1), int, "beam_width") > 1
+    n = 1 if beams else check_count(sampling.pop("n", None))  # a beam search returns its best `n` in one response
+    max_new = sampling.pop("max_new_tokens", None if limit_given else DEFAULT_NEW_TOKENS)
+    return GenerationRequest(model, prompt, sampling, max_new, extra, limit_given, may_be_empty=True), n
+
+
+def _convert(value: Any, kind: Any, name: str) -> Any:
+    try:
+        return msgspec.convert(value, kind, strict=False)
+    except msgspec.ValidationError as error:
+        raise invalid(f"{name}: {error}", name) from None

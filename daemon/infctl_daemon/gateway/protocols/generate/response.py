@@ -1,0 +1,122 @@
+"""Encodes `/generate` responses: cumulative frames in SGLang's format, whose id is the stream's or the client's rid."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cached_property
+from typing import Any, Final
+
+import msgspec
+
+from infctl_daemon.gateway.protocols.meta_info import finish_reason, meta_info
+from infctl_daemon.gateway.protocols.sse import DONE, ResponseEncoder, data, encode, tail
+from infctl_daemon.gateway.protocols.usage import Usage
+from infctl_daemon.gateway.request.generation import GenerationJob, RequestBatch
+from infctl_daemon.gateway.upstream.frames import LONG, Frame
+
+read_ids: Final = msgspec.json.Decoder(list[int]).decode
+read_text: Final = msgspec.json.Decoder(str).decode
+_TEXT: Final = b'data: {"text":"'
+_IDS: Final = b'","output_ids":['
+_END: Final = b"}}\n"  # follows the token count, the last field of `meta_info`
+
+
+class GenerateResponseEncoder(ResponseEncoder):
+    """Encodes one response: a single output, or a list where the engine would return a list."""
+
+    def __init__(self, batch: RequestBatch, revision: str) -> None:
+        self._batch = batch
+        self._revision = revision
+
+    def choice_encoder(self, number: int, stream: str, job: GenerationJob) -> GenerateChoiceEncoder:
+        batch = self._batch
+        name = batch.rids[number // batch.per_prompt] if batch.rids else stream
+        outer: dict[str, Any] = {"index": number} if batch.listed else {}
+        if "prompt_token_ids" in batch.returns:
+            outer["prompt_token_ids"] = job.prompt_ids
+        return GenerateChoiceEncoder(name, job, self._revision, outer)
+
+    def final_frames(self, usage: Usage) -> bytes:
+        return DONE
+
+    def body(self, choices: list[dict[str, Any]], usage: Usage) -> Any:
+        return choices if self._batch.listed else choices[0]
+
+
+class GenerateChoiceEncoder:
+    """Encodes one output. `name` is its id, and `outer` holds the fields that follow `meta_info`.
+
+    Each frame repeats the whole output. The text and ids so far are cached in encoded form, so apart from copying them
+    a token costs the same at any length.
+    """
+
+    def __init__(self, name: str, job: GenerationJob, revision: str, outer: dict[str, Any]) -> None:
+        self._name = name
+        self._job = job
+        self._revision = revision
+        self._outer = outer
+        self._count = 0
+        self._engine_meta: dict[str, Any] = {}
+        self._text = bytearray()  # the text so far, JSON-escaped
+        self._listed = bytearray()
+
+    @cached_property
+    def _head(self) -> bytes:
+        """`meta_info` up to the token count. It is constant once the first frame has told the cached tokens."""
+        meta = meta_info(self._job, {}, self._name, self._revision, 0, None)
+        return b'],"meta_info":' + encode(meta).removesuffix(b"0}")
+
+    def tokens(self, ids: Sequence[int], text: str, event_id: bytes, comment: str) -> bytes:
+        encoded, listed = self._text, self._listed
+        encoded += encode(text)[1:-1]
+        if listed and ids:
+            listed += b","
+        listed += b"%d" % ids[0] if len(ids) == 1 else encode(ids)[1:-1]
+        self._count += len(ids)
+        if not self.repeats:
+            return (
+                b"data: "
+                + encode(self._body(self._all_ids(), self._all_text(), None))
+                + b"\n"
+                + tail(event_id, comment)
+            )
+        count = b"%d" % self._count
+        return b"".join((_TEXT, encoded, _IDS, listed, self._head, count, _END, tail(event_id, comment)))
+
+    @property
+    def repeats(self) -> bool:
+        return not (self._outer or self._engine_meta) and self._job.logprobs is None
+
+    @property
+    def ending(self) -> bytes:
+        """The bytes that `repeat` puts between the ids and the event id, as a format string for the count."""
+        return self._head.replace(b"%", b"%%") + b"%d" + _END
+
+    def repeat(self, frame: Frame, count: int, event_id: bytes, comment: str) -> Sequence[bytes | memoryview]:
+        """Return a frame with all `count` ids in pieces, reusing the engine's encoded text and ids.
+
+        The caller must pass the same tokens to `tokens` before any later ones.
+        """
+        begin, end = frame.begin, frame.end
+        encoded = frame.raw[begin:end] if end - begin < LONG else memoryview(frame.raw)[begin:end]
+        return encoded, self._head, b"%d%b%b" % (count, _END, tail(event_id, comment))
+
+    def _all_ids(self) -> list[int]:
+        return read_ids(b"[%s]" % self._listed)
+
+    def _all_text(self) -> str:
+        return read_text(b'"%s"' % self._text)
+
+    def finish(self, reason: str, matched: str | int | None, text: str) -> bytes:
+        return data(self.choice(self._all_ids(), self._all_text() + text, reason, matched))
+
+    def choice(self, ids: Sequence[int], text: str, reason: str, matched: str | int | None) -> dict[str, Any]:
+        return self._body(ids, text, finish_reason(self._job, ids, reason, matched))
+
+    def on_meta(self, meta: dict[str, Any]) -> None:
+        self._engine_meta = meta
+
+    def _body(self, ids: Sequence[int], text: str, finish: dict[str, Any] | None) -> dict[str, Any]:
+        engine = (finish and self._job.meta) or self._engine_meta
+        meta = meta_info(self._job, engine, self._name, self._revision, len(ids), finish)
+        return {"text": text, "output_ids": ids, "meta_info": meta, **self._outer}

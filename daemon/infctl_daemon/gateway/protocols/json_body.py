@@ -1,0 +1,68 @@
+"""Decodes JSON request bodies. Every decoding failure becomes a client error, which names the field if there is one."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Container
+from types import NoneType
+from typing import Any, get_args
+
+import msgspec
+
+from infctl_daemon.gateway.errors import invalid
+
+raw_fields = msgspec.json.Decoder(dict[str, msgspec.Raw])
+any_value = msgspec.json.Decoder()
+_NULL = msgspec.Raw(b"null")
+_SCALAR = 32  # bytes; longer values are left as they are
+_BOOLEANS = {
+    **dict.fromkeys(("1.0", "on", "t", "y", "yes"), True),
+    **dict.fromkeys(("0.0", "off", "f", "n", "no"), False),
+}
+
+
+def decode(decoder: msgspec.json.Decoder[Any], body: bytes | msgspec.Raw) -> Any:
+    """Decode a body. Raises ClientError."""
+    try:
+        return decoder.decode(body)
+    except msgspec.ValidationError as error:
+        message = str(error)
+        param = message.rpartition("`$.")[2].rstrip("`") if "`$." in message else None
+        if "missing required field" in message:
+            param = message.partition("`")[2].partition("`")[0]
+        raise invalid(message, param) from None
+    except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
+        raise invalid(f"the body is not valid JSON: {error}", code="malformed_json") from None
+
+
+class LaxDecoder:
+    """Decodes a body as SGLang's pydantic models do, and also takes `null` for any optional field.
+
+    So `2.0`, `"2"` and `true` are integers, and `1` and `"yes"` are booleans. The fields in `no_booleans` take none.
+    """
+
+    def __init__(self, body: type[msgspec.Struct], no_booleans: Container[str] = ()) -> None:
+        self._strict = msgspec.json.Decoder(body)
+        self._lax = msgspec.json.Decoder(body, strict=False)
+        self._types = {field.name: get_args(field.type) or (field.type,) for field in msgspec.structs.fields(body)}
+        self._no_booleans = no_booleans
+
+    def decode(self, body: bytes) -> Any:
+        """Raises ClientError."""
+        with contextlib.suppress(msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
+            return self._strict.decode(body)
+        fields: dict[str, Any] = {}
+        for name, raw in decode(raw_fields, body).items():
+            types = self._types.get(name)
+            if types is None or (raw == _NULL and NoneType not in types):
+                continue
+            fields[name] = raw
+            if len(raw) <= _SCALAR and str not in types:
+                value = decode(any_value, raw)
+                if bool in types:
+                    fields[name] = _BOOLEANS.get(str(value).lower(), value)
+                elif isinstance(value, bool) and name not in self._no_booleans and (int in types or float in types):
+                    fields[name] = int(value)
+                elif isinstance(value, str) and (int in types or float in types):
+                    fields[name] = value.strip()
+        return decode(self._lax, msgspec.json.encode(fields))

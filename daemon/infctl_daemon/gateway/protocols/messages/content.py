@@ -1,0 +1,198 @@
+"""Converts Anthropic's system prompt and content blocks to the messages of a chat template."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Any, Literal
+
+from msgspec import Struct
+
+from infctl_daemon.gateway.errors import invalid
+from infctl_daemon.gateway.protocols.chat.image_parts import ImagePart, content_of
+
+# Claude Code starts its system prompt with this block, which changes with each request and would defeat prefix caches.
+BILLING_HEADER = "x-anthropic-billing-header:"
+
+
+class Text(Struct, tag="text"):
+    text: str
+
+
+class ImageSource(Struct):
+    """The format is read from the data, so `media_type` is ignored."""
+
+    data: str | None = None
+    url: str | None = None
+
+
+class Image(Struct, tag="image"):
+    source: ImageSource | None = None
+
+
+class DocumentSource(Struct):
+    type: str
+    data: str | None = None
+    content: str | list[Text | Image] | None = None
+
+
+class Document(Struct, tag="document"):
+    source: DocumentSource
+    title: str | None = None
+    context: str | None = None
+
+
+class SearchResult(Struct, tag="search_result"):
+    title: str | None = None
+    source: str | dict[str, Any] | None = None
+    content: list[Text] | None = None
+
+
+class ToolReference(Struct, tag="tool_reference"):
+    tool_name: str | None = None
+    name: str | None = None
+
+
+Readable = Text | Image | Document | SearchResult | ToolReference
+
+
+class ToolUse(Struct, tag="tool_use"):
+    id: str
+    name: str
+    input: dict[str, Any] | None = None
+
+
+class ToolResult(Struct, tag="tool_result"):
+    tool_use_id: str | None = None
+    id: str | None = None  # SGLang's other name for `tool_use_id`
+    content: str | list[Readable] | None = None
+
+
+class Thinking(Struct, tag="thinking"):
+    thinking: str
+
+
+class RedactedThinking(Struct, tag="redacted_thinking"):
+    """Only Anthropic can decrypt it, so it is left out of the prompt."""
+
+
+Block = Readable | ToolUse | ToolResult | Thinking | RedactedThinking
+
+
+class Message(Struct):
+    role: Literal["user", "assistant", "system"]
+    content: str | list[Block]
+    clear_at: Literal["next_user_message", "never"] | None = None
+
+
+def chat_messages(system: str | list[Text] | None, messages: list[Message]) -> list[dict[str, Any]]:
+    """Return the chat. Raises ClientError.
+
+    Many templates allow a system message only at the start, so a later one joins the turn before it.
+    """
+    prompt = [block.text for block in _blocks(system) if isinstance(block, Text)]
+    prompt = [text.partition("\n")[2] if text.startswith(BILLING_HEADER) else text for text in prompt]
+    last_user = max((number for number, message in enumerate(messages) if message.role == "user"), default=-1)
+    chat: list[dict[str, Any]] = []
+    for number, message in enumerate(messages):
+        blocks, where = _blocks(message.content), f"messages[{number}].content"
+        if message.role == "user":
+            chat += _user_turn(blocks, where)
+        elif message.role == "assistant":
+            chat.append(_assistant_turn(blocks, where))
+        elif message.clear_at != "next_user_message" or number > last_user:
+            text = "\n".join(_text(block, where).strip() for block in blocks)
+            if not chat:
+                prompt.append(text)
+            elif text:
+                _append_note(chat, f"<system>{text}</system>")
+    joined = "\n".join(filter(None, prompt))
+    return [{"role": "system", "content": joined}, *chat] if joined.strip() else chat
+
+
+def _blocks(content: str | Sequence[Block] | None) -> Sequence[Block]:
+    return [Text(content)] if isinstance(content, str) else content or ()
+
+
+def _user_turn(blocks: Sequence[Block], where: str) -> list[dict[str, Any]]:
+    """Return a message for each tool result, and one for each run of other blocks."""
+    runs: list[ToolResult | list[str | ImagePart]] = []
+    for block in blocks:
+        if isinstance(block, ToolResult):
+            runs.append(block)
+        elif runs and isinstance(runs[-1], list):
+            runs[-1].append(_image(block) or _text(block, where))
+        else:
+            runs.append([_image(block) or _text(block, where)])
+    return [{"role": "user", "content": content_of(run)} if isinstance(run, list) else _result(run) for run in runs]
+
+
+def _result(result: ToolResult) -> dict[str, Any]:
+    """An agent cannot take a result out of its history, so a PDF in it becomes a note instead of an error."""
+    parts = [_image(block) or _readable(block) for block in _blocks(result.content)]
+    shown = ["[omitted: unsupported content]" if part is None else part for part in parts if part != ""]
+    return {"role": "tool", "tool_call_id": result.tool_use_id or result.id or "", "content": content_of(shown)}
+
+
+def _assistant_turn(blocks: Sequence[Block], where: str) -> dict[str, Any]:
+    texts, thoughts, calls = [], [], []
+    for block in blocks:
+        if isinstance(block, ToolUse):
+            function = {"name": block.name, "arguments": json.dumps(block.input or {})}
+            calls.append({"id": block.id, "type": "function", "function": function})
+        elif isinstance(block, Thinking):
+            thoughts.append(block.thinking)
+        elif not isinstance(block, RedactedThinking):
+            texts.append(_text(block, where))
+    message = {"role": "assistant", "content": content_of(texts) if texts or not calls else None}
+    if any(thoughts):
+        message["reasoning_content"] = "\n".join(filter(None, thoughts))
+    return {**message, "tool_calls": calls} if calls else message
+
+
+def _append_note(chat: list[dict[str, Any]], note: str) -> None:
+    last = chat[-1]
+    if last["role"] == "assistant":
+        chat.append({"role": "user", "content": note})
+    elif isinstance(last["content"], list):
+        last["content"].append({"type": "text", "text": note})
+    else:
+        last["content"] = f"{last['content']}\n\n{note}" if last["content"] else note
+
+
+def _image(block: Block) -> ImagePart | None:
+    source = block.source if isinstance(block, Image) else None
+    return ImagePart(given) if source and (given := source.data or source.url) else None
+
+
+def _text(block: Block, where: str) -> str:
+    """Return the text of a block. Raises ClientError if it has none."""
+    if (text := _readable(block)) is not None:
+        return text
+    kind = block.__struct_config__.tag
+    if isinstance(block, Document):
+        raise invalid(f"{where}: only documents of text are supported", where)
+    if isinstance(block, Image):
+        raise invalid(f"{where}: an image must be in a user message, and have a base64 or url source", where)
+    raise invalid(f"{where}: a message of this role cannot have a {kind} block", where)
+
+
+def _readable(block: Block) -> str | None:
+    match block:
+        case Text(text):
+            return text
+        case ToolReference(tool_name, name):
+            return f"Tool available: {tool_name or name}"
+        case SearchResult(title, source, content):
+            origin = source.get("url") or source.get("text") if isinstance(source, dict) else source
+            return _labelled(Title=title, Source=origin, Content="\n".join(part.text for part in content or ()))
+        case Document(source, title, context) if source.type in ("text", "content"):
+            parts = _blocks(source.data or source.content)
+            texts = [part.text for part in parts if isinstance(part, Text)]
+            if len(texts) == len(parts):
+                return _labelled(Title=title, Context=context, Content="\n".join(texts))
+    return None
+
+
+def _labelled(**fields: Any) -> str:
+    return "\n".join(f"{label}: {value}" for label, value in fields.items() if value)

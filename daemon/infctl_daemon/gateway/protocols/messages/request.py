@@ -1,0 +1,154 @@
+"""Parses `POST /v1/messages` and its `count_tokens` into a chat.
+
+Unknown fields are ignored, among them those that only matter to Anthropic's service, such as `cache_control`.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Annotated, Any, Literal
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from infctl.domain.request.replay import ANSWER_RESERVE
+from infctl_daemon.gateway.errors import invalid
+from infctl_daemon.gateway.protocols.chat.request import ChatBody, ChatRequest, chat_request
+from infctl_daemon.gateway.protocols.chat.template import render_batch
+from infctl_daemon.gateway.protocols.json_body import LaxDecoder
+from infctl_daemon.gateway.protocols.messages.content import Message, Text, chat_messages
+from infctl_daemon.gateway.request.generation import RequestBatch
+from infctl_daemon.gateway.request.prepared import ServedVariant
+from infctl_daemon.gateway.routing.worker_rpc import WorkerRpc
+
+
+class Tool(Struct):
+    """A `type` other than `custom` names a tool that Anthropic defines or runs."""
+
+    name: str | None = None
+    type: str | None = None
+    description: str | None = None
+    input_schema: dict[str, Any] | None = None
+    strict: bool | None = None
+
+
+class ToolChoice(Struct):
+    type: Literal["auto", "any", "tool", "none"]
+    name: str | None = None
+    disable_parallel_tool_use: bool | None = None
+
+
+class ThinkingConfig(Struct):
+    type: Literal["enabled", "adaptive", "disabled"]
+
+
+class OutputFormat(Struct):
+    type: Literal["json_schema"]
+    schema: dict[str, Any]
+
+
+class OutputConfig(Struct):
+    effort: Literal["minimal", "low", "medium", "high", "xhigh", "max"] | None = None
+    format: OutputFormat | None = None
+
+
+class CountTokensBody(Struct, kw_only=True):
+    """The fields that make up the prompt."""
+
+    model: str | None = None
+    messages: list[Message]
+    system: str | list[Text] | None = None
+    tools: list[Tool] | None = None
+    tool_choice: ToolChoice | None = None
+    thinking: ThinkingConfig | None = None
+    output_config: OutputConfig | None = None
+    output_format: OutputFormat | None = None  # the earlier name of `output_config.format`
+
+
+class MessagesBody(CountTokensBody, kw_only=True):
+    max_tokens: Annotated[int, msgspec.Meta(ge=1)]
+    stream: bool | None = None
+    stop_sequences: list[str] | None = None
+    temperature: float | None = None
+    top_p: float | None = None
+    top_k: int | None = None
+    cache_salt: str | None = None
+    recovery: str | None = None
+
+
+_messages = LaxDecoder(MessagesBody)
+_count_tokens = LaxDecoder(CountTokensBody)
+
+
+def read_messages(body: bytes) -> ChatRequest:
+    """Parse a body. Raises ClientError."""
+    parsed: MessagesBody = _messages.decode(body)
+    chat = replace(
+        _chat_body(parsed),
+        max_tokens=parsed.max_tokens,
+        stream=bool(parsed.stream),
+        stop=parsed.stop_sequences,
+        temperature=parsed.temperature,
+        top_p=parsed.top_p,
+        top_k=parsed.top_k,
+        cache_salt=parsed.cache_salt,
+        recovery=parsed.recovery,
+    )
+    return chat_request(chat)
+
+
+def read_count_tokens(body: bytes) -> ChatRequest:
+    """Parse a body. Raises ClientError."""
+    return chat_request(_chat_body(_count_tokens.decode(body)))
+
+
+async def render_messages(
+    chat: ChatRequest, size: int, served: ServedVariant, rpc: WorkerRpc, pin: str
+) -> RequestBatch:
+    """Render the chat. A `max_tokens` beyond the context means no limit: agents send one that suits Claude's."""
+    unlimited = dataclasses.replace(chat, generation=replace(chat.generation, max_new=None))
+    batch = await render_batch(unlimited, size, served, rpc, pin)
+    (generation,), limit = batch.answers, chat.generation.max_new or 0
+    if generation.prompt_tokens + limit + ANSWER_RESERVE <= served.record.context_length:
+        generation.max_new = limit
+    return batch
+
+
+def _chat_body(parsed: CountTokensBody) -> ChatBody:
+    messages = chat_messages(parsed.system, parsed.messages)
+    chat = ChatBody(model=parsed.model or "", messages=messages, tools=_tools(parsed.tools or []))
+    if messages and (last := messages[-1])["role"] == "assistant" and "tool_calls" not in last:
+        if isinstance(last["content"], list):
+            last["content"] = "".join(part["text"] for part in last["content"])
+        chat.continue_final_message = True
+    if (choice := parsed.tool_choice) is not None:
+        named = {"type": "function", "function": {"name": choice.name}}
+        chat.tool_choice = named if choice.type == "tool" else "required" if choice.type == "any" else choice.type
+        chat.parallel_tool_calls = not choice.disable_parallel_tool_use
+    if parsed.thinking is not None:
+        enabled = parsed.thinking.type != "disabled"
+        chat.chat_template_kwargs = {"thinking": enabled, "enable_thinking": enabled}
+    config = parsed.output_config or OutputConfig()
+    chat.reasoning_effort = "max" if config.effort == "xhigh" else config.effort
+    if (form := config.format or parsed.output_format) is not None:
+        chat.response_format = {"type": "json_schema", "json_schema": {"name": "response", "schema": form.schema}}
+    return chat
+
+
+def _tools(tools: list[Tool]) -> list[dict[str, Any]] | None:
+    """Return the client's own tools. As in SGLang, the model is not offered Anthropic's. Raises ClientError."""
+    functions = []
+    for number, tool in enumerate(tools):
+        if tool.type not in (None, "custom"):
+            continue
+        if not tool.name or tool.input_schema is None:
+            raise invalid(f"tools[{number}]: a tool needs a name and an input_schema", f"tools[{number}]")
+        described = {} if tool.description is None else {"description": tool.description}
+        schema = {**tool.input_schema, "type": tool.input_schema.get("type", "object")}
+        function = {"name": tool.name, **described, "parameters": schema, "strict": bool(tool.strict)}
+        functions.append({"type": "function", "function": function})
+    if tools and not functions:
+        message = f"tools[0]: only Anthropic's service has {str(tools[0].type)[:40]!r}; define a tool with input_schema"
+        raise invalid(message, "tools[0]", code="unsupported_tool")
+    return functions or None

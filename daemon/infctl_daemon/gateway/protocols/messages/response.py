@@ -1,0 +1,141 @@
+"""Encodes `/v1/messages` responses and errors in Anthropic's format."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from infctl.domain.request.events import ErrorType
+from infctl_daemon.gateway.errors import ClientError
+from infctl_daemon.gateway.protocols.chat.choice_parser import ChoiceParser
+from infctl_daemon.gateway.protocols.chat.parts import Part, PartsEncoder
+from infctl_daemon.gateway.protocols.sse import ResponseEncoder, encode, event
+from infctl_daemon.gateway.protocols.usage import Usage
+from infctl_daemon.gateway.request.generation import GenerationJob, RequestBatch
+
+PING = event("ping")
+SIGNATURE = "unsigned"  # some clients leave thinking without a signature out of their history
+_DELTAS = {
+    "reasoning": (b"thinking_delta", b"thinking"),
+    "text": (b"text_delta", b"text"),
+    "call": (b"input_json_delta", b"partial_json"),
+}
+_DELTA = b'event: content_block_delta\ndata: {"type":"content_block_delta","index":%d,"delta":{"type":"%b","%b":'
+_ERROR_TYPES = {
+    401: "authentication_error",
+    403: "permission_error",
+    404: "not_found_error",
+    413: "request_too_large",
+    429: "rate_limit_error",
+    503: "overloaded_error",
+    504: "timeout_error",
+}
+
+_object = msgspec.json.Decoder(dict[str, Any])
+
+
+def anthropic_error(error: ClientError) -> dict[str, Any]:
+    """Return an error with Anthropic's `type`. `code`, `param` and `retryable` are as on the other routes."""
+    fields = error.body["error"]
+    other = "api_error" if error.status >= 500 or error.error is ErrorType.CANCELLED else "invalid_request_error"
+    fields["type"] = _ERROR_TYPES.get(error.status, other)
+    if error.code == "context_length_exceeded":
+        fields["message"] = f"prompt is too long: {error.message}"  # agents compact their history on these words
+    return {"type": "error", "error": fields}
+
+
+class MessagesResponseEncoder(ResponseEncoder):
+    """Encodes one response, which has a single choice. `parser` returns the parser for a stream."""
+
+    keep_alive = PING
+    _blocks: BlockEncoder
+    _job: GenerationJob
+
+    def __init__(self, batch: RequestBatch, request_id: str, parser: Callable[[str], ChoiceParser | None]) -> None:
+        self._base = {"id": f"msg_{request_id}", "type": "message", "role": "assistant", "model": batch.response_model}
+        self._parser = parser
+
+    def choice_encoder(self, number: int, stream: str, job: GenerationJob) -> BlockEncoder:
+        base = self._base
+
+        def start() -> dict[str, Any]:
+            usage = _usage(Usage.of(job.prompt_tokens, 0, job.cached))  # known only with the first token
+            return {**base, "content": [], "stop_reason": None, "stop_sequence": None, "usage": usage}
+
+        self._blocks, self._job = BlockEncoder(self._parser(stream), start), job
+        return self._blocks
+
+    def final_frames(self, usage: Usage) -> bytes:
+        return event("message_delta", delta=self._stop(), usage=_usage(usage)) + event("message_stop")
+
+    def error_frames(self, error: ClientError, usage: Usage) -> bytes:
+        return event("error", error=anthropic_error(error)["error"])
+
+    def body(self, choices: list[dict[str, Any]], usage: Usage) -> dict[str, Any]:
+        content = [_block(part, part.text, SIGNATURE) for part in self._blocks.parts]
+        return {**self._base, "content": content, **self._stop(), "usage": _usage(usage)}
+
+    def _stop(self) -> dict[str, str | None]:
+        assert self._blocks.finished is not None
+        finish, matched = self._blocks.finished
+        if finish == "length":
+            reason = "max_tokens" if self._job.request.max_new else "model_context_window_exceeded"
+        elif matched in self._job.stops:
+            return {"stop_reason": "stop_sequence", "stop_sequence": str(matched)}
+        else:
+            reason = "tool_use" if any(part.kind == "call" for part in self._blocks.parts) else "end_turn"
+        return {"stop_reason": reason, "stop_sequence": None}
+
+
+class BlockEncoder(PartsEncoder):
+    """Encodes each part as a content block. `message` returns that of the `message_start` event."""
+
+    def __init__(self, parser: ChoiceParser | None, message: Callable[[], dict[str, Any]]) -> None:
+        super().__init__(parser)
+        self._message = message
+        self._head = b""
+
+    def on_start(self) -> bytes:
+        return event("message_start", message=self._message())
+
+    def on_open(self, part: Part) -> bytes:
+        self._head = _DELTA % (part.index, *_DELTAS[part.kind])
+        return event("content_block_start", index=part.index, content_block=_block(part, "", ""))
+
+    def on_delta(self, part: Part, text: str) -> bytes:
+        return b"".join((self._head, encode(text), b"}}\n\n"))
+
+    def on_close(self, part: Part) -> bytes:
+        stop = event("content_block_stop", index=part.index)
+        if part.kind != "reasoning":
+            return stop
+        signature = {"type": "signature_delta", "signature": SIGNATURE}
+        return event("content_block_delta", index=part.index, delta=signature) + stop
+
+    def on_idle(self) -> bytes:
+        return PING
+
+
+def _block(part: Part, text: str, signature: str) -> dict[str, Any]:
+    if part.kind == "text":
+        return {"type": "text", "text": text}
+    if part.kind == "reasoning":
+        return {"type": "thinking", "thinking": text, "signature": signature}
+    try:
+        arguments = _object.decode(text)
+    except (msgspec.MsgspecError, RecursionError):
+        arguments = {}  # the call was cut off, or the model did not write an object
+    return {"type": "tool_use", "id": part.call_id, **part.key_field, "name": part.name, "input": arguments}
+
+
+def _usage(usage: Usage) -> dict[str, Any]:
+    """Anthropic's `input_tokens` leaves out the cached ones."""
+    fields: dict[str, Any] = {
+        "input_tokens": usage.prompt_tokens - usage.cached_tokens,
+        "cache_creation_input_tokens": 0,
+        "cache_read_input_tokens": usage.cached_tokens,
+        "output_tokens": usage.completion_tokens,
+    }
+    return {**fields, "infctl": usage.infctl} if usage.infctl else fields

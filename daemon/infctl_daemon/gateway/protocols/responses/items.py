@@ -1,0 +1,193 @@
+"""Translates input items to chat messages. As in SGLang, the items of one assistant turn become one message."""
+
+from __future__ import annotations
+
+import base64
+from typing import Any
+
+import msgspec
+
+from infctl_daemon.gateway.errors import invalid
+from infctl_daemon.gateway.protocols.chat.image_parts import ImagePart, content_of, url_of
+from infctl_daemon.gateway.protocols.responses.tools import function_name, objects
+from infctl_daemon.gateway.request.response_options import Item
+
+Message = dict[str, Any]
+_ROLES = ("system", "developer", "user", "assistant")
+_TEXT_FIELDS = {"input_text": "text", "output_text": "text", "text": "text", "refusal": "refusal"}
+# Calls of built-in tools, from a conversation that began at another provider. A hosted one includes its result.
+_CLIENT_CALLS = ("local_shell_call", "shell_call", "apply_patch_call", "computer_call", "tool_search_call")
+_HOSTED_CALLS = ("web_search_call", "file_search_call", "code_interpreter_call", "mcp_call")
+_OUTPUTS = ("function_call_output", "custom_tool_call_output", "local_shell_call_output", "shell_call_output",
+            "apply_patch_call_output", "computer_call_output", "tool_search_output")  # fmt: skip
+_ARGUMENT_FIELDS = ("action", "actions", "operation", "queries", "code")
+_RESULT_FIELDS = ("output", "outputs", "results", "error", "status")
+_TOOL_LISTS = ("additional_tools", "tool_search_output")
+_IMAGES = ("input_image", "image_url", "computer_screenshot")
+_REASONING_MARK = "infctl:"
+
+
+def reference_of(item: Item) -> str | None:
+    """Return the id that an item refers to, or None if it is no reference."""
+    kind = item.get("type")
+    return (
+        str(item.get("id")) if kind == "item_reference" or (kind is None and set(item) - {"type"} == {"id"}) else None
+    )
+
+
+def tools_in(items: list[Item]) -> list[dict[str, Any]]:
+    """Return the tools that items add to those of the request. Raises ClientError."""
+    lists = (objects(item.get("tools"), "input.tools") for item in items if item.get("type") in _TOOL_LISTS)
+    return [tool for tools in lists for tool in tools]
+
+
+def chat_messages(instructions: str | None, items: list[Item], earlier: int) -> list[Message]:
+    """Translate a conversation whose first `earlier` items come from a stored response. Raises ClientError."""
+    messages: list[Message] = [{"role": "system", "content": instructions}] if instructions else []
+    for number, item in enumerate(items, -earlier):
+        for message in _messages(item, f"input[{number}]"):
+            if message["role"] == "assistant" and messages and messages[-1]["role"] == "assistant":
+                _extend(messages[-1], message)
+            else:
+                messages.append(message)
+    return messages
+
+
+def with_one_system(messages: list[Message]) -> list[Message]:
+    """Join all system messages into a leading one."""
+    system = "\n\n".join(message["content"] for message in messages if message["role"] == "system")
+    return [{"role": "system", "content": system}, *(message for message in messages if message["role"] != "system")]
+
+
+def _extend(turn: Message, more: Message) -> None:
+    for field, gap in (("content", "\n\n"), ("reasoning_content", "\n")):
+        if text := more.get(field):
+            turn[field] = turn[field] + gap + text if turn.get(field) else text
+    if calls := more.get("tool_calls"):
+        turn.setdefault("tool_calls", []).extend(calls)
+
+
+def _messages(item: Item, where: str) -> list[Message]:
+    kind = item.get("type") or "message"
+    if kind == "message":
+        return [_message(item, where)]
+    if kind == "reasoning":
+        text = _reasoning(item, where)
+        return [{"role": "assistant", "content": "", "reasoning_content": text}] if text else []
+    if kind == "function_call":
+        return [_call(item, function_name(item, where), item.get("arguments"), where)]
+    if kind == "custom_tool_call":
+        return [_call(item, function_name(item, where), {"input": item.get("input") or ""}, where)]
+    if kind in _OUTPUTS:
+        return [_result(item, where)]
+    if kind in _CLIENT_CALLS or kind in _HOSTED_CALLS:
+        arguments = item.get("arguments") or {name: item[name] for name in _ARGUMENT_FIELDS if name in item}
+        call = _call(item, str(item.get("name") or kind.removesuffix("_call")), arguments, where)
+        return [call, _result(item, where)] if kind in _HOSTED_CALLS else [call]
+    if kind in ("additional_tools", "mcp_list_tools"):
+        return []  # they list tools, and are no part of the conversation
+    raise invalid(f"{where}: items of type {str(kind)[:40]!r} are not supported", f"{where}.type")
+
+
+def _message(item: Item, where: str) -> Message:
+    role, content = item.get("role"), item.get("content")
+    if role not in _ROLES:
+        raise invalid(f"{where}: role must be one of {', '.join(_ROLES)}, not {str(role)[:40]!r}", f"{where}.role")
+    if content is None and role == "assistant":
+        content = ""
+    where += ".content"
+    if role == "user" and not isinstance(content, str):
+        return {
+            "role": role,
+            "content": content_of([_image(one) or _text(one, where) for one in objects(content, where)]),
+        }
+    texts = [content] if isinstance(content, str) else [_text(part, where) for part in objects(content, where)]
+    if role in ("system", "developer"):
+        label = "Developer instructions:\n" if role == "developer" else ""  # as in SGLang: few templates know the role
+        return {"role": "system", "content": label + "\n\n".join(texts)}
+    return {"role": role, "content": "".join(texts)}
+
+
+def _image(part: Any) -> ImagePart | None:
+    url = url_of(part) if isinstance(part, dict) and part.get("type") in _IMAGES else None
+    return ImagePart(url) if url else None
+
+
+def inline_images(items: list[Item], data: dict[str, str]) -> None:
+    """Replace image URLs by their `data` in place, so that a stored conversation does not depend on their hosts."""
+    for item in items:
+        for given in map(item.get, ("content", *_RESULT_FIELDS)):
+            for part in given if isinstance(given, list) else [given]:
+                if part and (image := _image(part)) and image.source in data:
+                    part["image_url"] = data[image.source]
+
+
+def _text(part: dict[str, Any], where: str) -> str:
+    kind = str(part.get("type"))
+    if kind in _IMAGES:
+        raise invalid(f"{where}: an image must be in a user message, and have an image_url", where)
+    if kind not in _TEXT_FIELDS:
+        raise invalid(f"{where}: only text and image parts are supported, not {kind[:40]!r}", where)
+    if not isinstance(text := part.get(_TEXT_FIELDS[kind]), str):
+        raise invalid(f"{where}: {_TEXT_FIELDS[kind]} must be a string", where)
+    return text
+
+
+def _call(item: Item, name: str, arguments: Any, where: str) -> Message:
+    """Templates parse the arguments, so those that are no object, such as a call that was cut short, become `{}`."""
+    text = arguments if isinstance(arguments, str) else msgspec.json.encode(arguments).decode()
+    try:
+        msgspec.json.decode(text, type=dict)
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        text = "{}"
+    call = {"id": _call_id(item, where), "type": "function", "function": {"name": name, "arguments": text}}
+    return {"role": "assistant", "content": "", "tool_calls": [call]}
+
+
+def _call_id(item: Item, where: str) -> str:
+    if not isinstance(found := item.get("call_id") or item.get("id"), str):
+        raise invalid(f"{where}: call_id must be a string", f"{where}.call_id")
+    return found
+
+
+def _result(item: Item, where: str) -> Message:
+    output = next((item[name] for name in _RESULT_FIELDS if item.get(name) is not None), "")
+    parts = [_image(part) or _result_text(part) for part in (output if isinstance(output, list) else [output])]
+    texts = [part for part in parts if isinstance(part, str)]
+    content = "".join(texts) if len(texts) == len(parts) else content_of(parts)
+    return {"role": "tool", "tool_call_id": _call_id(item, where), "content": content}
+
+
+def _result_text(part: Any) -> str:
+    """Files become a note. An error would end the conversation, because an agent cannot take a result back."""
+    if isinstance(part, str):
+        return part
+    kind = part.get("type") if isinstance(part, dict) else None
+    if kind in (*_IMAGES, "input_file", "input_audio"):
+        return f"[{kind} omitted: unsupported content]"
+    if kind in ("input_text", "output_text", "text") and isinstance(text := part.get("text"), str):
+        return text
+    return msgspec.json.encode(part).decode()
+
+
+def _reasoning(item: Item, where: str) -> str:
+    """Return the fullest form of the reasoning that the client kept."""
+    content, summary = (
+        "\n".join(str(part.get("text") or "") for part in objects(item.get(name) or [], f"{where}.{name}"))
+        for name in ("content", "summary")
+    )
+    return content or _unpacked(item.get("encrypted_content")) or summary
+
+
+def packed(reasoning: str) -> str:
+    """Return the `encrypted_content` of a reasoning item. It is only encoded: the item has the same text in clear."""
+    return _REASONING_MARK + base64.b64encode(reasoning.encode()).decode()
+
+
+def _unpacked(given: Any) -> str:
+    if not isinstance(given, str) or not given.startswith(_REASONING_MARK):
+        return ""  # another provider's
+    try:
+        return base64.b64decode(given.removeprefix(_REASONING_MARK)).decode()
+    except ValueError:
+        return ""

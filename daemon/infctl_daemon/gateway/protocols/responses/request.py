@@ -1,0 +1,206 @@
+"""Parses `POST /v1/responses`, and translates it to a chat once the stored items that it names are known."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, fields, replace
+from functools import partial
+from typing import Any, Literal
+
+import msgspec
+from tokenizers import Tokenizer
+
+from infctl.store.records import EndpointRecord
+from infctl_daemon.gateway.errors import ClientError, error_body, invalid
+from infctl_daemon.gateway.protocols.chat.request import ChatBody, ChatRequest, chat_request
+from infctl_daemon.gateway.protocols.chat.template import render_batch, shows_later_system
+from infctl_daemon.gateway.protocols.json_body import LaxDecoder
+from infctl_daemon.gateway.protocols.responses.items import chat_messages, inline_images, tools_in, with_one_system
+from infctl_daemon.gateway.protocols.responses.tools import chat_choice, chat_tools
+from infctl_daemon.gateway.protocols.responses.truncation import render_truncated
+from infctl_daemon.gateway.protocols.sampling import SamplingBody
+from infctl_daemon.gateway.request.generation import RequestBatch
+from infctl_daemon.gateway.request.images import is_remote
+from infctl_daemon.gateway.request.prepared import ServedVariant
+from infctl_daemon.gateway.request.response_options import Item, ResponseOptions
+from infctl_daemon.gateway.request.size_limits import (
+    MAX_FIELD_BYTES,
+    MAX_MESSAGES,
+    MAX_TOOL_BYTES,
+    check_at_most,
+    check_bytes,
+)
+from infctl_daemon.gateway.routing.worker_rpc import WorkerRpc
+
+TEMPERATURE = 0.7  # SGLang's default in this API, if the model has none
+_LOGPROBS = "message.output_text.logprobs"
+# The fields that a response repeats, with their defaults.
+_ECHOED: dict[str, Any] = {
+    **dict.fromkeys(("instructions", "max_output_tokens", "previous_response_id", "temperature", "top_p", "user")),
+    "background": False,
+    "metadata": {},
+    "parallel_tool_calls": True,
+    "reasoning": {"effort": None, "summary": None},
+    "store": True,
+    "text": {"format": {"type": "text"}},
+    "tool_choice": "auto",
+    "tools": [],
+    "truncation": "disabled",
+}
+_CHAT_PARAMS = {
+    "messages": "input",
+    "prompt": "input",
+    "max_tokens": "max_output_tokens",
+    "response_format": "text.format",
+    "reasoning_effort": "reasoning.effort",
+}
+
+
+class Reasoning(msgspec.Struct):
+    effort: str | None = None
+    summary: str | None = None
+
+
+class TextOptions(msgspec.Struct):
+    format: dict[str, Any] | None = None
+
+
+class ResponsesBody(SamplingBody, kw_only=True):
+    """The fields that only this API has. Those that only matter to OpenAI's service are ignored."""
+
+    input: str | list[dict[str, Any]] | None = None
+    instructions: str | None = None
+    previous_response_id: str | None = None
+    max_output_tokens: int | None = None
+    tools: list[dict[str, Any]] | None = None
+    tool_choice: str | dict[str, Any] | None = None
+    parallel_tool_calls: bool | None = None
+    text: TextOptions | None = None
+    reasoning: Reasoning | None = None
+    include: list[str] | None = None
+    top_logprobs: int | None = None
+    store: bool | None = None
+    background: bool | None = None
+    truncation: Literal["auto", "disabled"] | None = None
+    metadata: dict[str, Any] | None = None
+    user: str | None = None
+    request_id: str | None = None
+    chat_template_kwargs: dict[str, Any] | None = None
+    conversation: msgspec.Raw = msgspec.Raw(b"")
+    prompt: msgspec.Raw = msgspec.Raw(b"")
+
+    @property
+    def items(self) -> list[Item]:
+        return [{"role": "user", "content": self.input}] if isinstance(self.input, str) else self.input or []
+
+
+@dataclass(slots=True, kw_only=True)
+class ResponsesRequest(ChatRequest):
+    options: ResponseOptions
+    ignored: list[str]
+
+    def batch(self, prompt_ids: list[int], record: EndpointRecord, tokenizer: Tokenizer) -> RequestBatch:
+        batch = ChatRequest.batch(self, prompt_ids, record, tokenizer)
+        batch.response, (generation,) = self.options, batch.answers
+        batch.ignored += self.ignored
+        generation.sampling.setdefault("temperature", TEMPERATURE)
+        loaded = self.images.loaded if self.images else {}
+        if fetched := {source: image.url for source, image in loaded.items() if is_remote(source)}:
+            inline_images(self.options.history, fetched)
+        return batch
+
+
+_decoder = LaxDecoder(ResponsesBody)
+
+
+def read_responses(body: bytes) -> ResponsesBody:
+    """Parse a body. Raises ClientError naming the invalid field."""
+    parsed: ResponsesBody = _decoder.decode(body)
+    for name, instead in (("conversation", "previous_response_id"), ("prompt", "instructions")):
+        if bytes(getattr(parsed, name)) not in (b"", b"null"):
+            raise invalid(f"{name} is not supported; use {instead}", name, code="unsupported_parameter")
+    if not parsed.items and not parsed.previous_response_id:
+        raise invalid("input is required", "input")
+    if parsed.n not in (None, 1):
+        raise invalid("a response has one output; send several requests instead of n", "n")
+    if parsed.background and parsed.store is False:
+        raise invalid("background: true requires store: true", "store")
+    if parsed.stream and _LOGPROBS in (parsed.include or ()):
+        raise invalid("log probabilities cannot be streamed in this API; use /v1/chat/completions", "include")
+    for name in ("metadata", "user", "reasoning", "tool_choice"):
+        check_bytes(getattr(parsed, name), MAX_FIELD_BYTES, name)
+    for name in ("tools", "text"):
+        check_bytes(getattr(parsed, name), MAX_TOOL_BYTES, name)
+    return parsed
+
+
+def responses_request(body: ResponsesBody, earlier: list[Item], items: list[Item]) -> ResponsesRequest:
+    """Translate a body. Raises ClientError.
+
+    `earlier` is the conversation of the previous response, and `items` the input with its references resolved.
+    """
+    history, include, reasoning = [*earlier, *items], body.include or (), body.reasoning or Reasoning()
+    check_at_most(len(history), MAX_MESSAGES, "items", "input")
+    tools, calls = chat_tools([*(body.tools or ()), *tools_in(history)])
+    choice, tools = chat_choice(body.tool_choice or "auto", tools)
+    if not (messages := chat_messages(body.instructions, history, len(earlier))):
+        raise invalid("input has no message", "input")
+    shared = {name: getattr(body, name) for name in SamplingBody.__struct_fields__}
+    if body.text is not None and body.text.format is not None:
+        shared["response_format"] = _response_format(body.text.format)
+    chat = chat_request(
+        ChatBody(
+            **shared,
+            messages=messages,
+            max_tokens=body.max_output_tokens,
+            tools=tools or None,
+            tool_choice=choice,
+            parallel_tool_calls=body.parallel_tool_calls,
+            reasoning_effort=reasoning.effort,
+            chat_template_kwargs=body.chat_template_kwargs,
+            logprobs=_LOGPROBS in include,
+            top_logprobs=body.top_logprobs if _LOGPROBS in include else None,
+        )
+    )
+    chat.generation.limit_given = False  # as in SGLang, `max_output_tokens` is cut to what the context leaves
+    echo = {name: default if (given := getattr(body, name)) is None else given for name, default in _ECHOED.items()}
+    options = ResponseOptions(
+        store=echo["store"],
+        background=echo["background"],
+        echo=echo,
+        history=history if echo["store"] else [],
+        calls=calls,
+        summary=reasoning.summary not in (None, "none"),
+        encrypted="reasoning.encrypted_content" in include,
+        size=len(msgspec.json.encode((history, echo))),
+    )
+    ignored = ["request_id"] if body.request_id else []  # gateways find a response by the id that they gave it
+    inherited = {field.name: getattr(chat, field.name) for field in fields(chat)}
+    return ResponsesRequest(**inherited, options=options, ignored=ignored)
+
+
+def _response_format(form: dict[str, Any]) -> dict[str, Any]:
+    kind = form.get("type")
+    if kind in ("text", "json_object"):
+        return {"type": kind}
+    if kind != "json_schema" or not isinstance(form.get("schema"), dict):
+        raise invalid("text.format must be text, json_object, or json_schema with a schema", "text.format")
+    return {"type": kind, "json_schema": {"name": "response", **form}}
+
+
+async def render_responses(
+    request: ResponsesRequest, size: int, served: ServedVariant, rpc: WorkerRpc, pin: str
+) -> RequestBatch:
+    """Later system messages stay in place if the template allows it, which keeps the prompt's prefix cached."""
+    messages = request.rendering["messages"]
+    if any(message["role"] == "system" for message in messages[1:]) and not await shows_later_system(served, rpc, pin):
+        request = replace(request, rendering={**request.rendering, "messages": with_one_system(messages)})
+    render = partial(render_batch, served=served, rpc=rpc, pin=pin)
+    if request.options.echo["truncation"] == "auto":
+        return await render_truncated(request, served.record.context_length, render)
+    return await render(request, max(size, request.options.size))
+
+
+def responses_error(error: ClientError) -> dict[str, Any]:
+    """Return the body of an error, with this API's name for a field of the chat."""
+    param = error.param if error.code == "unsupported_parameter" else _CHAT_PARAMS.get(error.param or "", error.param)
+    return error_body(error.error, error.message, code=error.code, param=param)

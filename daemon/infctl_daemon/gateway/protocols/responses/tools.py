@@ -1,0 +1,99 @@
+"""Translates the tools of a Responses request to chat functions.
+
+A custom tool becomes a function with one string argument, and a namespace one function per member. Built-in tools are
+refused: the gateway runs none, and the model does not know their schemas.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+
+from infctl_daemon.gateway.errors import invalid
+
+Tool = dict[str, Any]
+_CALL_TYPES = {"function": "function_call", "custom": "custom_tool_call"}
+_CUSTOM_PARAMETERS = {"type": "object", "properties": {"input": {"type": "string"}}, "required": ["input"]}
+
+
+def function_name(named: dict[str, Any], where: str) -> str:
+    """Return the name by which the model knows a tool, or the tool of a call. Raises ClientError."""
+    name, namespace = named.get("name"), named.get("namespace") or ""
+    if not name or not isinstance(name, str) or not isinstance(namespace, str):
+        raise invalid(f"{where}: name is required, and name and namespace must be strings", f"{where}.name")
+    return f"{namespace}.{name}" if namespace else name
+
+
+def chat_tools(tools: list[Tool]) -> tuple[list[Tool], dict[str, dict[str, str]]]:
+    """Return the chat's tools, and `ResponseOptions.calls` for all but plain functions. Raises ClientError."""
+    functions, calls = {}, {}
+    for where, tool in _flattened(tools):
+        kind = tool.get("type")
+        if kind not in ("function", "custom"):
+            message = (
+                f"{where}: the tool type {str(kind)[:40]!r} is not supported: this server has no hosted or built-in "
+                "tools. Remove it, or declare a function tool that the client runs"
+            )
+            raise invalid(message, f"{where}.type", code="unsupported_tool")
+        name = function_name(tool, where)
+        functions[name] = {"type": "function", "function": {"name": name, **_definition(tool)}}
+        if kind == "custom" or name != tool["name"]:
+            names = {key: tool[key] for key in ("name", "namespace") if tool.get(key)}
+            calls[name] = {"type": _CALL_TYPES[kind], **names}
+    return list(functions.values()), calls
+
+
+def _flattened(tools: list[Tool]) -> Iterator[tuple[str, Tool]]:
+    """Yield each tool, or each member of a namespace, with its place in the body."""
+    for number, tool in enumerate(tools):
+        where = f"tools[{number}]"
+        if tool.get("type") != "namespace":
+            yield where, tool
+            continue
+        namespace = function_name(tool, where)
+        for index, member in enumerate(objects(tool.get("tools"), f"{where}.tools")):
+            yield f"{where}.tools[{index}]", {"type": "function", **member, "namespace": namespace}
+
+
+def _definition(tool: Tool) -> dict[str, Any]:
+    if tool["type"] == "function":
+        return {key: tool[key] for key in ("description", "parameters", "strict") if tool.get(key) is not None}
+    description, form = str(tool.get("description") or ""), tool.get("format")
+    if isinstance(form, dict) and form.get("type") == "grammar":  # it cannot be enforced inside the model's call format
+        description += f"\n\nThe input must match this {form.get('syntax')} grammar:\n{form.get('definition')}"
+    return {"description": description.strip(), "parameters": _CUSTOM_PARAMETERS}
+
+
+def chat_choice(choice: str | dict[str, Any], tools: list[Tool]) -> tuple[str | dict[str, Any], list[Tool]]:
+    """Return the chat's `tool_choice` and the tools that it leaves. Raises ClientError."""
+    if choice in ("auto", "none", "required"):
+        return choice, tools
+    if isinstance(choice, dict) and choice.get("type") in ("function", "custom"):
+        named = choice["function"] if isinstance(choice.get("function"), dict) else choice  # as in a chat
+        return {"type": "function", "function": {"name": function_name(named, "tool_choice")}}, tools
+    if isinstance(choice, dict) and choice.get("type") == "allowed_tools":
+        where = "tool_choice.tools"
+        allowed = {function_name(tool, where) for tool in objects(choice.get("tools"), where)}
+        mode = "required" if choice.get("mode") == "required" else "auto"
+        return mode, [tool for tool in tools if tool["function"]["name"] in allowed]
+    raise invalid(
+        "tool_choice must be auto, none, required, allowed_tools, or a function or custom tool", "tool_choice"
+    )
+
+
+def custom_input(arguments: str) -> str:
+    """Return the input in the arguments of a custom tool's call; all of them if they have another shape."""
+    try:
+        (text,) = msgspec.json.decode(arguments, type=dict[str, str]).values()
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        return arguments
+    return text
+
+
+def objects(value: Any, where: str) -> list[dict[str, Any]]:
+    """Return `value` if it is a list of objects. Raises ClientError."""
+    if not isinstance(value, list) or not all(isinstance(one, dict) for one in value):
+        raise invalid(f"{where} must be a list of objects", where)
+    return value

@@ -1,0 +1,1 @@
+"""The validated request, independent of the client API."""

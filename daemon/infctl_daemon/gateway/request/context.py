@@ -1,0 +1,46 @@
+"""The parts of a request outside its body: the client's identity, limits, options and trace context."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from aiohttp import web
+
+from infctl.domain.request.trace_context import TraceParent, read_traceparent
+from infctl.domain.value import value
+from infctl_daemon.gateway.auth.principal import ANYONE, Principal, principal_of
+from infctl_daemon.gateway.auth.rate_limit import QuotaReservation, RateLimiter, rate_limiter_of
+from infctl_daemon.gateway.request.generation import GenerationJob
+from infctl_daemon.gateway.request.options import RequestOptions, read_options
+
+BODY = web.RequestKey("body", bytes)
+
+
+@value
+class RequestContext:
+    """`pin` is the only group allowed at admission; a failover ignores it. `reservation` is the reserved quota."""
+
+    principal: Principal = ANYONE
+    options: RequestOptions = RequestOptions()
+    pin: str = ""
+    rate_limiter: RateLimiter = RateLimiter()
+    reservation: QuotaReservation | None = None
+    trace: TraceParent | None = None
+
+    def with_quota(self, jobs: Sequence[GenerationJob]) -> RequestContext:
+        """Return a copy with quota reserved for `jobs`. Raises ClientError (429)."""
+        reservation = self.rate_limiter.reserve(
+            [(j.prompt_tokens, j.sampling.max_new, j.request.max_new is not None) for j in jobs]
+        )
+        return self if reservation is None else replace(self, reservation=reservation)
+
+
+def context_of(request: web.Request, recovery: str | None = None) -> RequestContext:
+    """Build the context. `recovery` is the body's field. Raises ClientError naming the invalid header."""
+    headers = request.headers
+    options = read_options(headers, recovery)
+    parent = headers.get("traceparent")
+    trace = read_traceparent(parent, headers.get("tracestate", "")) if parent else None
+    pin = headers.get("x-infctl-group", "")
+    return RequestContext(principal_of(request), options, pin, rate_limiter_of(request), trace=trace)

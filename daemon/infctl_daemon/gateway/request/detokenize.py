@@ -1,0 +1,31 @@
+"""Builds the detokenizer for a job."""
+
+from __future__ import annotations
+
+from collections.abc import Container
+
+from infctl.store.records import EndpointRecord
+from infctl_daemon.gateway.request.generation import GenerationJob
+from infctl_daemon.gateway.request.prepared import ServedVariant
+from infctl_daemon.gateway.tokenizer.detokenizer import Detokenizer
+
+
+def detokenizer_of(job: GenerationJob, served: ServedVariant) -> Detokenizer:
+    sampling = job.request.sampling
+    return Detokenizer(
+        served.tokenizer,
+        job.prompt_ids,
+        stops=job.stops,
+        skip_special_tokens=bool(sampling.get("skip_special_tokens", True)),
+        no_stop_trim=bool(sampling.get("no_stop_trim", False)),
+        ends=_ends(job, served.record),
+    )
+
+
+def _ends(job: GenerationJob, record: EndpointRecord) -> Container[int]:
+    """Return the stop ids to trim from the text. The model's EOS ids are special tokens, usually skipped anyway."""
+    given, sampling = job.request.sampling, job.sampling
+    if sampling.ignore_eos or given.get("no_stop_trim"):
+        return ()
+    special = () if given.get("skip_special_tokens", True) else record.eos_ids
+    return sampling.stop_token_ids | set(special)

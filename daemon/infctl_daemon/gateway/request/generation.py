@@ -1,0 +1,167 @@
+"""Generation requests before and after validation against a model, independent of the client API.
+
+An HTTP request for several choices (n > 1, several prompts) becomes one stream per choice, each with its own failover:
+an engine cannot abort or continue a single choice of a request with n > 1.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from infctl.domain.parsing.output import ParserOptions
+from infctl.domain.request.replay import Sampling
+from infctl_daemon.gateway.errors import invalid
+from infctl_daemon.gateway.request.logprobs import Logprobs
+from infctl_daemon.gateway.request.response_options import ResponseOptions
+
+MAX_N = 128  # as in OpenAI's API
+MAX_STREAMS = 256  # two hex digits tell the streams of one request apart
+
+
+class PromptImage(Struct):
+    """An image of a chat: its `position` in the prompt's ids, the `tokens` that it adds there, and a hash of it."""
+
+    position: int
+    tokens: int
+    key: int
+
+
+class GenerationRequest(Struct):
+    """One choice to generate. `prompt` is text or ids; `may_be_empty` allows zero new tokens.
+
+    `images` describes the `image_data` in `extra`, if the gateway has checked it and so can replay it.
+    """
+
+    model: str
+    prompt: str | list[int]
+    sampling: dict[str, Any]
+    max_new: int | None
+    extra: dict[str, Any] = field(default_factory=dict)
+    limit_given: bool = True
+    may_be_empty: bool = False
+    images: list[PromptImage] = []
+
+    @property
+    def image_tokens(self) -> int:
+        return sum(image.tokens for image in self.images) if self.images else 0
+
+    @property
+    def prompt_tokens(self) -> int:
+        """The length of a prompt of ids, with its images."""
+        return len(self.prompt) + self.image_tokens
+
+
+@dataclass(slots=True)
+class GenerationJob:
+    """A validated choice, with prompt ids and resolved limits. `text` is the prompt's text if it is echoed."""
+
+    request: GenerationRequest
+    prompt_ids: list[int]
+    sampling: Sampling
+    stops: tuple[str, ...]
+    logprobs: Logprobs | None = None
+    text: str = ""
+    recomputed: int = 0  # tokens recomputed after failovers
+    eos_ids: Sequence[int] = ()
+    cached: int = 0  # prompt tokens that its first worker had cached
+    cached_details: dict[str, Any] | None = None  # the same by cache tier
+    meta: dict[str, Any] | None = None  # the engine's last `meta_info`, if it finished at this gateway
+    tokenizer_path: str = ""  # on its latest worker; see `Revisions`
+    image_tokens: int = 0  # what the engine adds to `prompt_ids`; the request's estimate until the first token
+
+    @property
+    def prompt_tokens(self) -> int:
+        """The length of the prompt as the engine counts it."""
+        return len(self.prompt_ids) + self.image_tokens
+
+    @property
+    def adapter(self) -> str:
+        """The name of the LoRA adapter, or "" for the base model."""
+        name = self.request.extra.get("lora_path")
+        return name if isinstance(name, str) else ""
+
+
+class RequestBatch(Struct):
+    """One HTTP request: `per_prompt` choices for each prompt, of which the best `keep` are returned.
+
+    The field names of this class and of `GenerationRequest` are stored in prompt records and must not change.
+    """
+
+    answers: list[GenerationRequest]
+    stream: bool
+    per_prompt: int = 1
+    keep: int = 1
+    listed: bool = False
+    token_ids: bool = False
+    include_usage: bool = False
+    echo: bool = False
+    top_logprobs: int | None = None
+    recovery: str | None = None  # see `request.options`
+    parsing: ParserOptions | None = None  # None: the output is not parsed
+    requested_model: str = ""  # the client's name for the model, if it is not the served one
+    rids: list[str] = []  # the client's ids for the responses to its prompts, if it chose any
+    returns: list[str] = []  # optional parts of the response that the client asked for
+    ignored: list[str] = []  # fields that are accepted without their effect
+    response: ResponseOptions | None = None  # set by the Responses API
+
+    @property
+    def model(self) -> str:
+        return self.answers[0].model
+
+    @property
+    def stored(self) -> bool:
+        """Whether its response is kept for later requests."""
+        return self.response is not None and self.response.store
+
+    @property
+    def background(self) -> bool:
+        """Whether it runs without a reader."""
+        return self.response is not None and self.response.background
+
+    @property
+    def numbered(self) -> bool:
+        """Whether a client can resume it by the sequence number of an event."""
+        return self.background and self.stream
+
+    @property
+    def response_model(self) -> str:
+        """The model name in responses: as in SGLang, the one that the client sent."""
+        return self.requested_model or self.model
+
+
+def check_count(n: Any, name: str = "n") -> int:
+    """Validate a number of choices; None means one. Raises ClientError."""
+    if n is None:
+        return 1
+    if not isinstance(n, int) or isinstance(n, bool) or not 1 <= n <= MAX_N:
+        raise invalid(f"{name} must be between 1 and {MAX_N}", name)
+    return n
+
+
+def check_total(prompts: int, each: int) -> None:
+    """Raise ClientError if one request would need too many streams."""
+    if prompts * each > MAX_STREAMS:
+        raise invalid(f"{prompts} prompts with {each} choices each exceed the limit of {MAX_STREAMS} per request", "n")
+
+
+def for_prompt(value: Any, name: str, number: int, prompts: int) -> Any:
+    """Return a field's value for prompt `number`: a list has one entry per prompt. Raises ClientError."""
+    if not isinstance(value, list):
+        return value
+    if len(value) != prompts:
+        raise invalid(f"{name} has {len(value)} entries for {prompts} prompts", name)
+    return value[number]
+
+
+def multiply(request: GenerationRequest, n: int) -> list[GenerationRequest]:
+    """Return `n` choices for one prompt. Seeded ones get consecutive seeds, or they would be identical."""
+    seed = request.sampling.get("sampling_seed")
+    if n == 1 or type(seed) is not int:
+        return [request] * n
+    seeds = [one - 2**64 if seed < 2**63 <= one else one for one in range(seed, seed + n)]  # signed 64 bits
+    return [replace(request, sampling={**request.sampling, "sampling_seed": one}) for one in seeds]

@@ -1,0 +1,68 @@
+"""Media in `/generate`: only inline data and URLs of allowed hosts reach a worker.
+
+SGLang opens a string that is neither as a local file: by `file://`, by an absolute or a relative path, and under
+several keys of an object (`url`, `image`, `video`, `video_path`). So every string in a media field is checked.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Any
+
+from infctl_daemon.gateway.errors import invalid
+
+# The engine detects the format from the bytes; the type only has to name the right kind of media.
+MEDIA_FIELDS = {"image_data": "image/jpeg", "video_data": "video/mp4", "audio_data": "audio/wav"}
+MAX_URL = 8192
+
+AllowedHosts = Sequence[str] | None  # None: every host
+
+_OPTIONS = frozenset({"detail", "content_hash", "format", "modality"})  # keys whose strings name no source
+_DATA = re.compile(r"data:(?:[\w.+-]+/[\w.+-]+)?(?:;[\w.+=-]+)*,", re.ASCII)
+_BASE64 = re.compile(r"[A-Za-z0-9+/]+={0,2}")
+# No user info, backslash or escape before the path: URL parsers disagree about the host of such a URL.
+_URL = re.compile(r"(https?)://([\w.-]+|\[[0-9a-fA-F:.]+\])(?::(\d{1,5}))?(?:[/?#]|\Z)", re.ASCII)
+
+
+def checked_media(field: str, value: Any, hosts: AllowedHosts) -> Any:
+    """Return the value of a media field in a form that cannot name a local file. Raises ClientError."""
+    if isinstance(value, list):
+        return [checked_media(field, item, hosts) if type(item) in (str, list, dict) else item for item in value]
+    if isinstance(value, dict):
+        return {
+            key: item if key in _OPTIONS and isinstance(item, str) else checked_media(field, item, hosts)
+            for key, item in value.items()
+        }
+    return _source(field, value, hosts) if isinstance(value, str) and value else value
+
+
+def _source(field: str, source: str, hosts: AllowedHosts) -> str:
+    if source.startswith(("http://", "https://")):
+        if len(source) > MAX_URL:
+            raise invalid(f"a URL in {field} has more than {MAX_URL} characters", field, code="field_too_large")
+        if hosts is not None and not host_allowed(source, hosts):
+            message = f"the host of a URL in {field} is not in this gateway's mediaUrlHosts; send a data: URL instead"
+            raise invalid(message, field, code="media_not_allowed")
+        return source
+    if (head := _DATA.match(source)) and _BASE64.fullmatch(source, head.end()):
+        return source
+    # Bare base64 can also be a path (a JPEG begins with `/9j/`), which the engine would try first.
+    if _BASE64.fullmatch(source) and len(source) % 4 == 0 and (source[0] != "/" or source.startswith("/9j/")):
+        return f"data:{MEDIA_FIELDS[field]};base64,{source}"
+    message = f"{field} must be base64, a base64 data: URL or an http(s) URL; local files are not allowed"
+    raise invalid(message, field, code="media_not_allowed")
+
+
+def host_allowed(url: str, hosts: Sequence[str]) -> bool:
+    """Match a URL against entries of the forms `host`, `host:port`, `*.domain` and `*`."""
+    if "*" in hosts:
+        return True
+    if (found := _URL.match(url)) is None:
+        return False
+    host, port = found[2].lower(), int(found[3] or (443 if found[1] == "https" else 80))
+    return any(
+        name.endswith(entry[1:]) if entry.startswith("*.") else name == entry
+        for entry in hosts
+        for name in (host, f"{host}:{port}")
+    )

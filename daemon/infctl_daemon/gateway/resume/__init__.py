@@ -1,0 +1,1 @@
+"""Reconnects, takeovers and other work that involves a second gateway."""

@@ -1,0 +1,146 @@
+"""`Idempotency-Key`: a repeated request gets the first one's response, on any gateway.
+
+A key is scoped to its principal and tied to its first body. It is bound in etcd before generation starts, so concurrent
+duplicates run once. After a failed request the key can be used again. During an etcd outage, requests with a key get a
+retryable error.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+
+import structlog
+from aiohttp import web
+
+from infctl.domain.errors import StoreError
+from infctl.domain.request.events import ErrorType
+from infctl.ports.store import Compare, Delete, Get, KeyValue, Put, Store
+from infctl.store.codec import BadRecord, decode, encode
+from infctl.store.stamp import ms_of, now_ms, now_text
+from infctl.store.stream_records import IdemRecord
+from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.delivery.respond import ResumeOptions
+from infctl_daemon.gateway.errors import ClientError
+from infctl_daemon.gateway.journal.renewal import idempotency_key
+from infctl_daemon.gateway.journal.wait import wait_for_change
+from infctl_daemon.gateway.request.context import BODY, RequestContext
+from infctl_daemon.gateway.resume.takeover import Takeover
+
+FRESH = 3.0
+log = structlog.get_logger()
+
+
+@dataclass(frozen=True, slots=True)
+class IdempotencyBinding:
+    """A key that we bound to a request, and the revision of that write."""
+
+    key: str
+    revision: int
+
+
+class IdempotencyKeys:
+    """`lease` returns the lease for keys; `wait` returns the longest admission wait in seconds."""
+
+    def __init__(
+        self,
+        context: GatewayContext,
+        store: Store,
+        takeover: Takeover,
+        lease: Callable[[], int],
+        wait: Callable[[], float],
+    ) -> None:
+        self._context = context
+        self._store = store
+        self._keys = context.keys
+        self._takeover = takeover
+        self._lease = lease
+        self._wait = wait
+
+    async def join(
+        self,
+        request: web.Request,
+        caller: RequestContext,
+        named: str,
+        restart: Callable[[str], Awaitable[None]],
+        *,
+        stream: bool,
+    ) -> web.StreamResponse | IdempotencyBinding:
+        """Respond from an earlier request with the same key, or bind the key to `named`. Raises ClientError.
+
+        `restart` is called with the id of a failed request before `named` replaces it, and may refuse.
+        """
+        key = idempotency_key(self._context, caller.principal.name, caller.options.key)
+        body = hashlib.sha256(request.path.encode() + b"\0" + request[BODY]).hexdigest()
+        mine = IdemRecord(stream=named, body=body, gateway=self._context.name, at=now_text())
+        failed: KeyValue | None = None  # the binding of an earlier request that failed
+        now = asyncio.get_running_loop().time
+        until, since, outcome = now() + FRESH, 0, "has not started yet"
+        while now() < until:
+            known = await self._bind(key, mine, failed)
+            if isinstance(known, IdempotencyBinding):
+                return known
+            earlier = _read(known)
+            if earlier is not None and earlier.body != body:
+                message = "this idempotency key was already used for a different request"
+                raise ClientError(ErrorType.CONFLICT, message, code="idempotency_key_reused", param="idempotency-key")
+            failed = known
+            if earlier is None:
+                continue
+            try:
+                options = ResumeOptions(stream=stream)
+                return await self._takeover.reconnect(request, earlier.stream, caller.principal, options)
+            except ClientError as error:
+                log.debug("idempotency.no_answer", request_id=earlier.stream, why=error.message)
+                if error.status != 404:
+                    outcome = f"failed: {error.message}"
+                elif now_ms() - _ms(earlier.at) < (FRESH + self._wait()) * 1000.0:
+                    failed = None  # it may still be queued, or its record not yet written
+                    prefixes = (key, self._keys.stream(earlier.stream))
+                    since = await wait_for_change(self._store, prefixes, max(since, known.mod_revision), until - now())
+            if failed is not None:
+                await restart(earlier.stream)
+        message = f"another request with this idempotency key came first, and {outcome}"
+        raise ClientError(ErrorType.UNAVAILABLE, message)
+
+    async def _bind(self, key: str, mine: IdemRecord, failed: KeyValue | None) -> KeyValue | IdempotencyBinding:
+        """Bind the key, or return its current holder. Raises ClientError if etcd is unavailable."""
+        free = Compare.unchanged(key, failed.mod_revision) if failed is not None else Compare.absent(key)
+        try:
+            if not (lease := self._lease()):
+                raise StoreError("no lease yet")
+            done = await self._store.txn([free], [Put(key, encode(mine), lease)], [Get(key)])
+        except StoreError as error:
+            message = f"an idempotency key requires etcd, which is unavailable: {error.message}"
+            raise ClientError(ErrorType.UNAVAILABLE, message) from None
+        if done.succeeded:
+            return IdempotencyBinding(key, done.revision)
+        if not done.gets[0]:
+            return await self._bind(key, mine, None)  # it has just expired
+        return done.gets[0][0]
+
+    def release(self, bound: IdempotencyBinding) -> None:
+        """Unbind the key of a request that was not admitted. If this fails, a retry only waits briefly."""
+        self._context.spawn(self._release(bound))
+
+    async def _release(self, bound: IdempotencyBinding) -> None:
+        with contextlib.suppress(StoreError):
+            await self._store.txn([Compare.unchanged(bound.key, bound.revision)], [Delete(bound.key)])
+
+
+def _read(kv: KeyValue) -> IdemRecord | None:
+    try:
+        return decode(IdemRecord, kv.value)
+    except BadRecord as error:
+        log.warning("store.bad_record", key=kv.key, why=error.message)
+        return None
+
+
+def _ms(text: str) -> float:
+    try:
+        return ms_of(text)
+    except ValueError:
+        return 0.0

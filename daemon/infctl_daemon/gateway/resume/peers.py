@@ -1,0 +1,274 @@
+"""The peer port, on which a gateway serves its streams to other gateways, and the client for it.
+
+Callers need the cluster's peer key and, with TLS, a gateway's certificate. They are trusted to name the client they act
+for. Every request has a timeout, and relayed bytes are not altered.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import os
+from collections.abc import Awaitable, Callable
+
+import aiohttp
+import msgspec
+import structlog
+from aiohttp import web
+
+from infctl.domain.errors import StoreError
+from infctl.domain.ids import request_of
+from infctl.domain.request.events import ErrorType
+from infctl.domain.request.takeover import OwnerProbe
+from infctl.ports.store import Compare, Get, Put, Store
+from infctl.store.codec import decode
+from infctl.store.keys import Keys
+from infctl.store.stream_records import ResponseRecord
+from infctl_daemon.gateway.auth.principal import Principal, principal_of, set_principal
+from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.delivery.respond import (
+    UNBUFFERED,
+    Responder,
+    ResumeOptions,
+    bool_param,
+    end_with_connection,
+    resume_options,
+)
+from infctl_daemon.gateway.delivery.response_snapshot import local_record
+from infctl_daemon.gateway.errors import ClientError, json_response, typed_errors
+from infctl_daemon.gateway.journal.writer import JournalWriter
+from infctl_daemon.gateway.metrics import RETURNS
+from infctl_daemon.gateway.request.options import STREAM_IDS
+from infctl_daemon.gateway.resume.peer_tls import PeerTls
+from infctl_daemon.gateway.streams.request_registry import RequestRegistry
+from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
+
+PROBE_TIMEOUT = 1.0
+FLUSH_TIMEOUT = 0.3
+RECORD_TIMEOUT = 10.0  # the owner may wait for a worker to parse the output
+RELAY_READ_TIMEOUT = 90.0  # seconds; an owner sends keep-alives more often
+RETRY = 0.5
+GONE = frozenset({OwnerProbe.REFUSED, OwnerProbe.ANOTHER, OwnerProbe.SILENCE})  # true for all its streams
+PRINCIPAL = "x-infctl-principal"
+OPERATOR = "x-infctl-operator"
+log = structlog.get_logger()
+Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
+
+class _Has(msgspec.Struct):
+    incarnation: int
+    has: bool
+
+
+class PeerKey:
+    """The cluster's peer key, created by the first gateway that needs it. Empty until etcd has responded."""
+
+    def __init__(self, store: Store, keys: Keys) -> None:
+        self._store = store
+        self._key = keys.peer_key
+        self.text = ""
+
+    async def run(self) -> None:
+        """Fetch or create the key, retrying until that succeeds."""
+        while not self.text:
+            made = os.urandom(32).hex().encode()
+            try:
+                seen = await self._store.txn([Compare.absent(self._key)], [Put(self._key, made)], [Get(self._key)])
+            except StoreError:
+                await asyncio.sleep(RETRY)
+                continue
+            self.text = (made if seen.succeeded else seen.gets[0][0].value).decode()
+
+    def fits(self, given: str) -> bool:
+        raw = given.encode("utf-8", "surrogateescape")  # the original bytes
+        return bool(self.text) and hmac.compare_digest(raw, f"Bearer {self.text}".encode())
+
+
+class Peers:
+    """`app` serves other gateways; `probe_owner` and `relay` call them."""
+
+    def __init__(
+        self,
+        context: GatewayContext,
+        requests: RequestRegistry,
+        responder: Responder,
+        journal: JournalWriter,
+        key: PeerKey,
+        http: aiohttp.ClientSession,
+        limiter: ConnectionLimiter,
+        tls: PeerTls,
+    ) -> None:
+        """`limiter` is that of our peer port."""
+        self._context = context
+        self._requests = requests
+        self._responder = responder
+        self._journal = journal
+        self._limiter = limiter
+        self._tls = tls
+        self._key = key
+        self._http = http
+        self._probes: dict[tuple[str, int], asyncio.Task[OwnerProbe]] = {}
+
+    def app(self) -> web.Application:
+        app = web.Application(middlewares=[typed_errors, self._check])
+        app.router.add_get("/v1/has/{id}", self._has)
+        app.router.add_get("/v1/streams/{id}", self._show, allow_head=False)
+        app.router.add_post("/v1/responses/{id}", self._response)
+        return app
+
+    @web.middleware
+    async def _check(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        if not self._key.fits(request.headers.get("authorization", "")):
+            return web.Response(status=401)
+        if not self._tls.proves(request):
+            self._context.counters["refused_no_gateway"] += 1
+            return web.Response(status=403)
+        self._limiter.request_received(request.protocol)
+        set_principal(request, Principal(request.headers.get(PRINCIPAL, ""), OPERATOR in request.headers))
+        return await handler(request)
+
+    async def _has(self, request: web.Request) -> web.Response:
+        """Report whether we have the stream. If not, flush its records first, since the caller reads etcd next."""
+        named = request.match_info["id"]
+        known = self._requests.find(named) is not None
+        if not known:
+            await self._journal.settled(request_of(named) or named, FLUSH_TIMEOUT)
+        return json_response(_Has(self._context.incarnation, known))
+
+    async def _show(self, request: web.Request) -> web.StreamResponse:
+        """Serve a local stream to another gateway's client."""
+        named, principal = request.match_info["id"], principal_of(request)
+        return await self._responder.reconnect(request, named, principal, resume_options(request))
+
+    async def _response(self, request: web.Request) -> web.Response:
+        """Return the record of a local request of the Responses API."""
+        found, cancel = self._requests.find(request.match_info["id"]), bool_param(request, "cancel", default=False)
+        return json_response(await local_record(found, principal_of(request), cancel=cancel))
+
+    async def response_record(self, peer: str, named: str, principal: Principal, *, cancel: bool) -> ResponseRecord:
+        """Fetch a response from its owner; with `cancel`, end it first. Raises as `relay` does, and TimeoutError."""
+        async with self._http.post(
+            f"{peer}/v1/responses/{named}",
+            params={"cancel": str(cancel).lower()},
+            headers=self._headers_for(principal),
+            timeout=aiohttp.ClientTimeout(total=RECORD_TIMEOUT, sock_connect=PROBE_TIMEOUT),
+            **self._tls.towards(peer),
+        ) as reply:
+            if reply.status >= 400:
+                raise _refusal(await reply.read(), reply.status)
+            return decode(ResponseRecord, await reply.read())
+
+    async def probe_owner(self, peer: str, incarnation: int, named: str) -> OwnerProbe:
+        """Ask `peer` whether that incarnation has the stream. Concurrent callers share a finding that it is gone."""
+        process = (peer, incarnation)
+        if (first := self._probes.get(process)) is not None:
+            result = await asyncio.shield(first)
+            return result if result in GONE else await self._probe(peer, incarnation, named)
+        first = self._probes[process] = asyncio.create_task(self._probe(peer, incarnation, named), name="peer")
+        first.add_done_callback(lambda _: self._probes.pop(process))
+        return await asyncio.shield(first)
+
+    async def _probe(self, peer: str, incarnation: int, named: str) -> OwnerProbe:
+        try:
+            limit = aiohttp.ClientTimeout(total=PROBE_TIMEOUT)
+            async with self._http.get(
+                f"{peer}/v1/has/{named}", headers=self._headers(), timeout=limit, **self._tls.towards(peer)
+            ) as reply:
+                if reply.status == 403:
+                    self._tls.refused(peer)
+                if reply.status != 200:
+                    return OwnerProbe.SILENCE
+                received = msgspec.json.decode(await reply.read(), type=_Has)
+        except aiohttp.ClientConnectorError as error:
+            self._tls.failed(peer, error)
+            return OwnerProbe.REFUSED if isinstance(error.os_error, ConnectionRefusedError) else OwnerProbe.SILENCE
+        except (aiohttp.ClientError, TimeoutError, OSError, ValueError, msgspec.MsgspecError) as error:
+            self._tls.failed(peer, error)
+            return OwnerProbe.SILENCE
+        if received.incarnation != incarnation:
+            return OwnerProbe.ANOTHER
+        return OwnerProbe.OWNER if received.has else OwnerProbe.WITHOUT
+
+    async def relay(
+        self, request: web.Request, peer: str, named: str, principal: Principal, options: ResumeOptions
+    ) -> web.StreamResponse:
+        """Relay the owner's response. If that breaks, the client's connection is aborted so that it reconnects.
+
+        Raises ClientError if the owner refuses, and aiohttp.ClientError if it does not respond.
+        """
+        headers = self._headers_for(principal)
+        headers[STREAM_IDS] = "on" if self._responder.sends_ids(request) else "off"
+        if options.event_id:
+            headers["last-event-id"] = options.event_id
+        wanted = {"stream": str(options.stream).lower(), "rewind": str(options.rewind).lower()}
+        if options.after is not None:
+            wanted["starting_after"] = str(options.after)
+        quiet = RELAY_READ_TIMEOUT if options.stream else None
+        limit = aiohttp.ClientTimeout(total=None, sock_connect=PROBE_TIMEOUT, sock_read=quiet)
+        url = f"{peer}/v1/streams/{named}"
+        how = self._tls.towards(peer)
+        asked = self._http.get(url, params=wanted, headers=headers, timeout=limit, **how)
+        async with await (asked if options.stream else self._while_alive(peer, named, asked)) as reply:
+            if reply.status >= 400:
+                raise _refusal(await reply.read(), reply.status)
+            received = {k: v for k, v in reply.headers.items() if k.lower().startswith(("x-infctl-", "retry-"))}
+            response = web.StreamResponse(status=reply.status, headers=received)
+            response.content_type = reply.content_type
+            if reply.content_type == "text/event-stream":
+                response.headers.update(UNBUFFERED)
+            end_with_connection(request, response)
+            await response.prepare(request)
+            self._context.metrics.count(RETURNS, "relayed")
+            try:
+                async for chunk in reply.content.iter_any():
+                    await response.write(chunk)
+                await response.write_eof()
+            except (aiohttp.ClientError, ConnectionError, TimeoutError) as error:
+                log.debug("relay.cut", request_id=named, why=str(error))
+                if request.transport is not None:
+                    request.transport.abort()
+        return response
+
+    def _headers_for(self, principal: Principal) -> dict[str, str]:
+        return self._headers() | {PRINCIPAL: principal.name} | ({OPERATOR: "1"} if principal.operator else {})
+
+    async def _while_alive(
+        self, peer: str, named: str, asked: Awaitable[aiohttp.ClientResponse]
+    ) -> aiohttp.ClientResponse:
+        """Wait for a non-streaming response, which is silent until its end, for as long as the owner answers probes.
+
+        Raises aiohttp.ClientError.
+        """
+        reply, heard_at = asyncio.ensure_future(asked), self._context.now()
+        try:
+            while not (await asyncio.wait([reply], timeout=RELAY_READ_TIMEOUT / 6))[0]:
+                if await self._probe(peer, -1, named) is not OwnerProbe.SILENCE:
+                    heard_at = self._context.now()
+                elif not reply.done() and self._context.now() - heard_at > RELAY_READ_TIMEOUT:
+                    raise aiohttp.ServerTimeoutError("the owner stopped answering probes")
+            return reply.result()
+        finally:
+            reply.cancel()
+
+    def _headers(self) -> dict[str, str]:
+        return {"authorization": f"Bearer {self._key.text}"}
+
+
+class _Error(msgspec.Struct):
+    message: str
+    type: ErrorType
+    code: str | None = None
+    param: str | None = None
+
+
+class _Refused(msgspec.Struct):
+    error: _Error
+
+
+def _refusal(body: bytes, status: int) -> ClientError:
+    """Rebuild the owner's error."""
+    try:
+        error = msgspec.json.decode(body, type=_Refused).error
+    except (msgspec.MsgspecError, ValueError):
+        return ClientError(ErrorType.UNAVAILABLE, f"the stream's gateway answered {status}")
+    return ClientError(error.type, error.message, code=error.code, param=error.param, status=status)

@@ -1,0 +1,116 @@
+"""`DELETE /v1/streams/<id>` for another gateway's stream: ask its owner, or end it in etcd if the owner is gone.
+
+Only the stream's principal or an operator may cancel it; others get a 404. The wait is bounded. Ending a stream in etcd
+raises its term, which fences an owner that comes back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing
+
+import msgspec
+import structlog
+
+from infctl.domain.errors import StoreError
+from infctl.domain.operations.intents import IntentKind, State
+from infctl.domain.request.events import ErrorType
+from infctl.domain.request.machine import TERMINAL
+from infctl.ports.store import Compare, Events, Put, Relist, Store
+from infctl.store.codec import decode, decode_stored
+from infctl.store.intent_records import Intent, IntentStatus
+from infctl.store.records import StreamRecord
+from infctl.store.stamp import now_text
+from infctl.store.stream_intents import about_streams, read_streams, write
+from infctl_daemon.gateway.auth.principal import ANYONE, Principal
+from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.errors import ClientError
+from infctl_daemon.gateway.routing.engine_client import EngineClient
+
+log = structlog.get_logger()
+TIMEOUT = 6.0
+
+
+class RemoteCanceller:
+    """Cancels streams that other gateways own."""
+
+    def __init__(self, context: GatewayContext, engines: EngineClient, store: Store) -> None:
+        self._context = context
+        self._engines = engines
+        self._store = store
+        self._keys = context.keys
+
+    async def cancel(self, named: str, principal: Principal) -> dict[str, str]:
+        """Cancel the stream and return the response body, `{id, state}`. Raises ClientError."""
+        try:
+            async with asyncio.timeout(TIMEOUT):
+                return await self._cancel(named, principal)
+        except TimeoutError:
+            raise ClientError(ErrorType.UNAVAILABLE, "the stream's gateway did not confirm in time") from None
+        except StoreError as error:
+            raise ClientError(ErrorType.UNAVAILABLE, f"etcd is unavailable: {error.message}") from None
+
+    async def _cancel(self, named: str, principal: Principal) -> dict[str, str]:
+        records = await read_streams(self._store, self._keys, named)
+        if not records or not all(principal.may_access(r.principal or ANYONE.name) for r in records):
+            raise ClientError(ErrorType.INVALID_REQUEST, "no such stream", code="not_found", status=404)
+        running = [r for r in records if r.state not in TERMINAL]
+        if not running:
+            return {"id": named, "state": records[0].state}
+        for owner in sorted({r.owner for r in running}):
+            if await self._store.get(self._keys.gateway(owner)) is None:
+                for record in running:
+                    if record.owner == owner:
+                        await self._end(record)
+                running = [r for r in running if r.owner != owner]
+        if not running:
+            return {"id": named, "state": "CANCELLED"}
+        intent = about_streams(IntentKind.CANCEL, named, running, by="client")
+        written = await write(self._store, self._keys, intent)
+        await self._carried_out(intent, written)
+        now = await read_streams(self._store, self._keys, named)
+        return {"id": named, "state": now[0].state if now else "CANCELLED"}
+
+    async def _carried_out(self, intent: Intent, written: int) -> None:
+        """Wait for every executor's status. Raises ClientError and StoreError; the caller sets the timeout."""
+        open_ = {self._keys.intent_status(intent.intent, executor) for executor in intent.executors}
+        statuses = self._keys.intent_statuses(intent.intent)
+        async with aclosing(self._store.watch(statuses, start_revision=written + 1)) as items:  # type: ignore[type-var]
+            async for item in items:
+                changes = item.events if isinstance(item, Events) else item.kvs if isinstance(item, Relist) else ()
+                for one in changes:
+                    if one.key in open_ and one.value is not None:
+                        _check(decode(IntentStatus, one.value))
+                        open_.discard(one.key)
+                if not open_:
+                    return
+
+    async def _end(self, record: StreamRecord) -> None:
+        """End a lost gateway's stream under a higher term, and abort it on the engine. Raises StoreError."""
+        key = self._keys.stream(record.stream)
+        kv = await self._store.get(key)
+        if kv is None:
+            return
+        stored = decode_stored(StreamRecord, kv.value, kv.mod_revision)
+        if stored.record.term != record.term or stored.record.state in TERMINAL:
+            raise ClientError(ErrorType.CONFLICT, "the stream's owner just changed; try again")
+        over = msgspec.structs.replace(
+            stored.record, term=record.term + 1, owner=self._context.name, state="CANCELLED",
+            error="cancelled: cancelled by client", updated_at=now_text(),
+        )  # fmt: skip
+        done = await self._store.txn(
+            [Compare.unchanged(key, kv.mod_revision)], [Put(key, stored.encode(over), keep_lease=True)]
+        )
+        if not done.succeeded:
+            raise ClientError(ErrorType.CONFLICT, "the stream's owner just changed; try again")
+        log.info("stream.ended_for_another", stream=record.stream, owner=record.owner)
+        for launch in filter(None, (record.launch, record.prefill) if record.rid else ()):
+            self._engines.abort(launch, record.rid, lambda: None)
+
+
+def _check(status: IntentStatus) -> None:
+    """Raise ClientError unless the stream has ended."""
+    if status.state == State.EXPIRED:
+        raise ClientError(ErrorType.CONFLICT, f"the stream's owner changed: {status.message}")
+    if status.outcome not in ("cancelled", "unchanged"):
+        raise ClientError(ErrorType.UNAVAILABLE, status.message or status.outcome)

@@ -1,0 +1,176 @@
+"""Rebuilds a request from etcd, to continue it here or to serve its finished output."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from msgspec.structs import replace
+
+from infctl.domain.ids import Epoch, request_of
+from infctl.domain.model import Contract
+from infctl.domain.request import events as ev
+from infctl.domain.request import machine
+from infctl.domain.request.events import ErrorType
+from infctl.domain.request.machine import TERMINAL, Phase
+from infctl.domain.request.replay import ANSWER_RESERVE, CONTEXT_RESERVE
+from infctl.domain.request.trace_context import read_traceparent
+from infctl.domain.routing.admission import Priority
+from infctl.store.records import StreamRecord
+from infctl.store.stamp import ms_of, now_ms
+from infctl.store.stream_records import PromptRecord
+from infctl_daemon.gateway.auth.principal import Principal
+from infctl_daemon.gateway.context import CAP, NO_PROGRESS, GatewayContext
+from infctl_daemon.gateway.journal.prompt_record import UnreadablePromptRecord, restore_jobs
+from infctl_daemon.gateway.journal.token_log import TokenLog
+from infctl_daemon.gateway.protocols.registry import APIS, ResponseInfo
+from infctl_daemon.gateway.request.context import RequestContext
+from infctl_daemon.gateway.request.generation import GenerationJob
+from infctl_daemon.gateway.request.options import JournalMode, RequestOptions
+from infctl_daemon.gateway.request.prepared import ServedVariant
+from infctl_daemon.gateway.resume.stored_request import StoredChoice
+from infctl_daemon.gateway.routing.variants import Variants
+from infctl_daemon.gateway.routing.worker_rpc import WorkerRpc
+from infctl_daemon.gateway.scheduler.dispatcher import Dispatcher
+from infctl_daemon.gateway.scheduler.prepare import recovery_header
+from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
+from infctl_daemon.gateway.streams.registry import StreamRegistry
+from infctl_daemon.gateway.streams.request_registry import ClientRequest, RequestRegistry
+from infctl_daemon.gateway.streams.stream import Stream
+
+
+@dataclass(slots=True)
+class RestoredRequest:
+    """Not registered until `Restorer.begin`."""
+
+    client_request: ClientRequest
+    records: Sequence[StreamRecord]
+    sync: bool
+
+
+@dataclass(eq=False)
+class Restorer:
+    """Rebuilds a stored request first and starts it later, so that a takeover can still fail in between."""
+
+    context: GatewayContext
+    registry: StreamRegistry
+    requests: RequestRegistry
+    dispatcher: Dispatcher
+    replays: ReplayQueue
+    token_log: TokenLog
+    variants: Variants
+    rpc: WorkerRpc
+
+    def restore(
+        self, records: Sequence[StreamRecord], prompt_record: PromptRecord, choices: Sequence[StoredChoice]
+    ) -> RestoredRequest:
+        """Rebuild a request; `records` are the new records of its choices.
+
+        Raises ClientError if no group serves its model, and UnreadablePromptRecord if the stored data is invalid.
+        """
+        lead = records[0]
+        began = next((record for record in records if record.revision), lead)
+        served = self.variants.of_stream(began, ended=all(choice.complete for choice in choices))
+        # It was admitted under the limits of that time; whether a worker has room for it now is a matter of routing.
+        admitted = max(one.prompt_tokens + max(one.max_tokens + ANSWER_RESERVE, CONTEXT_RESERVE + 1) for one in records)
+        limit = max(admitted, served.record.context_length)
+        batch, jobs = restore_jobs(prompt_record, replace(served.record, context_length=limit))
+        if len(jobs) != len(records):
+            raise UnreadablePromptRecord(f"{len(records)} of {len(jobs)} choices were stored")
+        streams = [
+            self._stream(record, prompt_record, job, choice, served, readers=int(batch.background))
+            for record, job, choice in zip(records, jobs, choices, strict=True)
+        ]
+        named = request_of(lead.stream) or lead.stream
+        contracts = [(stream.contract, stream.contract_reason) for stream in streams]
+        headers = {"x-infctl-request-id": named, "x-infctl-recovery": recovery_header(contracts)}
+        encoder = partial(
+            APIS[prompt_record.api].encoder, ResponseInfo(named, prompt_record.created, batch, served, self.rpc)
+        )
+        client_request = ClientRequest(
+            named, streams[0].caller.principal, batch, encoder, headers, streams, retained=True
+        )
+        return RestoredRequest(client_request, records, prompt_record.sync)
+
+    def _stream(
+        self,
+        record: StreamRecord,
+        prompt_record: PromptRecord,
+        job: GenerationJob,
+        choice: StoredChoice,
+        served: ServedVariant,
+        readers: int,
+    ) -> Stream:
+        """Rebuild one stream; a background request counts as its own reader. Raises UnreadablePromptRecord."""
+        tokens = choice.tokens
+        try:
+            contract = Contract(record.contract)
+            priority = Priority(record.priority)
+            deadline, started = ms_of(record.deadline_at), ms_of(record.started_at)
+        except ValueError as error:
+            raise UnreadablePromptRecord(str(error)) from None
+        over = choice.complete
+        options = RequestOptions(
+            resume=prompt_record.resume, priority=priority, journal=JournalMode.SYNC if prompt_record.sync else None
+        )
+        state = machine.Request(
+            id=record.stream,
+            deadline=self.context.now() + (record.no_progress or (deadline - now_ms()) / 1000.0),
+            migration_limit=self.context.limits.migrations,
+            grace=self.context.limits.detach_grace if prompt_record.resume else 0.0,
+            phase=Phase(record.state) if over else Phase.ADMITTED,
+            epoch=Epoch(record.term, 0),
+            committed=len(tokens),
+            migrations=record.migrations,
+            readers=readers,
+            no_progress=record.no_progress,
+            checked=len(tokens),
+            deadline_setting=NO_PROGRESS if record.no_progress else f"x-infctl-deadline or {CAP}",
+        )
+        caller = RequestContext(Principal(record.principal), options, trace=read_traceparent(prompt_record.trace))
+        stream = self.dispatcher.new_stream(state, job, served, (contract, record.contract_reason), caller)
+        stream.started_ms, job.cached = started, record.cached_tokens
+        if job.request.images:
+            job.image_tokens = record.prompt_tokens - len(job.prompt_ids)  # as its first worker counted them
+        stream.allowed = (deadline - started) / 1000.0
+        stream.chain = tuple(record.chain[:-1])
+        stream.placement = replace(stream.placement, engine_version=record.engine_version)
+        if job.logprobs is not None:
+            job.logprobs.restore(choice.logprobs, choice.about_prompt)
+        stream.restore(tokens)
+        if over and record.state == Phase.COMPLETED:
+            stream.finished(record.finish_reason, record.matched)
+        elif over:
+            stream.error = _error(record.error)
+        return stream
+
+    def begin(self, restored: RestoredRequest) -> None:
+        self.requests.add(restored.client_request)
+        running = []
+        for stream, record in zip(restored.client_request.streams, restored.records, strict=True):
+            if stream.state.phase in TERMINAL:
+                stream.ended.set()
+                continue
+            running.append((stream, record))
+            self.registry.add(stream)
+            self.replays.take_over(stream, record.ends, record.said)
+            stream.journal = JournalMode.SYNC if restored.sync else JournalMode.INTERVAL
+            self.token_log.follow(stream, sync=restored.sync)
+        if not running:
+            self.requests.stream_ended(restored.client_request.id)
+        for stream, record in running:
+            stream.feed(ev.TakenOver())
+            if record.launch and record.rid:
+                # the old gateway may be paused with its connection open, occupying a slot on the engine
+                for launch in filter(None, (record.launch, record.prefill)):
+                    self.dispatcher.abort(launch, record.rid, lambda: None)
+
+
+def _error(text: str) -> tuple[ErrorType, str]:
+    """Parse a record's error into its type and message."""
+    kind, _, message = text.partition(": ")
+    try:
+        return ErrorType(kind), message
+    except ValueError:
+        return ErrorType.UNAVAILABLE, text or "the stream ended without a recorded reason"

@@ -1,0 +1,115 @@
+"""A request as stored in etcd: all that another gateway needs to continue its choices.
+
+The choices of a request change owner together, so the first one's owner owns them all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from infctl.domain.request.machine import TERMINAL, Phase
+from infctl.domain.request.takeover import join_segments
+from infctl.ports.store import Get, KeyValue, Put
+from infctl.store.codec import Stored, decode, decode_stored, encode
+from infctl.store.keys import Keys
+from infctl.store.records import StreamRecord
+from infctl.store.stream_records import ListedSegment, SegmentRecord
+
+SEGMENT_TOKENS = 128  # tokens per rewritten segment with log probabilities
+
+
+@dataclass(slots=True)
+class StoredChoice:
+    """`logprobs` and `about_prompt` hold the log probabilities of the output and the prompt, if requested."""
+
+    stored: Stored[StreamRecord]
+    tokens: list[int]
+    logprobs: dict[str, list[Any]] = field(default_factory=dict)
+    about_prompt: dict[str, Any] = field(default_factory=dict)
+
+    @property
+    def record(self) -> StreamRecord:
+        return self.stored.record
+
+    @property
+    def complete(self) -> bool:
+        """Whether it has ended with no tokens missing. A cancelled or failed choice always counts."""
+        state = self.record.state
+        return state in TERMINAL and (state != Phase.COMPLETED or len(self.tokens) >= self.record.committed)
+
+    def segments(self, keys: Keys, lease: int) -> list[Put]:
+        """Return the writes that store its tokens under the next term."""
+        stream, term, ids = self.record.stream, self.record.term + 1, self.tokens
+        if not self.logprobs:
+            return [Put(keys.segment(stream, term, 0), encode(SegmentRecord(start=0, ids=ids)), lease)] if ids else []
+        puts = []
+        for start in range(0, len(ids), SEGMENT_TOKENS):
+            end = start + SEGMENT_TOKENS
+            segment = ListedSegment(
+                start=start,
+                ids=ids[start:end],
+                logprobs={name: known[start:end] for name, known in self.logprobs.items()},
+                about_prompt={} if start else self.about_prompt,
+            )
+            puts.append(Put(keys.segment(stream, term, start), encode(segment), lease))
+        return puts
+
+
+@dataclass(slots=True)
+class StoredRequest:
+    """`prompt_record` is None if the request was not journalled."""
+
+    choices: list[StoredChoice]
+    prompt_record: KeyValue | None
+
+    @property
+    def lead(self) -> StreamRecord:
+        return self.choices[0].record
+
+    @property
+    def revision(self) -> int:
+        return max(one.stored.mod_revision for one in self.choices)
+
+    @property
+    def ended(self) -> bool:
+        return all(one.record.state in TERMINAL for one in self.choices)
+
+    @property
+    def complete(self) -> bool:
+        return all(one.complete for one in self.choices)
+
+
+def wanted(keys: Keys, request: str) -> list[Get]:
+    """Return the reads whose results `read_stored` needs."""
+    places = (keys.stream(request), keys.prompt(request), keys.request_tokens(request))
+    return [Get(place, prefix=True) for place in places]
+
+
+def read_stored(keys: Keys, found: Sequence[Sequence[KeyValue]]) -> StoredRequest | None:
+    """Decode a request, or return None if it is not stored. Raises BadRecord and ValueError."""
+    records, prompts, segments = found
+    if not records:
+        return None
+    listed: dict[str, list[tuple[int, ListedSegment]]] = {}
+    for kv in segments:
+        _, stream, term, _ = keys.parts(kv.key)
+        listed.setdefault(stream, []).append((int(term, 16), decode(ListedSegment, kv.value)))
+    choices = []
+    for kv in records:
+        stored = decode_stored(StreamRecord, kv.value, kv.mod_revision)
+        choices.append(_choice(stored, listed.get(stored.record.stream, [])))
+    return StoredRequest(choices, prompts[0] if prompts else None)
+
+
+def _choice(stored: Stored[StreamRecord], segments: list[tuple[int, ListedSegment]]) -> StoredChoice:
+    term = stored.record.term
+    choice = StoredChoice(stored, join_segments([(at, one.start, one.ids) for at, one in segments], term))
+    for name in {name for _, one in segments for name in one.logprobs}:
+        choice.logprobs[name] = join_segments(
+            [(at, one.start, one.logprobs.get(name, [])) for at, one in segments], term
+        )
+    for _, one in sorted((one for one in segments if one[0] <= term and not one[1].start), key=lambda one: one[0]):
+        choice.about_prompt = one.about_prompt
+    return choice

@@ -1,0 +1,253 @@
+"""Gateway failover: when a client reconnects here to another gateway's stream, relay it or take it over.
+
+Invariant (R3, R5): ownership changes in one transaction over the records of all choices, and tokens are rewritten under
+the new term no later than that. The loser of a race relays the winner's streams. Nothing is taken during an etcd
+outage, or from an owner that responds. See `domain.request.takeover` and ADR 6.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from weakref import WeakValueDictionary
+
+import aiohttp
+import msgspec
+import structlog
+from aiohttp import web
+
+from infctl.config.host_address import within_reach
+from infctl.domain.errors import StoreError
+from infctl.domain.ids import is_stream_id, request_of
+from infctl.domain.request.events import ErrorType
+from infctl.domain.request.takeover import OwnerProbe, TakeoverAction, judge
+from infctl.ports.store import Compare, Put, Store
+from infctl.store.codec import BadRecord, decode
+from infctl.store.records import GatewayRecord, StreamRecord
+from infctl.store.stamp import now_text
+from infctl.store.stream_lookup import read_patiently
+from infctl.store.stream_records import PromptRecord
+from infctl_daemon.gateway.auth.principal import ANYONE, Principal
+from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.delivery.respond import Responder, ResumeOptions
+from infctl_daemon.gateway.errors import ClientError
+from infctl_daemon.gateway.journal.prompt_record import UnreadablePromptRecord
+from infctl_daemon.gateway.journal.records import Leases
+from infctl_daemon.gateway.journal.txn_batch import TxnBatcher, batches
+from infctl_daemon.gateway.metrics import TAKEOVERS
+from infctl_daemon.gateway.resume.peers import Peers
+from infctl_daemon.gateway.resume.restore import RestoredRequest, Restorer
+from infctl_daemon.gateway.resume.stored_request import StoredChoice, StoredRequest, read_stored, wanted
+from infctl_daemon.gateway.streams.request_registry import RequestRegistry
+from infctl_daemon.gateway.tools.rewind_guard import RewindGuard
+
+SLACK = 5.0  # seconds that a client waits for a decision, beyond the owner's lease TTL
+PROBE_INTERVAL = 0.2
+RELAYS = 4
+log = structlog.get_logger()
+
+
+class Takeover:
+    """`taken` is called with the id of each stream that becomes ours."""
+
+    def __init__(
+        self,
+        context: GatewayContext,
+        store: Store,
+        requests: RequestRegistry,
+        responder: Responder,
+        restorer: Restorer,
+        peers: Peers,
+        leases: Leases,
+        taken: Callable[[str], None],
+        guard: RewindGuard,
+    ) -> None:
+        self._context = context
+        self._store = store
+        self._reads, self._writes = TxnBatcher(store), TxnBatcher(store)
+        self._keys = context.keys
+        self._requests = requests
+        self._responder = responder
+        self._restorer = restorer
+        self._peers = peers
+        self._leases = leases
+        self._taken = taken
+        self._guard = guard
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    async def reconnect(
+        self, request: web.Request, named: str, principal: Principal, options: ResumeOptions
+    ) -> web.StreamResponse:
+        """Serve a request by its own or a stream's id, whichever gateway has it. Raises ClientError."""
+        named = request_of(named) or named
+        for _ in range(RELAYS):
+            if (owner := await self.owner_of(named, principal)) is None:
+                return await self._responder.reconnect(request, named, principal, options)
+            try:
+                return await self._peers.relay(request, owner, named, principal, options)
+            except aiohttp.ClientError as error:
+                log.debug("relay.failed", request_id=named, why=str(error))
+            except ClientError as error:
+                if error.code != "not_found":
+                    raise
+                log.debug("relay.let_go", request_id=named)  # the owner released it after our probe
+        raise ClientError(ErrorType.UNAVAILABLE, "the stream's owner keeps changing; try again")
+
+    async def owner_of(self, named: str, principal: Principal) -> str | None:
+        """Return the peer URL of the request's gateway, or None if it is here or was taken over. Raises ClientError."""
+        if self._context.stopping:
+            raise ClientError(
+                ErrorType.UNAVAILABLE, "gateway is shutting down; resume on another gateway", code="moved"
+            )
+        lock = self._locks.setdefault(named, asyncio.Lock())
+        async with lock:
+            return None if self._requests.find(named) else await self._settle(named, principal)
+
+    async def _settle(self, named: str, principal: Principal) -> str | None:
+        """Return the owner's peer URL, or None once the request is ours. Raises ClientError."""
+        until = self._context.now() + self._context.limits.lease_ttl + SLACK
+        let_go = 0
+        while True:
+            stored = await read_patiently(named, lambda: self._read(named))
+            if stored is None or not principal.may_access(stored.lead.principal or ANYONE.name):
+                raise _unknown()
+            lead = stored.lead
+            ours = (lead.owner, lead.incarnation) == (self._context.name, self._context.incarnation)
+            probe = OwnerProbe.WITHOUT if ours else await self._probe_owner(lead)
+            over = stored.ended and probe is not OwnerProbe.OWNER
+            if stored.prompt_record is None and (ours or over):
+                raise _unknown()
+            if ours:
+                self._adopt(stored)
+                return None
+            if probe is OwnerProbe.WITHOUT and let_go != stored.revision:
+                let_go = stored.revision  # the owner flushed its records before it responded, so read them again
+                continue
+            verdict = judge(probe, leased=probe is OwnerProbe.SILENCE and await self._leased(lead))
+            if verdict is TakeoverAction.RELAY:
+                return lead.owner_peer
+            if verdict is TakeoverAction.TAKE:
+                if stored.complete:
+                    self._adopt(stored)
+                    return None
+                if await self._take(stored, probe):
+                    return None
+            elif self._context.now() > until:
+                raise ClientError(
+                    ErrorType.UNAVAILABLE, "the stream's gateway is not responding but still holds its lease; try again"
+                )
+            else:
+                await asyncio.sleep(PROBE_INTERVAL)  # the owner may recover, and would not notify us
+
+    async def _read(self, named: str) -> StoredRequest | None:
+        """Read the stored request. Raises ClientError if etcd is unavailable."""
+        if not is_stream_id(named):
+            return None
+        try:
+            return read_stored(self._keys, (await self._reads.txn([], wanted(self._keys, named))).gets)
+        except StoreError as error:
+            raise _unavailable(error) from None
+        except (BadRecord, ValueError) as error:
+            log.warning("store.bad_record", key=self._keys.stream(named), why=str(error))
+            return None
+
+    async def _probe_owner(self, record: StreamRecord) -> OwnerProbe:
+        """Probe the owner, unless its address is another host's loopback."""
+        if not within_reach(record.owner_peer, record.owner_loopback, self._context.loopback):
+            return OwnerProbe.SILENCE
+        return await self._peers.probe_owner(record.owner_peer, record.incarnation, record.stream)
+
+    async def _leased(self, record: StreamRecord) -> bool:
+        """Return whether the owner's key is in etcd, and not that of a later process with its name.
+
+        Raises ClientError if etcd is unavailable.
+        """
+        try:
+            found = await self._store.get(self._keys.gateway(record.owner))
+        except StoreError as error:
+            raise _unavailable(error) from None
+        if found is None:
+            return False
+        try:
+            return decode(GatewayRecord, found.value).peer == record.owner_peer
+        except BadRecord as error:
+            log.warning("store.bad_record", key=found.key, why=error.message)
+            return True
+
+    async def _take(self, stored: StoredRequest, probe: OwnerProbe) -> bool:
+        """Take the request over and continue it; return False if another gateway won. Raises ClientError."""
+        keys = self._keys
+        if not (live := self._leases.live.current()) or not (expiring := self._leases.expiring()):
+            raise ClientError(ErrorType.UNAVAILABLE, "this gateway has no lease yet")
+        ours = [self._ours(one) for one in stored.choices]
+        restored = self._restore(ours, stored)  # first, so that we take nothing that we cannot continue
+        await self._guard.check_takeover(restored.client_request)
+        assert stored.prompt_record is not None
+        records = [Put(stored.prompt_record.key, stored.prompt_record.value, expiring)]
+        for one, record in zip(stored.choices, ours, strict=True):
+            records.append(
+                Put(keys.stream(record.stream), one.stored.encode(record), expiring if one.complete else live)
+            )
+        unchanged = [
+            Compare.unchanged(keys.stream(one.record.stream), one.stored.mod_revision) for one in stored.choices
+        ]
+        # segments of a term that no record names are ignored, so only the last transaction commits
+        *before, last = batches([put for one in stored.choices for put in one.segments(keys, expiring)], records)
+        try:
+            for some in before:
+                if not (await self._writes.txn(unchanged[:1], some)).succeeded:
+                    return False
+            done = await self._writes.txn(unchanged, last)
+        except StoreError as error:
+            raise _unavailable(error) from None
+        lead = stored.lead
+        log.info(
+            "stream.taken", stream=restored.client_request.id, owner=lead.owner, heard=probe.value, won=done.succeeded
+        )
+        self._context.metrics.count(TAKEOVERS, "won" if done.succeeded else "lost")
+        if done.succeeded:
+            self._begin(restored, [done.revision] * len(ours))
+        return done.succeeded
+
+    def _ours(self, one: StoredChoice) -> StreamRecord:
+        """Return its record under the next term. An ended choice stays ended."""
+        record, count = one.record, len(one.tokens)
+        us = self._context
+        taken = msgspec.structs.replace(
+            record, owner=us.name, owner_url=us.url, owner_peer=us.peer, owner_loopback=us.loopback,
+            incarnation=us.incarnation, term=record.term + 1, chain=[*record.chain, (record.term + 1, count)],
+            updated_at=now_text(),
+        )  # fmt: skip
+        return taken if one.complete else msgspec.structs.replace(taken, attempt=0, state="MIGRATING", committed=count)
+
+    def _restore(self, records: list[StreamRecord], stored: StoredRequest) -> RestoredRequest:
+        """Rebuild the request. Raises ClientError if this gateway cannot continue it."""
+        if stored.prompt_record is None:
+            message = "the gateway that had this request is gone, and the request was not journalled"
+            raise ClientError(ErrorType.NOT_RECOVERABLE, message)
+        try:
+            return self._restorer.restore(records, decode(PromptRecord, stored.prompt_record.value), stored.choices)
+        except (BadRecord, UnreadablePromptRecord) as error:
+            log.warning("store.bad_record", key=stored.prompt_record.key, why=str(error))
+            raise ClientError(ErrorType.NOT_RECOVERABLE, "the stored request cannot be read") from None
+
+    def _adopt(self, stored: StoredRequest) -> None:
+        """Load a request that etcd already shows as ours, or that has ended. Raises ClientError."""
+        restored = self._restore([one.record for one in stored.choices], stored)
+        self._begin(restored, [one.stored.mod_revision for one in stored.choices])
+
+    def _begin(self, restored: RestoredRequest, revisions: list[int]) -> None:
+        """Start the restored request. `revisions` are those of its records."""
+        for stream, revision in zip(restored.client_request.streams, revisions, strict=True):
+            stream.fence.revision = revision
+        self._restorer.begin(restored)
+        for stream in restored.client_request.streams:
+            self._taken(stream.id)
+
+
+def _unavailable(error: StoreError) -> ClientError:
+    return ClientError(ErrorType.UNAVAILABLE, f"etcd is unavailable: {error.message}")
+
+
+def _unknown() -> ClientError:
+    return ClientError(ErrorType.INVALID_REQUEST, "no such stream", code="not_found", status=404)

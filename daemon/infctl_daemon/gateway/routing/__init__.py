@@ -1,0 +1,1 @@
+"""Knows which workers exist and which may take requests."""

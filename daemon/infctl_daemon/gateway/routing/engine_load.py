@@ -1,0 +1,20 @@
+"""The load that an engine reports."""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class EngineLoad(msgspec.Struct):
+    """One scheduler in `/v1/loads`; `timestamp` is by its own clock."""
+
+    timestamp: float
+    num_running_reqs: int = 0
+    num_waiting_reqs: int = 0
+    decode_moments: list[float] | None = None  # the first one counts decode steps; null before any
+    total_prefill_uncached_tokens: float | None = None
+    total_prefill_busy_us: float | None = None
+    num_waiting_uncached_tokens: float | None = None
+    max_total_num_tokens: int | None = None
+    num_prealloc_ready_tokens: float | None = None  # decode workers: prompt tokens waiting for KV memory
+    dp_rank: int | None = None

@@ -1,0 +1,79 @@
+"""The prefix index: for each replica of each launch, what it has cached and how much prefill is waiting for it.
+
+Entries belong to a launch, and so to one revision, and end with it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+
+from infctl.domain.model import Endpoint
+from infctl.domain.request.prefill import PrefillRate
+from infctl.domain.routing.prefix import BLOCK
+from infctl.domain.routing.prefix_cache import PrefixCache
+from infctl_daemon.gateway.routing.engine_load import EngineLoad
+
+
+@dataclass(eq=False, slots=True)
+class Replica:
+    """One prefix cache. `endpoint` stands for it where a policy chooses among the replicas of a group.
+
+    Of our requests with long prompts, `running` are on it, and `waiting` of those have no first token yet and need
+    `pending` tokens of prefill.
+    """
+
+    number: int
+    endpoint: Endpoint
+    salt: str = ""  # the endpoint's `cache_salt`
+    cache: PrefixCache = field(default_factory=PrefixCache)
+    running: int = 0
+    waiting: int = 0
+    pending: int = 0
+    rate: float | None = None
+    _pace: PrefillRate = field(default_factory=PrefillRate)
+    _others_until: float = 0.0  # when the prefill that others had queued at the last poll is done
+
+    def queued(self, now: float) -> float:
+        """Estimate the tokens that wait for prefill."""
+        if now < self._others_until and self.rate:
+            return self.pending + (self._others_until - now) * self.rate
+        return self.pending
+
+    def observe(self, load: EngineLoad, now: float) -> None:
+        self._pace = self._pace.looked(load.total_prefill_uncached_tokens or 0, (load.total_prefill_busy_us or 0) / 1e6)
+        self.rate = self._pace.rate
+        others = (load.num_waiting_uncached_tokens or 0) - self.pending
+        self._others_until = now + others / self.rate if self.rate else 0.0
+        self.cache.capacity = (load.max_total_num_tokens or 0) // BLOCK or self.cache.capacity
+
+
+class PrefixIndex(dict[str, list[Replica]]):
+    """The replicas by launch. `followed` are the launches whose KV events arrive."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.followed: set[str] = set()
+
+    def observe(self, launch: str, loads: Iterable[EngineLoad], now: float) -> None:
+        """Take the prefill rates, queues and cache sizes from a launch's `/v1/loads`."""
+        replicas = self.get(launch, [])
+        for load in loads:
+            if 0 <= (number := load.dp_rank or 0) < len(replicas):
+                replicas[number].observe(load, now)
+
+    def add(self, endpoint: Endpoint, replicas: int, salt: str) -> None:
+        if endpoint.launch not in self:
+            self[endpoint.launch] = [Replica(n, _replica(endpoint, n, replicas)) for n in range(replicas)]
+        for replica in self[endpoint.launch]:
+            replica.salt = salt
+
+
+def _replica(whole: Endpoint, number: int, replicas: int) -> Endpoint:
+    return replace(
+        whole,
+        group=f"{whole.group}/{number}",
+        launch=str(number),
+        max_running=max(1, whole.max_running // replicas),
+        max_queued=max(1, whole.max_queued // replicas),
+    )

@@ -1,0 +1,440 @@
+"""The routing table: endpoints, keys, generations, faults and pools from etcd, plus failures seen locally.
+
+An endpoint is routable if its launch belongs to the group's highest known generation, has no fault notice, is not
+reported ended by its daemon, has a known key and a verified tokenizer, and is not quarantined. An endpoint that
+disappears without a notice has only lost its lease, and stays while it answers probes (R7, `lease_grace`). Generations
+never decrease.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Sequence, Set
+from dataclasses import replace
+from typing import TypeVarTuple
+
+import structlog
+from tokenizers import Tokenizer
+
+from infctl.domain.model import Endpoint, EndpointState, Role
+from infctl.domain.routing.candidates import Candidates
+from infctl.domain.routing.peer_load import PeerLoad
+from infctl.domain.routing.policies import LEAST_LOADED
+from infctl.domain.routing.revisions import Revisions
+from infctl.store.records import EndpointRecord, FaultNotice, Generation, PoolSpec, Secret
+from infctl_daemon.gateway.routing.lease_grace import FOREVER, UnverifiedLaunches
+from infctl_daemon.gateway.routing.load import ClusterLoad
+from infctl_daemon.gateway.routing.prefix_index import PrefixIndex
+from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
+from infctl_daemon.runtime.log import record_fields
+
+log = structlog.get_logger()
+Args = TypeVarTuple("Args")
+MAX_FAULTS = 4096
+MAX_LAUNCHES = 1024
+UNREGISTERED_GRACE = 20.0
+
+
+def notify(callback: Callable[[*Args], None], *args: *Args) -> None:
+    """Run a callback and log its exception, which must not stop the table's updates."""
+    try:
+        callback(*args)
+    except Exception:
+        log.exception("table.news_failed")
+
+
+class RoutingTable:
+    """`on_fault` runs as soon as a notice is seen; `changed` is set on every update from etcd."""
+
+    def __init__(self, tokenizers: TokenizerCache, grace: float = UNREGISTERED_GRACE) -> None:
+        """`grace`: seconds to wait, while etcd is available, for a lost endpoint to be registered again."""
+        self._tokenizers = tokenizers
+        self._grace = grace
+        self._records: dict[str, EndpointRecord] = {}
+        self._views: dict[str, Endpoint] = {}
+        self._launches: dict[str, EndpointRecord] = {}
+        self._secrets: dict[str, Secret] = {}
+        self._generations: dict[str, Generation] = {}
+        self._faults: dict[str, FaultNotice] = {}
+        self._pools: dict[str, PoolSpec] = {}
+        self._quarantine: dict[str, str] = {}
+        self._silent: set[str] = set()
+        self._over: set[str] = set()
+        self._incapable: set[str] = set()
+        self.has_engine_ca = False  # an engine CA is configured; TLS engines get no requests without one
+        self.unverified = UnverifiedLaunches()
+        self.load: dict[str, int] = {}  # our own requests
+        self.cluster_load = ClusterLoad()  # including other gateways
+        self.silent: dict[str, int] = defaultdict(int)  # queued on the engine, ours and foreign
+        self._foreign: dict[str, int] = {}
+        self.dispatched: dict[str, tuple[int, float]] = {}
+        self.changed = asyncio.Event()
+        self.on_fault: Callable[[FaultNotice], None] = lambda notice: None
+        # endpoint, key and generation arrive by separate watches in any order; any may make a launch routable
+        self.on_capacity: Callable[[], None] = lambda: None
+        self.open_circuits: Callable[[], Set[str]] = frozenset
+        self._candidates: tuple[object, Candidates] | None = None  # with its time-dependent inputs
+        self.revisions = Revisions()
+        self.prefixes = PrefixIndex()
+        self.least_loaded_pools: set[str] = set()
+        self.seeded_models: set[str] = set()  # of the pools with `seedRequests`
+        self.longest_context = 0  # ever seen, so that body limits do not shrink while a group restarts
+        self._models: list[str] | None = None
+        self._aliases: dict[str, str] | None = None
+
+    # queries
+    def candidates(self) -> Candidates:
+        """Return the endpoints that may get work. The object is the same until they change."""
+        open_circuits, limits = self.open_circuits(), self.cluster_load.limits
+        inputs = open_circuits, self.unverified.barred(), self._tokenizers.count, limits
+        if self._candidates is None or self._candidates[0] != inputs:
+            candidates = Candidates(
+                [
+                    self._current_view(record, open_circuits)
+                    for record in self._records.values()
+                    if self._routable(record)
+                ]
+            )
+            self._candidates = (*inputs[:3], dict(limits)), candidates
+        return self._candidates[1]
+
+    def endpoints(self) -> Sequence[Endpoint]:
+        return self.candidates().endpoints
+
+    def _current_view(self, record: EndpointRecord, open_circuits: Set[str]) -> Endpoint:
+        """Return the endpoint's current view. An open circuit or a quarantine makes it the last resort."""
+        view, launch = self._views[record.group], record.launch
+        if (revision := self.revisions.resolve(record.revision, record.tokenizer)) != view.revision:
+            view = replace(view, revision=revision)
+        if (limit := self.cluster_load.limits.get(launch)) is not None:
+            view = replace(view, max_running=limit, max_queued=0, gateways=1)
+        if view.state is EndpointState.READY and (launch in self._quarantine or launch in open_circuits):
+            view = replace(view, state=EndpointState.SUSPECT)
+        if launch in self._incapable:
+            view = replace(view, capabilities=frozenset())
+        return view
+
+    def _changed(self) -> None:
+        """Invalidate the cached candidates and models."""
+        self._candidates = self._models = self._aliases = None
+
+    def _routable(self, record: EndpointRecord) -> bool:
+        launch = record.launch
+        registered = self._generations.get(record.group)
+        return (
+            # a registered, unfenced launch stays valid until its endpoint catches up with a raised generation
+            (
+                registered is None
+                or record.generation >= registered.generation
+                or (launch == registered.launch and not registered.fenced)
+            )
+            and launch not in self._faults
+            and launch not in self._over
+            and self.unverified.allows(launch)
+            and (launch not in self._quarantine or launch in self._silent)
+            and (secret := self._secrets.get(record.group)) is not None
+            and secret.launch == launch
+            and self._tokenizers.get(record.tokenizer_digest) is not None
+        )
+
+    def models(self) -> list[str]:
+        """Return the models of all pools, ready or not."""
+        if self._models is None:
+            self._models = sorted({p.model for p in self._pools.values()} | {r.model for r in self._records.values()})
+        return list(self._models)
+
+    def aliases(self) -> dict[str, str]:
+        """Map aliases to models. A model's own name wins over an alias, and the first pool by name over later ones."""
+        if self._aliases is None:
+            pools, models = sorted(self._pools.items(), reverse=True), set(self.models())
+            self._aliases = {alias: p.model for _, p in pools for alias in p.aliases if alias not in models}
+        return self._aliases
+
+    def serves(self, model: str) -> bool:
+        return any(p.model == model for p in self._pools.values()) or any(
+            r.model == model for r in self._records.values()
+        )
+
+    def has_adapter(self, model: str, adapter: str) -> bool:
+        """Return whether any group of the model was started with the adapter. Engines reject unknown ones."""
+        return bool(adapter) and any(v.model == model and adapter in v.adapters for v in self._views.values())
+
+    def recovery_tokens(self, model: str) -> int:
+        """Return the pool's replay budget in tokens; 0 means the load of the largest group."""
+        return max((p.recovery_tokens for p in self._pools.values() if p.model == model), default=0)
+
+    def record(self, launch: str) -> EndpointRecord | None:
+        return self._launches.get(launch)
+
+    def of_group(self, group: str) -> EndpointRecord | None:
+        """Return the group's last known endpoint, routable or not."""
+        return self._records.get(group)
+
+    def records(self) -> list[EndpointRecord]:
+        """Return all known endpoints, routable or not."""
+        return list(self._records.values())
+
+    def hosts(self) -> dict[str, str]:
+        """Return the host of each group that has an endpoint."""
+        return {record.group: record.node for record in self._records.values()}
+
+    def api_key(self, launch: str) -> str:
+        record = self._launches.get(launch)
+        secret = self._secrets.get(record.group) if record else None
+        return secret.api_key if secret is not None and secret.launch == launch else ""
+
+    def address(self, launch: str) -> tuple[str, str] | None:
+        """Return the URL and API key."""
+        record = self._launches.get(launch)
+        return (record.url, self.api_key(launch)) if record else None
+
+    def tokenizer(self, digest: str) -> Tokenizer | None:
+        return self._tokenizers.get(digest)
+
+    def faulted(self, launch: str) -> FaultNotice | None:
+        return self._faults.get(launch)
+
+    def set_load(self, launch: str, count: int) -> None:
+        """Set the number of our requests on the launch."""
+        if count:
+            self.load[launch] = count
+        else:
+            self.load.pop(launch, None)
+            if launch not in self._foreign:
+                self.silent.pop(launch, None)
+        self.cluster_load.ours(launch, count)
+
+    def add_foreign(self, launch: str, more: int) -> None:
+        """Adjust the number of slots in the launch's queue that are taken by unknown requests."""
+        self.silent[launch] += more
+        if left := self._foreign.pop(launch, 0) + more:
+            self._foreign[launch] = left
+        elif launch not in self.load:
+            del self.silent[launch]
+
+    def observe_load(self, launch: str, *, kv_pressure: bool) -> None:
+        """Record whether the launch is under KV pressure, in which case new requests wait in the gateway."""
+        record, before = self._launches.get(launch), self.cluster_load.limits.get(launch)
+        if record is None or not (kv_pressure or before):
+            return
+        self.cluster_load.observe_load(launch, self._views[record.group].capacity, kv_pressure=kv_pressure)
+        if kv_pressure and before is None:
+            log.info("worker.cramped", **record_fields(record), requests=self.load.get(launch, 0))
+        if not kv_pressure:
+            notify(self.on_capacity)
+
+    def update_peers(self, peer_load: PeerLoad) -> None:
+        """Apply the peers' load, and the number of gateways that share each engine's queue."""
+        if peer_load.gateways != self.cluster_load.peer_load.gateways:
+            shared = max(1, peer_load.gateways)
+            self._views = {group: replace(view, gateways=shared) for group, view in self._views.items()}
+            self._changed()
+        self.cluster_load.update_peers(peer_load, {view.launch: view.capacity for view in self._views.values()})
+
+    def note_dispatch(self, launch: str, count: int, at_ms: float) -> None:
+        """Record the launch's total attempts and the time of the last. The oldest launches are evicted."""
+        self.dispatched[launch] = (count, at_ms)
+        if len(self.dispatched) > MAX_LAUNCHES:
+            self.dispatched.pop(next(iter(self.dispatched)))
+
+    # local observations
+    def quarantine(self, launch: str, why: str, *, silent: bool = False) -> bool:
+        """Keep new work away from a launch until it is released; return False if it was already quarantined.
+
+        `silent`: it is stalled and may only be slow, so it stays the last resort of its pool.
+        """
+        if launch in self._quarantine:
+            return False
+        self._quarantine[launch] = why
+        self._changed()
+        if silent:
+            self._silent.add(launch)
+        return True
+
+    def release(self, launch: str, why: str = "") -> None:
+        """End a quarantine; with `why`, only if that was its reason."""
+        if why and self._quarantine.get(launch) != why:
+            return
+        self._silent.discard(launch)
+        if self._quarantine.pop(launch, None) is not None:
+            self._changed()
+            notify(self.on_capacity)
+
+    def over(self, launch: str) -> bool:
+        """Record that the launch's daemon reports it ended; return False if that was known."""
+        if launch in self._over or launch not in self._launches:
+            return False
+        self._over.add(launch)
+        self._changed()
+        return True
+
+    def withdraw_capabilities(self, launch: str, why: str) -> None:
+        """Stop believing the capabilities that a launch lists, because it did not confirm a replay."""
+        if launch not in self._incapable and (record := self._launches.get(launch)) is not None:
+            self._incapable.add(launch)
+            self._changed()
+            hint = f"check the engine plugin with infctl logs {record.group}, then restart the group"
+            log.error("worker.capabilities_withdrawn", **record_fields(record), why=why, hint=hint)
+
+    def unproven(self) -> list[str]:
+        """Return the launches that are routed to only on etcd's last known state."""
+        return [launch for launch in self._launches if launch not in self._over and launch not in self.unverified]
+
+    def quarantined(self) -> dict[str, str]:
+        return dict(self._quarantine)
+
+    # updates from etcd
+    def put_endpoint(self, record: EndpointRecord, *, proven: bool = True, until: float = FOREVER) -> None:
+        """Add an endpoint. With `until` (monotonic seconds) it comes from a snapshot, and needs a probe."""
+        before = self._records.get(record.group)
+        if before is not None and before.launch != record.launch:
+            self._forget_launch(before.launch)
+        self._records[record.group] = self._launches[record.launch] = record
+        self._views[record.group] = self._view(record)
+        self.prefixes.add(self._views[record.group], max(1, record.replicas), record.cache_salt)
+        self.longest_context = max(self.longest_context, record.context_length)
+        self.revisions.learn(record.revision, record.legacy_revision, record.tokenizer)
+        if until == FOREVER:
+            self.unverified.settle(record.launch)
+            self._over.discard(record.launch)
+        else:
+            self.unverified.add(record.launch, self._grace, proven=proven, until=until)
+        self._changed()
+        self.changed.set()
+
+    def _view(self, record: EndpointRecord) -> Endpoint:
+        view = _endpoint(record, max(1, self.cluster_load.peer_load.gateways))
+        if record.url.startswith("http://") or (self.has_engine_ca and record.url.startswith("https://")):
+            return view
+        if record.url.startswith("https://"):
+            hint = "set engineCa in gateway.yaml to the CA of its certificate"
+            log.error("endpoint.not_known", **record_fields(record), url=record.url, why="it uses TLS", hint=hint)
+        return replace(view, state=EndpointState.UNFIT)
+
+    def put_secret(self, group: str, secret: Secret) -> None:
+        self._secrets[group] = secret
+        self._changed()
+        self.changed.set()
+        notify(self.on_capacity)
+
+    def put_pool(self, pool: str, spec: PoolSpec) -> None:
+        self._pools[pool] = spec
+        (self.least_loaded_pools.add if spec.routing == LEAST_LOADED else self.least_loaded_pools.discard)(pool)
+        self._pools_changed()
+
+    def _pools_changed(self) -> None:
+        self.seeded_models = {spec.model for spec in self._pools.values() if spec.seed_requests}
+        self._changed()
+        self.changed.set()
+
+    def put_generation(self, group: str, generation: Generation) -> None:
+        known = self._generations.get(group)
+        if known is None or generation.generation > known.generation:
+            self._generations[group] = generation
+            self._changed()
+            self._drop_if_over(group)
+            self.changed.set()
+            notify(self.on_capacity)
+
+    def put_fault(self, notice: FaultNotice) -> None:
+        if notice.launch in self._faults:
+            return
+        self._faults[notice.launch] = notice
+        self._changed()
+        if len(self._faults) > MAX_FAULTS:
+            self._faults.pop(next(iter(self._faults)))
+        notify(self.on_fault, notice)
+        self._drop_if_over(notice.group)
+        self.changed.set()
+
+    def delete_endpoint(self, group: str) -> None:
+        """Handle a deleted endpoint key: its lease expired, or the launch ended."""
+        if (record := self._records.get(group)) is None:
+            return
+        if self._may_live(record):
+            self.unverified.add(record.launch, self._grace, proven=True)
+        else:
+            self._drop(group)
+        self.changed.set()
+
+    def delete_secret(self, group: str) -> None:
+        """Handle a deleted secret. It shares the endpoint's lease, so it is retained as long as the endpoint is."""
+        record = self._records.get(group)
+        if record is None or not self._may_live(record):
+            self._secrets.pop(group, None)
+            self._changed()
+            self.changed.set()
+
+    def delete_pool(self, pool: str) -> None:
+        self._pools.pop(pool, None)
+        self.least_loaded_pools.discard(pool)
+        self._pools_changed()
+
+    def forget(self, launch: str) -> None:
+        """Remove a launch whose grace period is over."""
+        if (record := self._launches.get(launch)) is not None:
+            self._drop(record.group)
+        self.unverified.settle(launch)
+
+    def _may_live(self, record: EndpointRecord) -> bool:
+        """Return whether nothing in etcd implies that this launch has ended."""
+        registered = self._generations.get(record.group)
+        return registered is not None and registered.launch == record.launch and record.launch not in self._faults
+
+    def _drop_if_over(self, group: str) -> None:
+        """Drop an unverified launch as soon as etcd contradicts it."""
+        record = self._records.get(group)
+        if record is not None and record.launch in self.unverified and not self._may_live(record):
+            self._drop(group)
+
+    def _drop(self, group: str) -> None:
+        record = self._records.pop(group)
+        self._views.pop(group)
+        if (secret := self._secrets.get(group)) is not None and secret.launch == record.launch:
+            del self._secrets[group]
+        self._forget_launch(record.launch)
+
+    def _forget_launch(self, launch: str) -> None:
+        self._launches.pop(launch, None)
+        self.prefixes.pop(launch, None)
+        self._quarantine.pop(launch, None)
+        self._silent.discard(launch)
+        self._over.discard(launch)
+        self._incapable.discard(launch)
+        self.unverified.settle(launch)
+        self._changed()
+
+
+def _endpoint(record: EndpointRecord, gateways: int) -> Endpoint:
+    known = record.role in tuple(Role)
+    return Endpoint(
+        group=record.group,
+        pool=record.pool,
+        generation=record.generation,
+        launch=record.launch,
+        url=record.url,
+        model=record.model,
+        revision=record.revision,
+        tokenizer_digest=record.tokenizer_digest,
+        context_length=record.context_length,
+        vocab_size=record.vocab_size,
+        max_running=record.max_running,
+        max_queued=record.max_queued,
+        state=_state(record.state) if known else EndpointState.UNFIT,
+        deterministic=record.deterministic,
+        node=record.node,
+        adapters=frozenset(record.adapters),
+        engine_version=record.engine_version,
+        gateways=gateways,
+        capabilities=frozenset(record.capabilities),
+        role=Role(record.role) if known else Role.UNIFIED,
+    )
+
+
+def _state(value: str) -> EndpointState:
+    """Parse an endpoint state; an unknown one gets no new work."""
+    try:
+        return EndpointState(value)
+    except ValueError:
+        return EndpointState.UNFIT

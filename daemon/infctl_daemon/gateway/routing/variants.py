@@ -1,0 +1,90 @@
+"""The variants (revision and tokenizer) that serve a model, and which of them a new request should try first."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from infctl.domain.model import Endpoint, EndpointState, Role
+from infctl.domain.request.events import ErrorType
+from infctl.domain.routing.candidates import Candidates
+from infctl.domain.routing.pairs import answering, by_variant, longest_context
+from infctl.domain.routing.selection import NoRoute, why_not
+from infctl.store.records import StreamRecord
+from infctl_daemon.gateway.errors import ClientError
+from infctl_daemon.gateway.request.prepared import ServedVariant
+from infctl_daemon.gateway.routing.table import RoutingTable
+
+
+class Variants:
+    """Caches what it derives from the routing table until the candidates change."""
+
+    def __init__(self, table: RoutingTable) -> None:
+        self._table = table
+        self._candidates: Candidates | None = None
+        self._known: dict[tuple[str, str], list[ServedVariant]] = {}
+
+    def of(self, model: str, pin: str = "") -> Sequence[ServedVariant]:
+        """Return the variants that can take new requests, the least loaded first. `pin`: in this group only."""
+        candidates = self._table.candidates()
+        if candidates is not self._candidates:
+            self._candidates, self._known = candidates, {}
+        if (found := self._known.get((model, pin))) is None:
+            endpoints = answering((e for e in candidates.endpoints if e.model == model), pin)
+            found = [self._served(some) for some in by_variant(endpoints).values()]
+            if found:  # misses are not cached: clients may send any name
+                self._known[model, pin] = found
+        return found if len(found) < 2 else sorted(found, key=self._rank)
+
+    def best(self, model: str) -> ServedVariant:
+        """Return the variant that a new request would try first. Raises ClientError."""
+        if not (found := self.of(model)):
+            raise self.unavailable(model)
+        return found[0]
+
+    def unavailable(self, model: str) -> ClientError:
+        """Return the error for a model without a variant."""
+        error, message = why_not(NoRoute.UNKNOWN_MODEL, model, known=self._table.serves(model))
+        return ClientError(error, message, param="model" if error is ErrorType.MODEL_NOT_FOUND else None)
+
+    def of_stream(self, stream: StreamRecord, *, ended: bool) -> ServedVariant:
+        """Return the variant that a stored stream began on. One that has ended needs only its tokenizer.
+
+        Raises ClientError.
+        """
+        table, digest = self._table, stream.tokenizer_digest
+        endpoints = [e for e in table.endpoints() if e.model == stream.model]
+        readable = [e for e in endpoints if digest in ("", e.tokenizer_digest)]
+        began = table.record(stream.launch)
+        revision = table.revisions.resolve_stored(stream.revision, began.tokenizer if began else "")
+        if found := by_variant(e for e in readable if revision in ("", e.revision)):
+            return self._served(next(iter(found.values())))
+        if ended and endpoints and (tokenizer := table.tokenizer(digest)) is not None:
+            record = self._served((readable or endpoints)[:1]).record
+            return ServedVariant(replace(record, revision=stream.revision, tokenizer_digest=digest), tokenizer)
+        if endpoints:
+            message = f"no ready group serves revision {stream.revision[:16]} of {stream.model} now"
+            raise ClientError(ErrorType.UNAVAILABLE, message)
+        raise self.unavailable(stream.model)
+
+    def _served(self, endpoints: Sequence[Endpoint]) -> ServedVariant:
+        """Describe endpoints of one variant by a record that has the longest context among them."""
+        lead = max(endpoints, key=lambda e: (e.role is not Role.PREFILL, e.context_length))
+        record, tokenizer = self._table.record(lead.launch), self._table.tokenizer(lead.tokenizer_digest)
+        assert record is not None and tokenizer is not None  # it is routable
+        record = replace(
+            record,
+            revision=lead.revision,
+            context_length=longest_context(endpoints) or lead.context_length,
+            deterministic=any(e.deterministic for e in endpoints),
+        )
+        return ServedVariant(record, tokenizer, endpoints, min(e.context_length for e in endpoints))
+
+    def _rank(self, served: ServedVariant) -> tuple[bool, float, float]:
+        """Rank by utilisation. Ties are drawn by capacity, so that an idle pool uses all variants."""
+        ready = [e for e in served.endpoints if e.state is EndpointState.READY and e.role is not Role.PREFILL]
+        capacity = max(1, sum(e.capacity for e in ready))
+        load = sum(self._table.cluster_load.soon.get(e.launch, 0) for e in ready)
+        return not ready, load / capacity, random.expovariate(capacity)

@@ -1,0 +1,368 @@
+"""Keeps the routing table in sync with etcd: list at one revision, then watch from there.
+
+During an etcd outage the last table stays in use (R5). A gateway that starts meanwhile loads its snapshot from disk and
+routes only to workers that answer a probe, until etcd responds. A replaced etcd database is detected and reported.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Callable
+
+import structlog
+
+from infctl.domain.errors import Compacted, ConfigError, StoreError
+from infctl.ports.store import Alive, Events, Interrupted, KeyValue, Relist, Store, WatchItem
+from infctl.store import stamp
+from infctl.store.codec import BadRecord, decode
+from infctl.store.keys import Keys
+from infctl.store.records import EndpointRecord, FaultNotice, Generation, PoolSpec, Secret
+from infctl_daemon.gateway.routing.daemon_probe import DaemonProbe
+from infctl_daemon.gateway.routing.snapshot import Snapshot, SnapshotFile, SnapshotRejected
+from infctl_daemon.gateway.routing.table import UNREGISTERED_GRACE, RoutingTable, notify
+from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
+from infctl_daemon.runtime.log import error_fields, record_fields
+
+log = structlog.get_logger()
+RETRY_FIRST = 0.2
+RETRY_MAX = 5.0
+SNAPSHOT_AFTER = 0.5  # seconds that a start waits for etcd before it uses the snapshot
+
+
+class RoutingWatcher(RoutingTable):
+    """`source` is "store", "snapshot" (until etcd responds) or "" (nothing loaded yet)."""
+
+    def __init__(
+        self,
+        store: Store,
+        keys: Keys,
+        tokenizers: TokenizerCache,
+        grace: float = UNREGISTERED_GRACE,
+        file: SnapshotFile | None = None,
+    ) -> None:
+        super().__init__(tokenizers, grace)
+        self._store = store
+        self._keys = keys
+        self._prefixes = (keys.endpoints, keys.secrets, keys.faults, keys.groups, keys.pools)
+        self._file = file
+        self._interrupted: set[str] = set()
+        self._listed = False
+        self._earlier: Snapshot | None = None
+        self._fetching: dict[str, asyncio.Task[None]] = {}  # by tokenizer digest
+        self.daemons: DaemonProbe | None = None  # fetches tokenizers that this host lacks
+        self.source = ""
+        self.cluster_id = 0
+        self.revision = 0
+        self.endpoints_revision = 0  # the table has every endpoint change up to it
+        self.endpoints_changed = asyncio.Event()
+        self.fresh_at = 0.0
+        self.ready = asyncio.Event()
+        self.on_replaced: Callable[[str], None] = lambda message: None
+        self.on_endpoint: Callable[[EndpointRecord], None] = lambda record: None
+
+    @property
+    def away(self) -> bool:
+        """Whether updates from etcd are interrupted."""
+        return bool(self._interrupted)
+
+    @property
+    def replaced(self) -> str:
+        """Why etcd appears to be a different database, or ""."""
+        return self._store.replaced
+
+    def serves(self, model: str) -> bool:
+        """Assume that every model is served until the table is loaded."""
+        return not self.source or super().serves(model)
+
+    def capture(self) -> Snapshot:
+        """Return a snapshot of the table, dated when etcd last confirmed it."""
+        old_ms = (asyncio.get_running_loop().time() - self.fresh_at) * 1000.0
+        taken_ms = stamp.now_ms() - old_ms
+        return Snapshot(
+            cluster=self._keys.cluster,
+            cluster_id=self.cluster_id,
+            revision=self.revision,
+            taken_ms=taken_ms,
+            taken_at=stamp.text_of(taken_ms),
+            endpoints=list(self._records.values()),
+            secrets=dict(self._secrets),
+            generations=dict(self._generations),
+            faults=list(self._faults.values()),
+            pools=dict(self._pools),
+        )
+
+    async def run(self) -> None:
+        """List, then watch, and start over after an error. Runs until cancelled."""
+        delay, logged = RETRY_FIRST, ""
+        while True:
+            try:
+                revision = await (self._list() if self.source else self._begin())
+            except StoreError as error:
+                if error.reason != logged:
+                    log.warning("store.unavailable", **error_fields(error))
+                    logged = error.reason
+                self._lost("")
+                await asyncio.sleep(delay)
+                delay = min(RETRY_MAX, delay * 2)
+                continue
+            if logged:
+                log.info("store.available", revision=revision)
+            delay, logged = RETRY_FIRST, ""
+            self._interrupted.clear()
+            self.source = "store"
+            self.ready.set()
+            try:
+                async with asyncio.TaskGroup() as group:
+                    if self._earlier is not None:
+                        earlier, self._earlier = self._earlier, None
+                        group.create_task(self._compare(earlier))
+                    for prefix in self._prefixes:
+                        watch = self._store.watch(prefix, start_revision=revision + 1)
+                        group.create_task(self._follow(prefix, watch))
+            except* StoreError as errors:
+                # watches should never end; list again so that the table does not go stale
+                log.warning("watch.ended", why=str(errors.exceptions[0]))
+
+    # start-up
+    async def _begin(self) -> int:
+        """List for the first time, serving from the snapshot meanwhile if etcd is slow."""
+        snapshot = self._read_file()
+        listing = asyncio.ensure_future(self._list())
+        try:
+            await asyncio.wait({listing}, timeout=SNAPSHOT_AFTER)
+            if snapshot is None:
+                return await listing
+            if not self._listed:
+                await self._restore(snapshot)
+                return await listing
+            self._earlier = snapshot
+            return await listing
+        finally:
+            listing.cancel()
+
+    def _read_file(self) -> Snapshot | None:
+        if self._file is None or self._file.max_age == 0:
+            return None
+        try:
+            return self._file.read()
+        except SnapshotRejected as why:
+            self._refuse(str(why))
+            return None
+
+    def _refuse(self, why: str) -> None:
+        assert self._file is not None
+        log.warning("snapshot.refused", file=str(self._file.path), why=why)
+        self._file = None  # log it only once
+
+    async def _restore(self, snapshot: Snapshot) -> None:
+        """Load a snapshot. Its endpoints are unverified, and etcd must turn out to be the same database."""
+        assert self._file is not None
+        left = self._file.max_age - snapshot.age()
+        if left <= 0:
+            self._refuse(f"it is {snapshot.age():.0f} s old, more than {self._file.max_age:g} s")
+            return
+        now = asyncio.get_running_loop().time()
+        # no await here: an update from etcd must see all of the snapshot or none of it
+        for group, generation in snapshot.generations.items():
+            self.put_generation(group, generation)
+        for notice in snapshot.faults:
+            self.put_fault(notice)
+        for pool, spec in snapshot.pools.items():
+            self.put_pool(pool, spec)
+        for group, secret in snapshot.secrets.items():
+            self.put_secret(group, secret)
+        for record in snapshot.endpoints:
+            self.put_endpoint(record, proven=False, until=now + left)
+        self._lost("")
+        self._store.expect(snapshot.cluster_id, snapshot.revision)
+        self.cluster_id, self.revision = snapshot.cluster_id, snapshot.revision
+        self.fresh_at = now - snapshot.age()
+        self.source = "snapshot"
+        self.ready.set()
+        log.warning(
+            "snapshot.served",
+            file=str(self._file.path),
+            age_s=round(snapshot.age(), 1),
+            revision=snapshot.revision,
+            endpoints=len(snapshot.endpoints),
+        )
+        for record in snapshot.endpoints:
+            await self._load_tokenizer(record)
+
+    async def _compare(self, snapshot: Snapshot) -> None:
+        """Use the snapshot only to check that etcd is still the same database."""
+        try:
+            why = await self._contradiction(snapshot)
+        except StoreError as error:
+            log.info("snapshot.not_compared", why=error.message)
+            return
+        if why:
+            message = f"{why}: another database, or a restored one (known as of {snapshot.taken_at})"
+            log.error(
+                "store.replaced", message=message, hint="check etcd; the gateway routes by its contents from now on"
+            )
+            self.on_replaced(message)
+
+    async def _contradiction(self, snapshot: Snapshot) -> str:
+        if snapshot.cluster_id != self.cluster_id:
+            return f"the store's cluster id was {snapshot.cluster_id:x} and is {self.cluster_id:x}"
+        if self.revision < snapshot.revision:
+            return f"the store's revision was {snapshot.revision} and is {self.revision}"
+        # etcd may have advanced since, but its contents at that revision cannot have changed
+        try:
+            then = await self._store.range(self._keys.groups, revision=snapshot.revision)
+        except Compacted:
+            then = await self._store.range(self._keys.groups)
+        held: dict[str, int] = {}
+        for kv in then.kvs:
+            parts = self._keys.parts(kv.key)
+            if parts[2:] == ("generation",):
+                with contextlib.suppress(BadRecord):
+                    held[parts[1]] = decode(Generation, kv.value).generation
+        for group, known in snapshot.generations.items():
+            if held.get(group, 0) < known.generation:
+                return f"group {group} had generation {known.generation} and has {held.get(group, 0)}"
+        return ""
+
+    # watching
+    async def _list(self) -> int:
+        first = await self._store.range(self._prefixes[0])
+        rest = [(p, await self._store.range(p, revision=first.revision)) for p in self._prefixes[1:]]
+        self.cluster_id = self._store.cluster_id
+        self._listed = True
+        # endpoints go last, when everything that could invalidate them is known
+        for prefix, listed in (*rest, (self._prefixes[0], first)):
+            await self._replace(prefix, listed.kvs)
+        self._seen(first.revision)
+        self._endpoints_seen(first.revision)
+        return first.revision
+
+    async def _replace(self, prefix: str, kvs: tuple[KeyValue, ...]) -> None:
+        """Replace everything under the prefix."""
+        kept = {kv.key for kv in kvs}
+        for key in self._known(prefix) - kept:
+            self._delete(key)
+        for kv in kvs:
+            await self._put(kv.key, kv.value)
+
+    async def _follow(self, prefix: str, watch: AsyncIterator[WatchItem]) -> None:
+        async for item in watch:
+            if not isinstance(item, Interrupted):
+                self._interrupted.discard(prefix)
+            match item:
+                case Events(events, revision):
+                    for event in events:
+                        if event.value is None:
+                            self._delete(event.key)
+                        else:
+                            await self._put(event.key, event.value)
+                    self._seen(revision)
+                    if prefix == self._keys.endpoints:
+                        self._endpoints_seen(revision)
+                case Relist(kvs, revision):
+                    await self._replace(prefix, kvs)
+                    self._seen(revision)
+                    if prefix == self._keys.endpoints:
+                        self._endpoints_seen(revision)
+                case Alive():
+                    self.fresh_at = asyncio.get_running_loop().time()
+                case Interrupted(reason):
+                    self._lost(prefix)
+                    log.warning("watch.interrupted", prefix=prefix, why=reason)
+
+    def _lost(self, prefix: str) -> None:
+        self._interrupted.add(prefix)
+        self.unverified.added.set()  # starts the probing of daemons during the outage
+
+    def _seen(self, revision: int) -> None:
+        self.revision = max(self.revision, revision)
+        self.fresh_at = asyncio.get_running_loop().time()
+
+    def _endpoints_seen(self, revision: int) -> None:
+        """Advance the endpoints' revision, which only their own watch can establish."""
+        self.endpoints_revision = max(self.endpoints_revision, revision)
+        self.endpoints_changed.set()
+
+    def _known(self, prefix: str) -> set[str]:
+        if prefix == self._keys.endpoints:
+            return {self._keys.endpoint(g) for g in self._records}
+        if prefix == self._keys.secrets:
+            return {self._keys.secret(g) for g in self._secrets}
+        if prefix == self._keys.pools:
+            return {self._keys.pool_spec(p) for p in self._pools}
+        return set()  # faults and generations outlive their keys
+
+    async def _put(self, key: str, value: bytes) -> None:
+        try:
+            match self._keys.parts(key):
+                case ("endpoints", _):
+                    record = decode(EndpointRecord, value)
+                    self.put_endpoint(record)
+                    await self._load_tokenizer(record)
+                    notify(self.on_endpoint, record)
+                case ("secrets", group):
+                    self.put_secret(group, decode(Secret, value))
+                case ("faults", _, _):
+                    self.put_fault(decode(FaultNotice, value))
+                case ("pools", pool, "spec"):
+                    self.put_pool(pool, decode(PoolSpec, value))
+                case ("groups", group, "generation"):
+                    self.put_generation(group, decode(Generation, value))
+        except BadRecord as error:
+            log.warning("store.bad_record", key=key, why=error.message)
+
+    def _delete(self, key: str) -> None:
+        match self._keys.parts(key):
+            case ("endpoints", group):
+                self.delete_endpoint(group)
+            case ("secrets", group):
+                self.delete_secret(group)
+            case ("pools", pool, "spec"):
+                self.delete_pool(pool)
+
+    async def _load_tokenizer(self, record: EndpointRecord) -> None:
+        """Load the endpoint's tokenizer from this host, or start fetching it from the endpoint's node."""
+        digest = record.tokenizer_digest
+        if self._tokenizers.get(digest) is not None or digest in self._fetching:
+            return
+        try:
+            await self._tokenizers.load(record.tokenizer, digest)
+        except ConfigError as error:
+            if digest not in self._fetching:
+                self._fetching[digest] = asyncio.create_task(self._fetch_tokenizer(digest, error))
+
+    async def _fetch_tokenizer(self, digest: str, local: ConfigError) -> None:
+        """Try the path and the node of each endpoint with this digest in turn, until one works or none is left."""
+        delay, turn, logged = RETRY_FIRST, 0, False
+        try:
+            while records := [r for r in self.records() if r.tokenizer_digest == digest]:
+                record, turn = records[turn % len(records)], turn + 1
+                try:
+                    await self._try_tokenizer(record)
+                except ConfigError as error:
+                    if not logged and turn > 1:  # the first try may come before the launch's key
+                        logged = True
+                        log.error(
+                            "endpoint.unroutable",
+                            **{**record_fields(record), **error_fields(local)},
+                            fetch=error.message,
+                        )
+                    await asyncio.sleep(delay)
+                    delay = min(RETRY_MAX, delay * 2)
+                    continue
+                log.info("tokenizer.loaded", **record_fields(record), digest=digest)
+                notify(self.on_capacity)
+                return
+        finally:
+            del self._fetching[digest]
+
+    async def _try_tokenizer(self, record: EndpointRecord) -> None:
+        """Raises ConfigError."""
+        try:
+            await self._tokenizers.load(record.tokenizer, record.tokenizer_digest)
+        except ConfigError:
+            if self.daemons is None:
+                raise
+            data = await self.daemons.tokenizer(record, self.api_key(record.launch))
+            await self._tokenizers.add(data, f"of node/{record.node}", record.tokenizer_digest)

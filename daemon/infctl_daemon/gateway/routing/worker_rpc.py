@@ -1,0 +1,137 @@
+"""Requests that any worker of one variant can answer, such as rendering a chat.
+
+A slow worker is waited for. A request fails over if its worker fails or leaves routing, but only once after a worker
+may have started on it, because the request itself may be what blocks workers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import aiohttp
+import msgspec
+import structlog
+
+from infctl.domain.model import EndpointState
+from infctl.domain.request.events import Break
+from infctl.domain.routing.selection import Requirements
+from infctl.store.records import EndpointRecord
+from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.runtime.log import record_fields
+
+log = structlog.get_logger()
+TRIES = 3
+TIMEOUT = 60.0
+BYTES_PER_SECOND = 50_000  # the minimum rate at which an overloaded worker renders and encodes
+POLL_INTERVAL = 0.25
+MAX_RESPONSE_BYTES = 64 * 1024 * 1024
+_encode = msgspec.json.Encoder().encode
+
+
+class NoWorkerResponse(Exception):
+    """No worker gave a usable response; the message describes the last one."""
+
+
+class WorkerTimeout(NoWorkerResponse):
+    """The request timed out, and must not go to another worker."""
+
+
+class _Stalled(Exception):
+    """The worker left routing without an answer, and another one is ready."""
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerResponse:
+    group: str
+    status: int
+    body: bytes
+
+
+def _allowed(data: bytes) -> float:
+    return TIMEOUT + len(data) / BYTES_PER_SECOND
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerRpc:
+    """`pick(requirements, pin)` chooses a worker; `on_failure(launch, kind, why)` reports an unreachable one."""
+
+    table: RoutingTable
+    http: aiohttp.ClientSession
+    pick: Callable[[Requirements, str], EndpointRecord | None]
+    on_failure: Callable[[str, Break, str], object]
+
+    async def post(
+        self,
+        like: EndpointRecord,
+        path: str,
+        body: dict[str, Any] | None,
+        pin: str = "",
+        *,
+        refusals: Sequence[int] = (),
+        once: bool = False,
+    ) -> WorkerResponse:
+        """POST to workers of the same variant as `like` until one responds with 200 or one of `refusals`.
+
+        Without a body it is a GET. `once`: never resend what a worker has received. Raises NoWorkerResponse.
+        """
+        data = b"" if body is None else _encode(body)
+        passed: set[str] = set()
+        lost, why = 0, "none is ready"
+        for _ in range(TRIES):
+            revision = self.table.revisions.resolve(like.revision, like.tokenizer)
+            wanted = Requirements(like.model, revision, like.tokenizer_digest, exclude_launches=frozenset(passed))
+            if (record := self.pick(wanted, pin)) is None:
+                break
+            passed.add(record.launch)
+            try:
+                status, content = await self._wait(record, path, data, pin, may_leave=not (once or lost))
+            except TimeoutError:
+                raise WorkerTimeout(f"{record.group} did not answer within {_allowed(data):.0f} s") from None
+            except (aiohttp.ClientError, OSError, _Stalled) as error:
+                why = f"{record.group} did not answer ({type(error).__name__.lstrip('_')})"
+                if isinstance(error, aiohttp.ClientConnectorError):
+                    self.on_failure(record.launch, Break.REFUSED, str(error))
+                elif once or (lost := lost + 1) > 1:
+                    break
+                continue
+            if status == 200 or status in refusals:
+                return WorkerResponse(record.group, status, content)
+            if status in (401, 403):
+                self.on_failure(record.launch, Break.UNAUTHORIZED, f"{path}: {status}")
+            why = f"{record.group} answered {status}"
+            log.warning("worker.no_answer", **record_fields(record), path=path, status=status)
+        raise NoWorkerResponse(why)
+
+    async def _wait(
+        self, record: EndpointRecord, path: str, data: bytes, pin: str, *, may_leave: bool
+    ) -> tuple[int, bytes]:
+        """Return one worker's status and body. Raises _Stalled, TimeoutError and aiohttp's errors."""
+        posting = asyncio.create_task(self._send(record, path, data))
+        # A large request blocks the worker's event loop and takes it out of routing, so wait longer at first.
+        wait = POLL_INTERVAL + len(data) / BYTES_PER_SECOND
+        try:
+            while may_leave and not (await asyncio.wait([posting], timeout=wait))[0]:
+                wait = POLL_INTERVAL
+                states = {e.launch: e.state for e in self.table.endpoints() if e.model == record.model}
+                working = states.get(record.launch) in (EndpointState.READY, EndpointState.DRAINING)
+                gone = self.table.record(record.launch) is None
+                if gone or (not working and not pin and EndpointState.READY in states.values()):
+                    raise _Stalled
+            return await posting
+        finally:
+            posting.cancel()
+
+    async def _send(self, record: EndpointRecord, path: str, data: bytes) -> tuple[int, bytes]:
+        headers = {"authorization": f"Bearer {self.table.api_key(record.launch)}", "content-type": "application/json"}
+        limit = aiohttp.ClientTimeout(total=_allowed(data))
+        body = data if len(data) < 2**20 else io.BytesIO(data)  # aiohttp warns of large bytes
+        send = self.http.post if data else self.http.get
+        async with send(f"{record.url}{path}", data=body or None, headers=headers, timeout=limit) as response:
+            content = bytearray()
+            while len(content) < MAX_RESPONSE_BYTES and (more := await response.content.readany()):
+                content += more
+            return response.status, bytes(content)

@@ -1,0 +1,210 @@
+"""Creates streams and starts their attempts. The request machine decides when, and the router decides where."""
+
+from __future__ import annotations
+
+import ssl
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from infctl.domain.ids import Epoch, engine_rid
+from infctl.domain.model import CONTINUED
+from infctl.domain.request import events as ev
+from infctl.domain.request import machine
+from infctl.domain.request.events import ErrorType
+from infctl.domain.request.replay import FinishHere, plan_replay, required
+from infctl.domain.request.trace_context import TraceParent
+from infctl.domain.routing.selection import NoRoute, why_not
+from infctl.store import stamp
+from infctl.store.records import EndpointRecord
+from infctl_daemon.gateway.context import NO_PROGRESS, GatewayContext
+from infctl_daemon.gateway.metrics import ATTEMPTS
+from infctl_daemon.gateway.request.context import RequestContext
+from infctl_daemon.gateway.request.detokenize import detokenizer_of
+from infctl_daemon.gateway.request.generation import GenerationJob
+from infctl_daemon.gateway.request.logprobs import ABOUT_THE_PROMPT
+from infctl_daemon.gateway.request.options import JournalMode
+from infctl_daemon.gateway.request.prepared import PreparedRequest, RecoveryContract, ServedVariant
+from infctl_daemon.gateway.routing.circuit_breakers import CircuitBreakers
+from infctl_daemon.gateway.routing.engine_client import EngineClient
+from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.scheduler.admission import Admission
+from infctl_daemon.gateway.scheduler.prefix_lookup import Booking
+from infctl_daemon.gateway.scheduler.prepare import pin
+from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
+from infctl_daemon.gateway.scheduler.router import Router
+from infctl_daemon.gateway.streams.attempt import Attempt, FailureSink, PrefillAttempt
+from infctl_daemon.gateway.streams.ports import LiveAttempt, Placement
+from infctl_daemon.gateway.streams.registry import StreamObserver, StreamRegistry
+from infctl_daemon.gateway.streams.stream import Stream
+from infctl_daemon.gateway.upstream.last_seen import LastSeen
+from infctl_daemon.gateway.upstream.poller import Poller
+from infctl_daemon.gateway.upstream.pool import ConnectionPool
+from infctl_daemon.gateway.upstream.request import address, bootstrap_fields, http_request, request_body
+
+NOT_BY_PAIRS = "prefill/decode pairs cannot return log probabilities of the prompt"
+
+
+@dataclass(eq=False)
+class Dispatcher(StreamObserver):
+    """`trace_of` returns the trace context for an attempt. `engine_tls` is used for engines with https URLs."""
+
+    context: GatewayContext
+    table: RoutingTable
+    registry: StreamRegistry
+    router: Router
+    admission: Admission
+    replays: ReplayQueue
+    breakers: CircuitBreakers
+    engines: EngineClient
+    failures: FailureSink
+    poller: Poller
+    pool: ConnectionPool
+    last_seen: LastSeen
+    engine_tls: ssl.SSLContext | None
+    trace_of: Callable[[Stream, Epoch], TraceParent | None]
+    _bookings: dict[LiveAttempt | None, Booking] = field(default_factory=dict)
+
+    def new_stream(
+        self,
+        state: machine.Request,
+        job: GenerationJob,
+        served: ServedVariant,
+        contract: RecoveryContract,
+        caller: RequestContext,
+    ) -> Stream:
+        """Return a stream that is tied to the variant which its prompt was made for. It is not registered yet."""
+        stream = Stream(self.context, self, self.registry, state, job, detokenizer_of(job, served), contract, caller)
+        pin(stream, served)
+        return stream
+
+    def admit(
+        self,
+        stream_id: str,
+        job: GenerationJob,
+        contract: RecoveryContract,
+        caller: RequestContext,
+        prepared: PreparedRequest,
+    ) -> Stream:
+        """Register a stream for one job of a new request."""
+        limits, (timeout, setting) = self.context.limits, self.context.timeout(caller.options.deadline)
+        journalled = prepared.journal is not JournalMode.OFF and not prepared.blocker  # a journal cannot be rewound
+        state = machine.Request(
+            id=stream_id,
+            deadline=prepared.arrived_at + timeout,
+            replayable=contract[0] in CONTINUED,
+            restartable=not (prepared.batch.stream or journalled),
+            migration_limit=limits.migrations,
+            grace=limits.detach_grace if caller.options.resume else 0.0,
+            patience=min(30.0, timeout),
+            no_progress=timeout if setting == NO_PROGRESS else 0.0,
+            deadline_setting=setting,
+        )
+        stream = self.new_stream(state, job, prepared.served, contract, caller)
+        self.registry.add(stream)
+        return stream
+
+    def dispatch(self, stream: Stream, effect: ev.Dispatch) -> Attempt | ev.NoWorker | FinishHere:
+        """Find a worker and send it what is left of the request."""
+        job, epoch, table = stream.job, effect.epoch, self.table
+        cost = job.prompt_tokens + len(stream.tokens)
+        if effect.retry and not self.admission.may_retry():
+            return ev.NoWorker(epoch, ErrorType.OVERLOADED, "retry budget exhausted; try again later")
+        if (held := self.replays.blocker(stream, epoch, cost, recovering=effect.recovering)) is not None:
+            return held
+        extra = job.request.extra
+        if stream.tokens and ABOUT_THE_PROMPT in extra:
+            extra = {**extra, ABOUT_THE_PROMPT: -1}  # already known, and the input now includes output tokens
+        about_prompt = bool(extra.get("return_logprob")) and extra.get(ABOUT_THE_PROMPT, -1) >= 0
+        prompt = self.router.lookup(stream)
+        route = self.router.route(stream, effect, prompt.policy, about_prompt=about_prompt)
+        if isinstance(route, NoRoute):
+            self.replays.waits(stream, epoch)
+            error, message = why_not(route, job.request.model, known=table.serves(job.request.model))
+            if stream.tokens and (needed := required(job.sampling)):
+                message += f" with the capabilities {', '.join(sorted(needed))}"
+            return ev.NoWorker(epoch, error, message, from_start=self.router.restart_helps(stream, effect))
+        worker = route.speaker
+        record = table.record(worker.launch)
+        partner = table.record(route.prefill.launch) if route.prefill is not None else None
+        assert record is not None
+        plan = plan_replay(
+            job.sampling,
+            prompt_tokens=job.prompt_tokens,
+            committed=tuple(stream.tokens),
+            eos_ids=frozenset(record.eos_ids),
+            context_length=min(worker.context_length, (route.prefill or worker).context_length),
+            capabilities=worker.capabilities & (route.prefill or worker).capabilities,
+        )
+        if isinstance(plan, FinishHere):
+            return plan
+        rid = engine_rid(stream.id, epoch, self.context.incarnation)
+        if partner is not None:
+            if about_prompt:
+                return ev.NoWorker(epoch, ErrorType.INVALID_REQUEST, NOT_BY_PAIRS)
+            extra = {**extra, **bootstrap_fields(partner, rid)}
+        choice = prompt.choice(route.prefill or worker)
+        if choice.replica is not None:
+            extra = {**extra, "routed_dp_rank": choice.replica}
+        job.tokenizer_path = record.tokenizer
+        ids, trace = job.prompt_ids + stream.tokens, self.trace_of(stream, epoch)
+
+        def request(to: EndpointRecord) -> bytes:
+            body = request_body(rid, ids, job.request.sampling, plan, extra, to.cache_salt)
+            return http_request(to.url, table.api_key(to.launch), body, trace)
+
+        digest = stream.placement.tokenizer_digest
+        placement = Placement(
+            worker.revision, digest, worker.engine_version, worker.group, worker.launch, worker.node, rid, choice
+        )
+        attempt = Attempt(
+            stream, epoch, placement, request(record), record.vocab_size, self.registry, self.failures, self.last_seen
+        )
+        if plan.carried:
+            attempt.expect_receipts(plan.carried, {record.launch, (partner or record).launch})
+        attempt.upstream.start(*address(record.url), self._tls(record), self.poller, self.pool)
+        self.replays.sent(
+            stream, record.launch, cost, recovering=effect.recovering, prefill=partner.launch if partner else ""
+        )
+        self.context.metrics.count(ATTEMPTS)
+        self.registry.attempt_started(attempt)
+        if (booking := prompt.book(route.prefill or worker)) is not None:
+            self._bookings[attempt] = booking
+        if partner is not None:
+            attempt.prefill = PrefillAttempt(attempt, partner.launch, request(partner), partner.vocab_size)
+            self.registry.join(partner.launch, attempt)
+            attempt.prefill.upstream.start(*address(partner.url), self._tls(partner))
+        for launch in attempt.launches:
+            self.breakers.sent(launch)
+            count, _ = table.dispatched.get(launch, (0, 0.0))
+            table.note_dispatch(launch, count + 1, stamp.now_ms())
+        return attempt
+
+    def abort(self, launch: str, rid: str, settled: Callable[[], None]) -> None:
+        self.engines.abort(launch, rid, settled)
+
+    def _tls(self, worker: EndpointRecord) -> ssl.SSLContext | None:
+        return self.engine_tls if worker.url.startswith("https:") else None
+
+    def first_token(self, stream: Stream) -> None:
+        if (booking := self._bookings.get(stream.attempt)) is not None:
+            booking.first_token()
+        self.admission.wake()
+        self.replays.first_token(stream)
+        self.breakers.first_token(stream.placement.launch)
+
+    def attempt_ended(self, attempt: Attempt) -> None:
+        if (booking := self._bookings.pop(attempt, None)) is not None:
+            booking.end(attempt.stream, self.context.now(), has_output=attempt.prefill is None)
+        self.replays.landed(attempt.stream)
+
+    def load_changed(self, launch: str, count: int, *, freed: bool) -> None:
+        if freed:
+            self.admission.wake()
+
+    def closed(self, stream: Stream) -> None:
+        self.replays.forget(stream)
+        if stream.finish_reason:
+            self.admission.ended(stream.job.request.model, time.time() - stream.started_ms / 1000.0)
+        if (reservation := stream.caller.reservation) is not None:
+            reservation.end(stream.job.prompt_tokens + stream.state.committed)

@@ -1,0 +1,69 @@
+"""Follows the status that each gateway, including this one, publishes every two seconds.
+
+Stale reports expire within seconds, after which only local knowledge is used (`domain.routing.peer_load`).
+"""
+
+from __future__ import annotations
+
+import structlog
+
+from infctl.domain.routing.peer_load import PeerReport, company
+from infctl.ports.store import KeyValue, Store, WatchEvent
+from infctl.store.codec import BadRecord, decode
+from infctl.store.records import GatewayRecord
+from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.journal.watch import follow
+from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.scheduler.admission import Admission
+from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
+
+log = structlog.get_logger()
+MAX_PEERS = 1024
+
+
+class PeerState:
+    """Call `refresh` every few seconds, so that stale reports expire."""
+
+    def __init__(
+        self, context: GatewayContext, table: RoutingTable, admission: Admission, replays: ReplayQueue, store: Store
+    ) -> None:
+        self._context = context
+        self._table = table
+        self._admission = admission
+        self._replays = replays
+        self._store = store
+        self._reports: dict[str, PeerReport] = {}
+
+    async def run(self) -> None:
+        await follow(self._store, self._context.keys.gateways, self._replace, self._on_events)
+
+    def refresh(self) -> None:
+        """Recompute the peers' load, and pass it to routing, replays and admission."""
+        now = company(self._reports, self._context.name, self._context.now())
+        self._table.update_peers(now)
+        self._replays.update_peers(now)
+        self._admission.update_peers(now.gateways)
+
+    def _on_events(self, events: tuple[WatchEvent, ...]) -> None:
+        for event in events:
+            self._changed(event.key, event.value)
+        self.refresh()
+
+    def _replace(self, kvs: tuple[KeyValue, ...]) -> None:
+        self._reports.clear()
+        for kv in kvs:
+            self._changed(kv.key, kv.value)
+        self.refresh()
+
+    def _changed(self, key: str, value: bytes | None) -> None:
+        name = key.removeprefix(self._context.keys.gateways)
+        if value is None:
+            self._reports.pop(name, None)
+        elif name in self._reports or len(self._reports) < MAX_PEERS:
+            try:
+                record = decode(GatewayRecord, value)
+            except BadRecord as error:
+                log.warning("store.bad_record", key=key, why=error.message)
+                return
+            load = {launch: one.streams for launch, one in record.launches.items()}
+            self._reports[name] = PeerReport(self._context.now(), load, record.trials)

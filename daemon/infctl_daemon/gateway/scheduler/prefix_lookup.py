@@ -1,0 +1,189 @@
+"""Looks up an attempt's prompt in the prefix index, and teaches the index what was sent where."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property, partial
+
+from infctl.domain.model import Endpoint, Role
+from infctl.domain.routing.policies import Policy
+from infctl.domain.routing.policies.cache_aware import WORTHWHILE, CacheState, cache_aware
+from infctl.domain.routing.policies.least_loaded import least_loaded
+from infctl.domain.routing.policies.session import by_session
+from infctl.domain.routing.prefix import BLOCK, block_hashes, namespace
+from infctl.store.routing_choice import RoutingChoice
+from infctl_daemon.gateway.request.generation import GenerationJob
+from infctl_daemon.gateway.request.media import MEDIA_FIELDS
+from infctl_daemon.gateway.routing.prefix_index import Replica
+from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.streams.stream import Stream
+from infctl_daemon.gateway.upstream.request import cache_salt
+
+RECENT = 32  # prompts among which a prefix's popularity is counted
+ELSEWHERE = 4  # other launches whose prefixes a stream's record names
+_NOT_INDEXED = None, CacheState()
+_DECODE = Role.DECODE
+_NOT_IN_IDS = (*MEDIA_FIELDS, "input_embeds")  # with these, equal ids do not mean equal KV
+
+RecentPrompts = deque[list[int]]
+
+
+def _prompt(job: GenerationJob) -> list[int]:
+    """Return the prompt as an engine caches it: each image is a run of ids that derive from its content."""
+    ids = list(job.prompt_ids) if job.request.images else job.prompt_ids
+    for image in reversed(job.request.images):
+        ids[image.position : image.position] = [image.key] * max(1, image.tokens)
+    return ids
+
+
+@dataclass(eq=False, slots=True)
+class Booking:
+    """An attempt's entry in the index. `known` of its `blocks` were cached; `uncached` is 0 after its first token."""
+
+    replica: Replica
+    blocks: list[int]
+    space: int
+    known: int
+    uncached: int
+    at: float
+
+    def first_token(self) -> None:
+        if self.uncached:
+            self.replica.waiting -= 1
+            self.replica.pending -= self.uncached
+            self.uncached = 0
+
+    def end(self, stream: Stream, now: float, *, has_output: bool) -> None:
+        """Add the output, which the next turn of a chat repeats; or withdraw a prompt that was never computed."""
+        blocks, cache = self.blocks, self.replica.cache
+        self.replica.running -= 1
+        if self.uncached:
+            self.first_token()
+            cache.forget([block ^ self.space for block in blocks[self.known :]], self.at)
+        elif has_output and blocks:
+            prompt, start = _prompt(stream.job), len(blocks) * BLOCK
+            rest = prompt[start:] + stream.tokens[max(0, start - len(prompt)) : -1]  # the last token has no KV
+            if more := block_hashes(rest, blocks[-1]):
+                cache.add(blocks + more, self.space, now)
+
+
+class PrefixLookup:
+    """The prompt of one attempt, including the tokens that a replay continues from."""
+
+    def __init__(self, table: RoutingTable, recent: RecentPrompts, stream: Stream) -> None:
+        job = stream.job
+        self.tokens = job.prompt_tokens + len(stream.tokens)
+        self._table = table
+        self._recent = recent
+        self._stream = stream
+        self._now = stream.context.now()
+        self._session = stream.caller.options.session
+        known = bool(job.request.images) or not any(map(job.request.extra.get, _NOT_IN_IDS))
+        self._indexed = self.tokens >= WORTHWHILE and known
+        self._matched = 0  # blocks on the last replica; most have the same, such as a system prompt
+        self._spaces: dict[str, int] = {}
+        self._found: dict[str, tuple[Replica | None, CacheState]] = {}
+
+    @property
+    def policy(self) -> Policy:
+        return self._policy_for(self)
+
+    def _policy_for(self, prompt: PrefixLookup | _AmongReplicas) -> Policy:
+        if self._session:
+            return partial(by_session, self._session)
+        return partial(cache_aware, prompt) if self._indexed else least_loaded
+
+    @cached_property
+    def _blocks(self) -> list[int]:
+        prompt, output = _prompt(self._stream.job), self._stream.tokens
+        return block_hashes(prompt + output if output else prompt) if self._indexed else []
+
+    def _space(self, salt: str) -> int:
+        """Return the prompt's namespace on an endpoint with this salt."""
+        job = self._stream.job
+        extra = job.request.extra
+        space = self._spaces[salt] = namespace(job.adapter, cache_salt(salt, extra), str(extra.get("extra_key") or ""))
+        return space
+
+    def states(self, endpoints: Sequence[Endpoint]) -> list[CacheState]:
+        found = self._found
+        return [(found.get(endpoint.launch) or self._find(endpoint))[1] for endpoint in endpoints]
+
+    def popularity(self, tokens: int) -> int:
+        at = tokens // BLOCK - 1
+        return sum(len(other) > at and other[at] == self._blocks[at] for other in self._recent) if at >= 0 else 0
+
+    def state_on(self, replica: Replica) -> CacheState:
+        cache, now, salt = replica.cache, self._now, replica.salt
+        space = self._spaces[salt] if salt in self._spaces else self._space(salt)
+        matched = self._matched = cache.match(self._blocks, space, self._matched)
+        return CacheState(matched * BLOCK, replica.queued(now), replica.rate, cache.retention(now))
+
+    def _find(self, endpoint: Endpoint) -> tuple[Replica | None, CacheState]:
+        """Find the endpoint's best replica; None if the index is not used, so that the engine chooses."""
+        table = self._table
+        if endpoint.role is _DECODE or not (
+            self._session or (self._indexed and endpoint.pool not in table.least_loaded_pools)
+        ):
+            return _NOT_INDEXED
+        replicas = table.prefixes[endpoint.launch]
+        replica = replicas[0] if len(replicas) == 1 else self._choose(replicas, endpoint.gateways)
+        found = self._found[endpoint.launch] = replica, self.state_on(replica)
+        return found
+
+    def _choose(self, replicas: list[Replica], gateways: int) -> Replica:
+        """Apply the policy to a data-parallel group. Each replica has its own queue, which must not overflow."""
+        free = [one for one in replicas if one.waiting < max(1, one.endpoint.max_queued // gateways)] or replicas
+        load = {one.endpoint.launch: one.running for one in free}
+        chosen = self._policy_for(_AmongReplicas(self, replicas))([one.endpoint for one in free], load)
+        return replicas[int(chosen.launch)]
+
+    def choice(self, endpoint: Endpoint) -> RoutingChoice:
+        """Describe the decision for the endpoint that computes the prompt."""
+        replica, state = self._found.get(endpoint.launch) or self._find(endpoint)
+        pinned = endpoint.group == (self._stream.target_group or self._stream.caller.pin)
+        if self._indexed and (pinned or self._session):  # no policy has looked at the others, but `infctl plan` does
+            self.states([other for other in self._table.endpoints() if other.variant == endpoint.variant])
+        held = {launch: other.cached for launch, (_, other) in self._found.items() if other.cached >= WORTHWHILE}
+        by = "pin" if pinned else "session" if self._session else "cache" if held else "load"
+        held.pop(endpoint.launch, None)
+        return RoutingChoice(
+            by=by,
+            group=endpoint.group,
+            replica=replica.number if replica and len(self._table.prefixes[endpoint.launch]) > 1 else None,
+            tokens=self.tokens,
+            cached=min(state.cached, self.tokens - 1),  # engines always compute the last token
+            queued=int(state.queued),
+            requests=self._table.cluster_load.load.get(endpoint.launch, 0),
+            elsewhere={launch: held[launch] for launch in sorted(held, key=held.__getitem__)[-ELSEWHERE:]},
+        )
+
+    def book(self, endpoint: Endpoint) -> Booking | None:
+        """Record that the prompt was sent, so that the next request with its prefix can follow it at once."""
+        replica, state = self._found.get(endpoint.launch) or self._find(endpoint)
+        if replica is None:
+            return None
+        space, uncached = self._spaces[replica.salt], max(1, self.tokens - state.cached)
+        replica.cache.add(self._blocks, space, self._now)
+        replica.running += 1
+        replica.waiting += 1
+        replica.pending += uncached
+        self._recent.append(self._blocks)
+        return Booking(replica, self._blocks, space, state.cached // BLOCK, uncached, self._now)
+
+
+class _AmongReplicas:
+    """A prompt as a policy sees it when the endpoints stand for the replicas of one group."""
+
+    def __init__(self, lookup: PrefixLookup, replicas: list[Replica]) -> None:
+        self.tokens = lookup.tokens
+        self._lookup = lookup
+        self._replicas = replicas
+
+    def states(self, endpoints: Sequence[Endpoint]) -> list[CacheState]:
+        return [self._lookup.state_on(self._replicas[int(endpoint.launch)]) for endpoint in endpoints]
+
+    def popularity(self, tokens: int) -> int:
+        return self._lookup.popularity(tokens)

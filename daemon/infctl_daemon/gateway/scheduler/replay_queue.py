@@ -1,0 +1,344 @@
+"""Failover of streams that lost their worker: replay order, the replay budget, and isolation of poison requests.
+
+Replays that fit the budget start as soon as the fault is seen; the rest are woken when capacity may be free. A stream
+on an engine that exits for no known reason gets one mark, whether the broken connection or the notice comes first. The
+rules are in `domain.routing.replay_budget` and `domain.request.poison`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+import structlog
+
+from infctl.domain.causes import traits
+from infctl.domain.ids import Epoch
+from infctl.domain.request import events as ev
+from infctl.domain.request.events import Break, ErrorType
+from infctl.domain.request.machine import RETRY_MOST
+from infctl.domain.request.poison import TRIED, Blame, blame, may_board, proven, turn
+from infctl.domain.routing.peer_load import ALONE, PeerLoad
+from infctl.domain.routing.replay_budget import Wave, at_once, begins, budget, faster, fits, in_time, urgency
+from infctl.store.records import FaultNotice
+from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.journal.records import RecordPublisher
+from infctl_daemon.gateway.metrics import BROKEN
+from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.streams.registry import StreamRegistry
+from infctl_daemon.gateway.streams.stream import Stream
+
+log = structlog.get_logger()
+NOTICE_WAIT = 1.0  # seconds that a marked stream waits for the fault notice
+PEER_REPORT_WAIT = 0.5  # seconds that it waits for other gateways' reports of the same exit
+JUDGE_EVERY = 0.05
+NOTICE_WINDOW = 5.0  # seconds within which a notice explains a broken connection
+MAX_LAUNCHES = 256  # launches whose broken connections are tracked
+
+
+class ReplayQueue:
+    """`marks` and `_tokens_at_crash` (output of the attempt whose engine exited) cover only live streams."""
+
+    def __init__(
+        self, context: GatewayContext, table: RoutingTable, registry: StreamRegistry, records: RecordPublisher
+    ) -> None:
+        self._context = context
+        self._table = table
+        self._registry = registry
+        self._records = records
+        self.marks: dict[str, int] = {}
+        self.on_trial: Callable[[], None] = lambda: None
+        self._peers = ALONE
+        self._tried: dict[str, tuple[float, list[int]]] = {}
+        self._tokens_at_crash: dict[str, int] = {}
+        self._trials: dict[str, set[str]] = {}
+        self._left: dict[str, dict[str, float]] = {}
+        self._held: dict[str, list[tuple[Stream, ev.AttemptBroken]]] = {}
+        self._flights: dict[str, tuple[str, int, float, bool]] = {}  # model, tokens, start, is a replay
+        self._in_flight: dict[str, int] = defaultdict(int)
+        self._replays: dict[str, int] = defaultdict(int)
+        self._budgets: dict[str, tuple[float, int, int]] = {}
+        self._waves: dict[str, Wave] = defaultdict(Wave)
+        self._held_at: dict[str, float] = {}  # by model: when a replay was last delayed
+        self._speeds: dict[str, float] = {}
+        self._waiting: dict[str, tuple[Stream, Epoch, int]] = {}  # with its cost, if the budget delayed it
+        self._wake_scheduled = False
+        self._judge_scheduled = False
+
+    # losing a worker
+    def in_order(self, streams: Iterable[Stream]) -> list[Stream]:
+        return sorted(
+            streams, key=lambda s: urgency(s.caller.options.priority, s.job.sampling.max_new - s.state.committed)
+        )
+
+    def on_failure(self, stream: Stream, event: ev.AttemptBroken) -> None:
+        """Fail over after a broken connection. A marked stream first waits briefly for the fault notice."""
+        launch, now = event.launch, self._context.now()
+        if launch not in self._left and len(self._left) >= MAX_LAUNCHES:
+            del self._left[next(iter(self._left))]
+        left = self._left.setdefault(launch, {})
+        while left and now - left[first := next(iter(left))] >= NOTICE_WINDOW:
+            del left[first]  # a live worker may keep breaking connections
+        left.pop(stream.id, None)
+        left[stream.id] = now
+        if stream.id not in self.marks:
+            stream.feed(event)
+            return
+        if launch not in self._held:
+            self._held[launch] = []
+            asyncio.get_running_loop().call_later(NOTICE_WAIT, self._notice_timed_out, launch)
+        self._held[launch].append((stream, event))
+
+    def _notice_timed_out(self, launch: str) -> None:
+        for stream, event in self._held.pop(launch, ()):
+            stream.feed(event)
+
+    def ended(self, notice: FaultNotice, running: Iterable[Stream]) -> None:
+        """Fail over the streams of an ended launch, except one that is shown to have crashed it."""
+        launch, why = notice.launch, f"{notice.reason} ({notice.fault_id})"
+        here, held = list(running), [stream for stream, _ in self._held.pop(launch, ())]
+        if not traits(notice.reason).planned:  # the held streams were counted when their connections broke
+            self._context.metrics.count(BROKEN, Break.FAULT, by=len({s.id for s in here} - {s.id for s in held}))
+        here += held
+        now, streams = self._context.now(), self._registry.streams
+        gone = {sid for sid, at in self._left.pop(launch, {}).items() if sid in streams and now - at < NOTICE_WINDOW}
+        on_trial = self._trials.pop(launch, set())
+        for stream in here:
+            self._tokens_at_crash[stream.id] = stream.state.committed - (stream.attempt.base if stream.attempt else 0)
+        if on_trial:
+            self._tried[launch] = now, [self.marks.get(sid, 0) for sid in on_trial]
+        suspects = gone | {s.id for s in here}
+        marked = {sid for sid in suspects if sid in self.marks}
+        if not marked or self._peers.gateways <= 1 or not traits(notice.reason).unexplained:
+            self._fail_over(notice, why, here, suspects, on_trial & suspects)
+            return
+        # marked streams wait for the peers to report their trials on that launch; the others need not
+        self._fail_over(notice, why, [s for s in here if s.id not in marked], suspects - marked, (), len(on_trial))
+        rest = [s for s in here if s.id in marked]
+        loop = asyncio.get_running_loop()
+        loop.call_later(PEER_REPORT_WAIT, self._fail_over, notice, why, rest, marked, on_trial & marked)
+
+    def _fail_over(
+        self,
+        notice: FaultNotice,
+        why: str,
+        here: Sequence[Stream],
+        suspects: Iterable[str],
+        on_trial: Iterable[str],
+        others: int = 0,
+    ) -> None:
+        """Assign blame for an unexplained exit, and fail over the streams that were still on the launch (`here`)."""
+        launch, before = notice.launch, self.marks
+        verdict = Blame(before)
+        if unexplained := traits(notice.reason).unexplained:
+            verdict = blame(before, suspects, on_trial, others + len(self._peers.trials.get(launch, ())))
+            self.marks = {sid: count for sid, count in verdict.marks.items() if sid in self._registry.streams}
+            for sid in set(suspects) - {s.id for s in here}:
+                if self.marks.get(sid, 0) > before.get(sid, 0):
+                    self._records.state_changed(self._registry.streams[sid])  # it failed over before the notice
+        for stream in self.in_order(here):
+            if stream.id == verdict.guilty:
+                self._condemn(stream, why)
+                continue
+            blamed = self.marks.get(stream.id, 0) > before.get(stream.id, 0)
+            stream.feed(ev.LaunchLost(launch, Break.FAULT, why, spends=blamed or not unexplained))
+        self.wake()
+
+    def _condemn(self, stream: Stream, why: str) -> None:
+        ends = self.marks[stream.id]
+        self._context.counters["poison"] += 1
+        log.error("stream.poison", stream=stream.id, ends=ends, why=why)
+        stream.feed(
+            ev.Condemned(
+                f"{ends} engines exited while running this request, the last one with it as the only suspect: {why}"
+            )
+        )
+
+    # starting a replay
+    def blocker(self, stream: Stream, epoch: Epoch, cost: int, *, recovering: bool) -> ev.NoWorker | None:
+        """Return why the attempt must not be sent now, if anything. `cost` is the tokens to prefill."""
+        model = stream.job.request.model
+        state = stream.state
+        left = state.deadline - self._context.now()
+        if not state.no_progress and not in_time(cost, self._speeds.get(model, 0.0), left):
+            why = f"{cost} tokens cannot be prefilled before its deadline ({state.deadline_setting})"
+            return ev.NoWorker(epoch, ErrorType.DEADLINE, why)
+        if self.marks.get(stream.id, 0) >= TRIED and (
+            pause := turn(time.time(), self._peers.number, self._peers.gateways)
+        ):
+            self.waits(stream, epoch)
+            asyncio.get_running_loop().call_later(pause, self.wake)
+            return ev.NoWorker(
+                epoch, ErrorType.UNAVAILABLE, "waiting for other gateways to test their suspect requests"
+            )
+        # exclusions expire after some seconds, hence also `retries`
+        lost = recovering and (state.excluded or state.retries)
+        # the budget may use only half of the search time, leaving the rest to find a worker
+        early = self._context.now() - state.searching_since < state.patience / 2
+        if lost and early and not self._has_room(model, cost):
+            self._context.counters["recoveries_held"] += 1
+            self.waits(stream, epoch, cost)
+            return ev.NoWorker(epoch, ErrorType.UNAVAILABLE, "waiting for other replays to be prefilled")
+        return None
+
+    def barred(self, stream: Stream) -> Iterable[str]:
+        """Return the launches where it could be confused with other suspects on trial."""
+        mine, elsewhere = self.marks.get(stream.id, 0), self._peers.trials
+        if mine < TRIED or not (self._trials or elsewhere):
+            return ()
+        suspects = sum(count >= TRIED for count in self.marks.values())
+        return [
+            launch
+            for launch in {**self._trials, **elsewhere}
+            if not may_board(mine, [*self._marks_on(launch), *elsewhere.get(launch, ())], suspects)
+        ]
+
+    def _marks_on(self, launch: str) -> list[int]:
+        return [self.marks.get(sid, 0) for sid in self._trials.get(launch, ())]
+
+    def waits(self, stream: Stream, epoch: Epoch, cost: int = 0) -> None:
+        """Queue a stream that found no worker, to be woken before its retry timer if capacity frees up."""
+        self._waiting[stream.id] = (stream, epoch, cost)
+
+    def sent(self, stream: Stream, launch: str, cost: int, *, recovering: bool, prefill: str = "") -> None:
+        model = stream.job.request.model
+        self._waiting.pop(stream.id, None)
+        self._flights[stream.id] = (model, cost, self._context.now(), recovering)
+        if recovering:
+            self._in_flight[model] += cost
+            self._replays[model] += 1
+            self._waves[model].sent(stream.id)
+        if self.marks.get(stream.id, 0) >= TRIED:
+            for one in filter(None, (launch, prefill)):
+                self._trials.setdefault(one, set()).add(stream.id)
+            self.on_trial()
+            self._judge_soon()
+
+    # replays in flight
+    def first_token(self, stream: Stream) -> None:
+        """Update the prefill rate and release the stream's budget."""
+        if (flight := self._flights.get(stream.id)) is not None:
+            model, cost, since, _ = flight
+            self._speeds[model] = faster(self._speeds.get(model, 0.0), cost, self._context.now() - since)
+            self.landed(stream)
+
+    def landed(self, stream: Stream) -> None:
+        """Release the stream's budget, because it is no longer being prefilled."""
+        if (flight := self._flights.pop(stream.id, None)) is not None and flight[3]:
+            self._in_flight[flight[0]] -= flight[1]
+            self._replays[flight[0]] -= 1
+            self._waves[flight[0]].landed(stream.id)
+            if self._waiting:
+                self.wake()
+
+    def forget(self, stream: Stream) -> None:
+        self._waiting.pop(stream.id, None)
+        self.marks.pop(stream.id, None)
+        self._tokens_at_crash.pop(stream.id, None)
+        for tried in self._trials.values():
+            tried.discard(stream.id)
+
+    def wake(self) -> None:
+        """Retry the waiting streams, most urgent first, at most once per loop iteration."""
+        if self._waiting and not self._wake_scheduled:
+            self._wake_scheduled = True
+            asyncio.get_running_loop().call_soon(self._retry_waiting)
+
+    def _retry_waiting(self) -> None:
+        self._wake_scheduled = False
+        waiting, self._waiting = self._waiting, {}
+        for stream in self.in_order(stream for stream, *_ in waiting.values()):
+            _, epoch, cost = waiting[stream.id]
+            if stream.state.epoch != epoch or not stream.state.waiting:
+                continue
+            if cost and not self._has_room(stream.job.request.model, cost):
+                self._waiting[stream.id] = waiting[stream.id]  # cheaper than letting its dispatch fail
+                continue
+            stream.feed(ev.TimerFired("retry", epoch))
+
+    def _has_room(self, model: str, cost: int) -> bool:
+        """Return whether a replay fits the budget, which is recomputed each second from the largest group's load."""
+        now = self._context.now()
+        at, allowed, max_replays = self._budgets.get(model, (-math.inf, 0, 0))
+        if now - at > 1.0:
+            of_pool = self._table.recovery_tokens(model)
+            fresh = budget(self._registry.largest_load(model), of_pool)
+            # do not shrink during a recovery: the lost group's load falls as its streams leave
+            ongoing = self._in_flight[model] or now - self._held_at.get(model, -math.inf) <= RETRY_MOST
+            allowed = max(allowed, fresh) if ongoing and not of_pool else fresh
+            max_replays = at_once(sum(endpoint.model == model for endpoint in self._table.endpoints()))
+            self._budgets[model] = (now, allowed, max_replays)
+        in_flight = self._in_flight[model]
+        room = fits(cost, in_flight, allowed) and begins(cost, in_flight, self._replays[model], max_replays)
+        if self._waves[model].admits(now, room=room):
+            return True
+        self._held_at[model] = now
+        return False
+
+    # trials
+    def _judge_soon(self) -> None:
+        if self._trials and not self._judge_scheduled:
+            self._judge_scheduled = True
+            asyncio.get_running_loop().call_later(JUDGE_EVERY, self._judge)
+
+    def _judge(self) -> None:
+        """End the trials of streams that have left, or have passed the point at which their last engine exited."""
+        self._judge_scheduled = False
+        streams, over = self._registry.streams, False
+        for launch, tried in list(self._trials.items()):
+            held = {stream.id for stream, _ in self._held.get(launch, ())}  # still awaiting the fault notice
+            for sid in list(tried):
+                stream = streams.get(sid)
+                if (
+                    stream is None
+                    or stream.attempt is None
+                    or (launch not in stream.attempt.launches and sid not in held)
+                ):
+                    tried.discard(sid)
+                elif proven(stream.state.committed - stream.attempt.base, self._tokens_at_crash.get(sid, 0)):
+                    tried.discard(sid)
+                    self.marks[sid] = 1
+            if not tried:
+                del self._trials[launch]
+                over = True
+                self.on_trial()
+        if over:
+            self.wake()
+        self._judge_soon()
+
+    # exchange with other gateways
+    def update_peers(self, peer_load: PeerLoad) -> None:
+        """Apply the peers' reports, and wake waiting streams if a trial has ended."""
+        freed = self._peers.trials.keys() - peer_load.trials.keys()
+        self._peers = peer_load
+        if freed:
+            self.wake()
+
+    def trials(self) -> dict[str, list[int]]:
+        """Return the marks of streams on trial by launch, including launches that just ended, for peers to judge."""
+        now = self._context.now()
+        self._tried = {launch: tried for launch, tried in self._tried.items() if now - tried[0] < NOTICE_WINDOW}
+        return {launch: marks for launch, (_, marks) in self._tried.items()} | {
+            launch: self._marks_on(launch) for launch in self._trials
+        }
+
+    def held_against(self, stream: Stream) -> tuple[int, int]:
+        """Return its marks and its output on the last engine that exited under it, for a takeover."""
+        return self.marks.get(stream.id, 0), self._tokens_at_crash.get(stream.id, 0)
+
+    def take_over(self, stream: Stream, marks: int, tokens: int) -> None:
+        """Restore what `held_against` returned on the previous gateway."""
+        if marks > 0:
+            self.marks[stream.id], self._tokens_at_crash[stream.id] = marks, tokens
+
+    def stats(self) -> dict[str, Any]:
+        return {
+            "waiting": len(self._waiting),
+            "tokens_in_flight": sum(self._in_flight.values()),
+            "suspects": sum(count >= TRIED for count in self.marks.values()),
+            "trials": {launch: len(tried) for launch, tried in self._trials.items()},
+        }

@@ -1,0 +1,1 @@
+"""The client port: its listener, its routes and the request pipeline."""

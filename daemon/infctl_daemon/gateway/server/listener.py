@@ -1,0 +1,127 @@
+"""A listening port of the gateway: connection limits, TLS, and errors for bytes that are not HTTP."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from functools import partial
+from typing import Any
+
+import structlog
+from aiohttp import web
+
+from infctl.config.host_address import in_url, only_this_host
+from infctl.domain.errors import Conflict
+from infctl.domain.request.events import ErrorType
+from infctl_daemon.gateway.errors import error_body, json_response
+from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
+from infctl_daemon.runtime.server_tls import ServerTls
+
+BACKLOG = 1024
+ACCEPTORS = 4  # libuv accepts one connection per descriptor and loop iteration, however many are waiting
+LINGER = 2.0  # seconds spent reading the rest of a body that is not needed
+log = structlog.get_logger()
+
+
+class Listener:
+    """Serves one application on one address. `idle` is the keep-alive timeout in seconds."""
+
+    def __init__(self, app: web.Application, limiter: ConnectionLimiter, tls: ServerTls | None, idle: float) -> None:
+        self._runner = web.AppRunner(app, handler_cancellation=True, shutdown_timeout=1.0)
+        self._limiter = limiter
+        self._tls = tls
+        self._idle = idle
+        self._servers: list[asyncio.Server] = []
+
+    async def open(self, at: tuple[str, int], flag: str, *, share: bool = False) -> str:
+        """Start listening and return the URL. With `share`, other processes may use the port too. Raises Conflict."""
+        await self._runner.setup()
+        loop, tls = asyncio.get_running_loop(), self._tls
+        assert self._runner.server is not None
+        connection = partial(
+            _Connection,
+            self._runner.server,
+            loop=loop,
+            keepalive_timeout=self._idle,
+            lingering_time=LINGER,
+            access_log=None,  # type: ignore[arg-type]  # aiohttp's own way to turn it off
+            tcp_keepalive=False,  # inherited from the listening socket
+        )
+        listen = partial(
+            loop.create_server,
+            self._limiter.opened(connection),
+            ssl=tls.context if tls else None,
+            backlog=BACKLOG,
+            ssl_handshake_timeout=10.0 if tls else None,
+            ssl_shutdown_timeout=2.0 if tls else None,
+        )
+        try:
+            server = await listen(*at, reuse_port=share or None, start_serving=False)
+            self._servers.append(server)
+            for sock in server.sockets:
+                self._limiter.prepare(sock)
+            await server.start_serving()
+            self._servers += [await listen(sock=sock.dup()) for sock in server.sockets for _ in range(ACCEPTORS - 1)]
+        except OSError as error:
+            hint = "choose another port, or 0 for a free one"
+            raise Conflict(f"{flag} {at[0]}:{at[1]}: {error.strerror}", reason="PortTaken", hint=hint) from None
+        host, port = server.sockets[0].getsockname()[:2]
+        url = f"{'https' if tls else 'http'}://{in_url(host)}:{port}"
+        if tls is None and not only_this_host(at[0]):
+            hint = (
+                "API keys and responses travel unencrypted: configure TLS (docs/operate/security.md) or use a TLS proxy"
+            )
+            log.warning("gateway.plain_http", listener=flag.removeprefix("--"), url=url, hint=hint)
+        return url
+
+    def stop_accepting(self) -> None:
+        """Close the port; open connections stay."""
+        while self._servers:
+            self._servers.pop().close()
+
+    async def close(self) -> None:
+        """Close the port and every connection."""
+        self.stop_accepting()
+        await self._runner.cleanup()
+
+
+class _Connection(web.RequestHandler):
+    """Never echoes or logs what a client sent. aiohttp does both with bytes it cannot parse, which may be a prompt."""
+
+    __slots__ = ()
+
+    async def finish_response(
+        self, request: web.BaseRequest, resp: web.StreamResponse, start_time: float | None
+    ) -> tuple[web.StreamResponse, bool]:
+        """Also discard the unread rest of a compressed body: aiohttp would inflate it without yielding to the loop."""
+        result = await super().finish_response(request, resp, start_time)
+        rest = request.content
+        if not rest.is_eof() and "content-encoding" in request.headers:
+            with contextlib.suppress(TimeoutError, web.RequestPayloadError, ConnectionError):
+                async with asyncio.timeout(LINGER):
+                    async for _ in rest.iter_any():
+                        await asyncio.sleep(0)
+            if not rest.is_eof():
+                self.force_close()
+        return result
+
+    def handle_error(
+        self,
+        request: web.BaseRequest,
+        status: int = 500,
+        exc: BaseException | None = None,
+        message: str | None = None,
+    ) -> web.StreamResponse:
+        """Return a 4xx for a malformed request. Errors of our own handlers never get here."""
+        if request.writer.output_size > 0:
+            raise ConnectionError("the response has already started")
+        # after the colon, aiohttp's message repeats the client's bytes
+        why = (message or "").partition(":")[0].strip()[:100] or "cannot be parsed"
+        log.debug("request.unreadable", why=why)
+        body = error_body(ErrorType.INVALID_REQUEST, f"malformed HTTP request: {why}", code="malformed_http")
+        response = json_response(body, status if status < 500 else 400)
+        response.force_close()
+        return response
+
+    def log_exception(self, *args: Any, **kw: Any) -> None:
+        log.debug("connection.broken", why=type(kw.get("exc_info")).__name__)

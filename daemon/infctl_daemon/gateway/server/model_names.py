@@ -1,0 +1,70 @@
+"""Resolves the `model` of a request to a served model and a LoRA adapter."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from aiohttp import web
+
+from infctl.domain.request.events import ErrorType
+from infctl_daemon.gateway.auth.rate_limit import rate_limiter_of
+from infctl_daemon.gateway.errors import ClientError, invalid
+from infctl_daemon.gateway.request.generation import RequestBatch
+from infctl_daemon.gateway.routing.table import RoutingTable
+
+
+@dataclass(frozen=True, slots=True)
+class ResolvedModel:
+    """`requested` is the name that the client sent. `adapter` is "" for the base model."""
+
+    requested: str
+    model: str
+    adapter: str = ""
+
+    def apply(self, batch: RequestBatch) -> None:
+        """Address every choice to this model. As in SGLang, an adapter in the name overrides `lora_path`."""
+        if self.requested == self.model:
+            return
+        batch.requested_model = self.requested
+        for generation in batch.answers:
+            generation.model = self.model
+            if self.adapter:
+                generation.extra = {**generation.extra, "lora_path": self.adapter}
+
+
+@dataclass(frozen=True, slots=True)
+class ModelNames:
+    """`default` serves requests without a model, and with `accept_any` also those with an unknown one."""
+
+    table: RoutingTable
+    default: str = ""
+    accept_any: bool = False
+
+    def allowed(self, request: web.Request) -> list[str]:
+        """Return the models that the caller may use."""
+        return list(filter(rate_limiter_of(request).limits.allows, self.table.models()))
+
+    def resolve(self, request: web.Request, name: str) -> ResolvedModel:
+        """Resolve a model or an alias, optionally with `:ADAPTER`. Keys are checked against the model itself.
+
+        Raises ClientError if the caller may not use it, or if there is no default.
+        """
+        model, _, adapter = name.partition(":")
+        model = self.table.aliases().get(model, model)
+        if not model or (self.accept_any and model not in self.table.models()):
+            model = self._default(request) or model
+        if not model:
+            if models := self.allowed(request):
+                raise invalid(f"model is required: this gateway serves {', '.join(models)}", "model")
+            raise ClientError(ErrorType.UNAVAILABLE, "this gateway serves no model yet")
+        if not rate_limiter_of(request).limits.allows(model):
+            raise ClientError(ErrorType.MODEL_NOT_FOUND, f"this key may not use {name or model!r}", param="model")
+        return ResolvedModel(name, model, adapter.strip())
+
+    def _default(self, request: web.Request) -> str:
+        """Return the configured default if the caller may use it, else the caller's only model, else ""."""
+        default = self.table.aliases().get(self.default, self.default)
+        if default and rate_limiter_of(request).limits.allows(default):
+            return default
+        models = self.allowed(request)
+        return models[0] if len(models) == 1 else ""

@@ -1,0 +1,244 @@
+"""The one way in for a generation request: prepare it, admit it, start its streams, and respond."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+import structlog
+from aiohttp import web
+
+from infctl.domain.ids import stream_id
+from infctl.domain.model import Variant
+from infctl.domain.request import events as ev
+from infctl.domain.request.events import ErrorType
+from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.delivery.respond import Responder
+from infctl_daemon.gateway.errors import INTERNAL_ERROR, ClientError, invalid
+from infctl_daemon.gateway.journal.prompt_record import prompt_record_of
+from infctl_daemon.gateway.journal.records import RecordPublisher
+from infctl_daemon.gateway.journal.token_log import TokenLog
+from infctl_daemon.gateway.protocols.registry import APIS, ParsedRequest, ResponseInfo
+from infctl_daemon.gateway.protocols.sse import ResponseEncoder
+from infctl_daemon.gateway.request.context import BODY, RequestContext, context_of
+from infctl_daemon.gateway.request.detokenize import detokenizer_of
+from infctl_daemon.gateway.request.generation import RequestBatch
+from infctl_daemon.gateway.request.options import JournalMode
+from infctl_daemon.gateway.request.prepared import PreparedRequest, ServedVariant
+from infctl_daemon.gateway.resume.idempotency import IdempotencyBinding, IdempotencyKeys
+from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.routing.variants import Variants
+from infctl_daemon.gateway.routing.worker_rpc import WorkerRpc
+from infctl_daemon.gateway.scheduler.admission import Admission
+from infctl_daemon.gateway.scheduler.dispatcher import Dispatcher
+from infctl_daemon.gateway.scheduler.prepare import PreparedVariants, pin, prepare, recovery_header
+from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
+from infctl_daemon.gateway.server.model_names import ResolvedModel
+from infctl_daemon.gateway.streams.request_registry import ClientRequest, RequestRegistry
+from infctl_daemon.gateway.streams.stream import Stream
+from infctl_daemon.gateway.tools.rewind_guard import REPLACES, RewindGuard
+
+log = structlog.get_logger()
+
+
+@dataclass(eq=False)
+class Pipeline:
+    """Every client API goes through `serve`."""
+
+    context: GatewayContext
+    table: RoutingTable
+    variants: Variants
+    rpc: WorkerRpc
+    admission: Admission
+    dispatcher: Dispatcher
+    replays: ReplayQueue
+    requests: RequestRegistry
+    token_log: TokenLog
+    records: RecordPublisher
+    idempotency: IdempotencyKeys
+    responder: Responder
+    guard: RewindGuard
+
+    async def serve(
+        self, request: web.Request, api: str, parsed: ParsedRequest, target: ResolvedModel
+    ) -> web.StreamResponse:
+        """Generate every choice of a parsed request. Raises ClientError."""
+        caller, arrived_at = context_of(request, parsed.recovery), self.context.now()
+        (timeout, setting), size = self.context.timeout(caller.options.deadline), len(request[BODY])
+
+        async def for_variant(served: ServedVariant) -> PreparedRequest:
+            batch = parsed
+            if (render := APIS[api].render) is not None:
+                try:
+                    async with asyncio.timeout_at(arrived_at + timeout):
+                        batch = await render(parsed, size, served, self.rpc, caller.pin)
+                except TimeoutError:
+                    message = f"the deadline passed while the prompt was rendered ({setting})"
+                    raise ClientError(ErrorType.DEADLINE, message) from None
+            assert isinstance(batch, RequestBatch)
+            target.apply(batch)
+            return await prepare(self.table, self.token_log.settings.mode, caller, api, arrived_at, batch, served)
+
+        variants = PreparedVariants(
+            self.table, self.variants, self.admission, target.model, caller.pin, timeout, for_variant
+        )
+        while True:
+            prepared = await variants.best()
+            try:
+                return await self._run(request, variants, prepared)
+            except ClientError as error:
+                # Headers mean that it was admitted and the engines refused it. Another variant may still have room.
+                refused = error.error is ErrorType.OVERLOADED and error.headers and not caller.options.key
+                if not (refused and variants.reject(error)):
+                    raise
+
+    async def _run(
+        self, request: web.Request, variants: PreparedVariants, prepared: PreparedRequest
+    ) -> web.StreamResponse:
+        """Admit the request, start it and respond; or respond from an earlier one with the same idempotency key."""
+        caller, request_id = prepared.caller, stream_id(int(time.time() * 1000), os.urandom(11))
+        self._check(prepared)
+        binding: IdempotencyBinding | None = None
+        restart = partial(self.guard.restart, prepared.batch, caller.principal.name)
+        if caller.options.key:
+            joined = await self.idempotency.join(request, caller, request_id, restart, stream=prepared.batch.stream)
+            if isinstance(joined, web.StreamResponse):
+                return joined
+            binding = joined
+        try:
+            if replaced := request.headers.get(REPLACES):
+                await restart(replaced)
+            caller = caller.with_quota(prepared.jobs)
+            prepared = await variants.admit(prepared)
+            mode, why_not = self._check(prepared)
+        except BaseException:
+            if caller.reservation is not None:
+                caller.reservation.cancel()
+            if binding is not None:
+                self.idempotency.release(binding)
+            raise
+        created, resume = int(time.time()), caller.options.resume
+        streams = self._start(request_id, created, prepared, caller, mode)
+        try:
+            headers = {"x-infctl-request-id": request_id, "x-infctl-recovery": recovery_header(prepared.contracts)}
+            if prepared.batch.ignored:
+                headers["x-infctl-ignored"] = ", ".join(prepared.batch.ignored)
+            if resume and why_not:
+                headers["x-infctl-recovery"] += f"; no-takeover={why_not}"
+            retained = resume or bool(caller.options.key) or mode is not JournalMode.OFF
+            client_request = ClientRequest(
+                request_id,
+                caller.principal,
+                prepared.batch,
+                self._encoder(request_id, created, prepared),
+                headers,
+                streams,
+                retained=retained,
+            )
+            client_request.switch = partial(self._switch, variants, created)
+            self.requests.add(client_request)
+            for stream in streams:
+                if stream.attempt is None and stream.error is None:  # otherwise it is recorded, or about to end
+                    self.records.state_changed(stream)
+        except Exception:
+            for stream in streams:
+                stream.feed(ev.GatewayFailed(INTERNAL_ERROR))  # or their workers would generate for nobody
+            raise
+        return await self.responder.respond(request, client_request, stream=prepared.batch.stream)
+
+    def _check(self, prepared: PreparedRequest) -> tuple[JournalMode, str]:
+        """Return how the request is journalled, and why no other gateway could take it over.
+
+        Raises ClientError if it requires a journal that it cannot have, or if the gateway is shutting down.
+        """
+        why_not = prepared.blocker or ("store-full" if self.token_log.full else "")
+        if why_not and prepared.caller.options.journal is JournalMode.SYNC:
+            message = f"this request cannot be journalled: {why_not}"
+            if why_not == "store-full":
+                raise ClientError(ErrorType.UNAVAILABLE, message)
+            raise invalid(message, "x-infctl-journal", code="journal_impossible")
+        if self.context.stopping:
+            raise ClientError(ErrorType.UNAVAILABLE, "gateway is shutting down; retry on another gateway")
+        return (JournalMode.OFF if why_not else prepared.journal), why_not
+
+    def _start(
+        self, request_id: str, created: int, prepared: PreparedRequest, caller: RequestContext, mode: JournalMode
+    ) -> list[Stream]:
+        """Create a stream for each job and dispatch it."""
+        several, sync = len(prepared.jobs) > 1, mode is JournalMode.SYNC
+        streams = [
+            self.dispatcher.admit(
+                f"{request_id}{number:02x}" if several else request_id, job, contract, caller, prepared
+            )
+            for number, (job, contract) in enumerate(zip(prepared.jobs, prepared.contracts, strict=True))
+        ]
+
+        def open_journal() -> None:
+            if not all(stream.ended.is_set() for stream in streams):
+                self.token_log.open(
+                    streams, partial(prompt_record_of, request_id, created, prepared, sync=sync), sync=sync
+                )
+
+        for stream in streams:
+            stream.shows_meta, stream.journal = APIS[prepared.api].native, mode
+            if sync:
+                self.records.state_changed(stream)
+        if sync:
+            open_journal()
+        elif mode is not JournalMode.OFF:
+            self.context.call_soon(open_journal)  # runs before the end of a stream that finds no worker
+        for stream in streams:
+            stream.feed(ev.Started())
+            if prepared.batch.background:
+                stream.feed(ev.ReaderJoined())  # it never leaves
+        return streams
+
+    def _encoder(self, request_id: str, created: int, prepared: PreparedRequest) -> Callable[[], ResponseEncoder]:
+        return partial(
+            APIS[prepared.api].encoder, ResponseInfo(request_id, created, prepared.batch, prepared.served, self.rpc)
+        )
+
+    def _switch(
+        self, variants: PreparedVariants, created: int, client_request: ClientRequest, variant: Variant
+    ) -> None:
+        """Start preparing a request that has no token yet for another variant, because its own has no worker."""
+        if not variants.switching and client_request.unstarted and not variants.refused(variant):
+            variants.switching = True
+            self.context.spawn(self._restart(variants, created, client_request, variant))
+
+    async def _restart(
+        self, variants: PreparedVariants, created: int, client_request: ClientRequest, variant: Variant
+    ) -> None:
+        try:
+            prepared = await variants.for_variant(variant)
+        except ClientError as error:
+            for stream in client_request.streams if client_request.unstarted else ():
+                stream.feed(ev.NoWorker(stream.state.epoch, error.error, error.message))
+            return
+        finally:
+            variants.switching = False
+        if prepared is None or not client_request.unstarted:
+            return
+        variants.current = prepared
+        client_request.batch, client_request.encoder = (
+            prepared.batch,
+            self._encoder(client_request.id, created, prepared),
+        )
+        for stream, job, contract in zip(client_request.streams, prepared.jobs, prepared.contracts, strict=True):
+            stream.job, stream.detok = job, detokenizer_of(job, prepared.served)
+            stream.contract, stream.contract_reason = contract
+            pin(stream, prepared.served)
+            self.records.state_changed(stream)
+        for response in client_request.responses:
+            response.restart(client_request.encoder(), [(stream.id, stream.job) for stream in client_request.streams])
+        if (lead := client_request.streams[0]).journal is not JournalMode.OFF:
+            record = partial(
+                prompt_record_of, client_request.id, created, prepared, sync=lead.journal is JournalMode.SYNC
+            )
+            self.token_log.write_prompt(lead, record, soon=True)
+        log.info("stream.variant_changed", request_id=client_request.id, revision=prepared.served.record.revision)
+        self.replays.wake()

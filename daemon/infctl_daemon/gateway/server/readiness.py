@@ -1,0 +1,41 @@
+"""The response of `/ready`: whether new requests can be served, and where the routing table came from."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from infctl.domain.routing.pairs import complete
+from infctl_daemon.gateway.routing.watcher import RoutingWatcher
+
+
+def store_state(table: RoutingWatcher) -> str:
+    if table.replaced:
+        return "replaced"
+    return "away" if table.away or table.source != "store" else "ok"
+
+
+def readiness(table: RoutingWatcher, now: float, *, leaving: bool = False) -> tuple[dict[str, Any], int]:
+    """Return the body and status: 200 if the table is loaded and a group is ready, else 503 with the reason."""
+    groups = sorted(e.group for e in complete(table.endpoints()))
+    known = table.ready.is_set()
+    reason = (
+        None
+        if groups
+        else ("no group is ready, or only one half of a pair" if known else "routing table not loaded yet")
+    )
+    if not groups and table.source == "snapshot":
+        reason = "from snapshot: no worker in it has answered a probe"
+    if leaving:
+        reason = "gateway is shutting down"
+    body = {
+        "ready": bool(known and groups and not leaving),
+        "groups": groups,
+        "store": store_state(table),
+        "from_snapshot": table.source == "snapshot",
+        "snapshot_revision": table.revision,
+        "snapshot_age_ms": round((now - table.fresh_at) * 1000.0, 1) if known else None,
+        "reason": reason,
+    }
+    if table.replaced:
+        body["store_replaced"] = table.replaced
+    return body, 200 if body["ready"] else 503

@@ -1,0 +1,106 @@
+"""The routes of the Responses API that read stored responses."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+
+from aiohttp import web
+
+from infctl.store.stream_records import ResponseRecord
+from infctl_daemon.gateway.auth.principal import Principal, principal_of
+from infctl_daemon.gateway.delivery.respond import ResumeOptions, bool_param, starting_after
+from infctl_daemon.gateway.errors import ClientError, invalid, json_response
+from infctl_daemon.gateway.protocols.responses.ids import request_of_response, response_of_item
+from infctl_daemon.gateway.protocols.responses.items import reference_of
+from infctl_daemon.gateway.protocols.responses.request import ResponsesBody, ResponsesRequest, responses_request
+from infctl_daemon.gateway.request.response_options import Item
+from infctl_daemon.gateway.request.size_limits import MAX_MESSAGES, check_at_most
+from infctl_daemon.gateway.resume.stored_responses import StoredResponses
+
+TRANSLATE_IN_THREAD = 256  # items
+MAX_REFERENCED = 32  # responses; each is a read from etcd
+
+
+@dataclass(eq=False)
+class ResponsesRoutes:
+    responses: StoredResponses
+
+    def add_to(self, router: web.UrlDispatcher) -> None:
+        router.add_get("/v1/responses/{id}", self.retrieve, allow_head=False)
+        router.add_delete("/v1/responses/{id}", self.delete)
+        router.add_post("/v1/responses/{id}/cancel", self.cancel)
+
+    async def retrieve(self, request: web.Request) -> web.StreamResponse:
+        """Return a response, or stream its events."""
+        response, principal = request.match_info["id"], principal_of(request)
+        stream, after = bool_param(request, "stream", default=False), starting_after(request)
+        record = await self.responses.find(response, principal)
+        if not stream:
+            return json_response(record.response)
+        options = ResumeOptions(after=-1 if after is None else after)
+        try:
+            return await self.responses.takeover.reconnect(request, request_of_response(response), principal, options)
+        except ClientError as error:
+            if error.status != 404:
+                raise
+        raise invalid("this response's events are no longer kept; retrieve it without stream", "stream")
+
+    async def delete(self, request: web.Request) -> web.Response:
+        await self.responses.delete(request.match_info["id"], principal_of(request))
+        return json_response({"id": request.match_info["id"], "object": "response", "deleted": True})
+
+    async def cancel(self, request: web.Request) -> web.Response:
+        """End a running response. One that has ended is returned as it is."""
+        record = await self.responses.find(request.match_info["id"], principal_of(request), cancel=True)
+        return json_response(record.response)
+
+    async def translate(self, body: ResponsesBody, principal: Principal) -> ResponsesRequest:
+        """Load the stored items that a new request names, and translate it. Raises ClientError."""
+        earlier: list[Item] = []
+        check_at_most(len(body.items), MAX_MESSAGES, "items", "input")
+        if body.previous_response_id:
+            record = await self._ended(body.previous_response_id, principal, "previous_response_id")
+            earlier = [*record.input, *record.response["output"]]
+        items = await self._resolved(body.items, principal)
+        if len(earlier) + len(items) > TRANSLATE_IN_THREAD:
+            return await asyncio.to_thread(responses_request, body, earlier, items)
+        return responses_request(body, earlier, items)
+
+    async def _resolved(self, items: list[Item], principal: Principal) -> list[Item]:
+        """Replace references by the items that they name.
+
+        The newest comes first: its response usually has all the others in its input, also those that have expired.
+        """
+        resolved, reads = [], 0
+        known: dict[str, Item] = {}
+        used: set[str] = set()
+        for number, item in reversed(list(enumerate(items))):
+            reference, where = reference_of(item), f"input[{number}].id"
+            if reference is not None and reference not in known:
+                check_at_most(reads := reads + 1, MAX_REFERENCED, "references to separate conversations", "input")
+                record = await self._ended(response_of_item(reference), principal, where)
+                known |= {str(one["id"]): one for one in (*record.input, *record.response["output"]) if "id" in one}
+                if reference not in known:
+                    raise invalid(f"{where}: no stored item has the id {reference[:80]!r}", where)
+            if reference in used:  # a small body could otherwise expand without bound
+                raise invalid(f"{where}: the input refers to this item twice", where)
+            if reference is not None:
+                used.add(reference)
+            resolved.append(item if reference is None else known[reference])
+        return resolved[::-1]
+
+    async def _ended(self, response: str, principal: Principal, param: str) -> ResponseRecord:
+        """Return a response that the field `param` names."""
+        try:
+            record = await self.responses.find(response, principal)
+        except ClientError as error:
+            if error.status == 404:
+                message = f"{param}: {error.message}; send the conversation in input instead"
+                raise ClientError(
+                    error.error, message, code="previous_response_not_found", param=param, status=404
+                ) from None
+            raise
+        if record.response["status"] == "in_progress":
+            raise invalid(f"{param}: that response is still in progress", param)
+        return record

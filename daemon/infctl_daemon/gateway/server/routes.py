@@ -1,0 +1,180 @@
+"""The routes of the client port."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import TypeVar
+
+from aiohttp import web
+
+from infctl.domain.request import events as ev
+from infctl.domain.request.events import ErrorType
+from infctl_daemon.gateway.auth.middleware import AuthMiddleware
+from infctl_daemon.gateway.auth.principal import principal_of
+from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.delivery.respond import resume_options
+from infctl_daemon.gateway.errors import ERROR_SHAPES, ClientError, json_response, typed_errors
+from infctl_daemon.gateway.metrics import RETURNS
+from infctl_daemon.gateway.protocols.chat.request import ChatRequest
+from infctl_daemon.gateway.protocols.chat.template import render_batch
+from infctl_daemon.gateway.protocols.messages.request import read_count_tokens
+from infctl_daemon.gateway.protocols.registry import APIS
+from infctl_daemon.gateway.protocols.responses.request import ResponsesBody
+from infctl_daemon.gateway.protocols.tokenize import detokenize, read_detokenize, read_tokenize, tokenize
+from infctl_daemon.gateway.request.context import BODY
+from infctl_daemon.gateway.request.images import ImageLoader, RequestImages
+from infctl_daemon.gateway.request.media import AllowedHosts
+from infctl_daemon.gateway.request.prepared import ServedVariant
+from infctl_daemon.gateway.request.size_limits import body_limits, check_json, too_large
+from infctl_daemon.gateway.resume.remote_cancel import RemoteCanceller
+from infctl_daemon.gateway.resume.takeover import Takeover
+from infctl_daemon.gateway.routing.watcher import RoutingWatcher
+from infctl_daemon.gateway.server.model_names import ModelNames
+from infctl_daemon.gateway.server.model_routes import ModelRoutes
+from infctl_daemon.gateway.server.pipeline import Pipeline
+from infctl_daemon.gateway.server.readiness import readiness
+from infctl_daemon.gateway.server.responses_routes import ResponsesRoutes
+from infctl_daemon.gateway.server.unserved import UNSERVED, refuse
+from infctl_daemon.gateway.streams.registry import StreamRegistry
+from infctl_daemon.gateway.tools.routes import ToolRoutes
+
+T = TypeVar("T")
+
+PARSE_IN_THREAD = 128 * 1024  # bytes
+
+
+@dataclass(eq=False)
+class ClientRoutes:
+    """`max_body` is in bytes; None derives it from the longest context."""
+
+    context: GatewayContext
+    table: RoutingWatcher
+    registry: StreamRegistry
+    auth: AuthMiddleware
+    pipeline: Pipeline
+    takeover: Takeover
+    canceller: RemoteCanceller
+    max_body: int | None
+    media_hosts: AllowedHosts
+    images: ImageLoader
+    names: ModelNames
+    responses: ResponsesRoutes
+    tools: ToolRoutes
+
+    def app(self) -> web.Application:
+        app = web.Application(middlewares=[typed_errors, self.auth.check])
+        app[ERROR_SHAPES] = {api.path: api.error_shape for api in APIS.values() if api.error_shape}
+        for name, api in APIS.items():
+            app.router.add_post(api.path, partial(self.generate, name))
+        self.responses.add_to(app.router)
+        self.tools.add_to(app.router, self._parse)
+        app.router.add_post("/v1/messages/count_tokens", self.count_tokens)
+        app.router.add_put("/generate", partial(self.generate, "generate"))
+        for prefix in ("", "/v1"):
+            app.router.add_post(f"{prefix}/tokenize", self.tokenize)
+            app.router.add_post(f"{prefix}/detokenize", self.detokenize)
+        ModelRoutes(self.names, self.pipeline.variants, self.pipeline.rpc).add_to(app.router)
+        app.router.add_get("/v1/streams/{id}", self.resume, allow_head=False)
+        app.router.add_delete("/v1/streams/{id}", self.cancel)
+        app.router.add_get("/health", self.health)
+        app.router.add_get("/ready", self.ready)
+        app.router.add_get("/health_generate", self.ready)  # every ready group passes its canary
+        for path, why in UNSERVED.items():
+            app.router.add_route("*", path, partial(refuse, why))
+        return app
+
+    async def generate(self, name: str, request: web.Request) -> web.StreamResponse:
+        """Read and parse a request of the API `name`, and hand it to the pipeline."""
+        parsed = await self._parse(request, lambda body: APIS[name].parse(body, self.media_hosts))
+        target = self.names.resolve(request, parsed.model)
+        if isinstance(parsed, ResponsesBody):
+            parsed = await self.responses.translate(parsed, principal_of(request))
+        return await self.pipeline.serve(request, name, self._with_images(parsed), target)
+
+    async def count_tokens(self, request: web.Request) -> web.Response:
+        """Count the prompt of a `/v1/messages` request, as a worker renders it."""
+        chat = self._with_images(await self._parse(request, read_count_tokens))
+        batch = await render_batch(chat, len(request[BODY]), self._served(request, chat.model), self.pipeline.rpc, "")
+        return json_response({"input_tokens": batch.answers[0].prompt_tokens})
+
+    async def tokenize(self, request: web.Request) -> web.Response:
+        parsed = self._with_images(await self._parse(request, read_tokenize))
+        served = self._served(request, parsed.model)
+        return json_response(await tokenize(parsed, len(request[BODY]), served, self.pipeline.rpc))
+
+    async def detokenize(self, request: web.Request) -> web.Response:
+        parsed = await self._parse(request, read_detokenize)
+        return json_response(await detokenize(parsed, self._served(request, parsed.model)))
+
+    def _with_images(self, parsed: T) -> T:
+        """Let a chat load its images, which it does only for a vision model."""
+        if isinstance(parsed, ChatRequest):
+            parsed.images = RequestImages(self.images)
+        return parsed
+
+    def _served(self, request: web.Request, model: str | None) -> ServedVariant:
+        """Return a variant of the model that the client named. Raises ClientError."""
+        return self.pipeline.variants.best(self.names.resolve(request, model or "").model)
+
+    async def _parse(self, request: web.Request, read: Callable[[bytes], T]) -> T:
+        """Receive a JSON body within the limits and pass it to `read`. Raises ClientError."""
+        limits = body_limits(self.max_body, self.table.longest_context)
+        body = request[BODY] = await _read_body(request, limits.size, self.auth.bounds.body)
+
+        def parse() -> T:
+            check_json(body, limits)
+            return read(body)
+
+        return await asyncio.to_thread(parse) if len(body) > PARSE_IN_THREAD else parse()
+
+    async def health(self, request: web.Request) -> web.Response:
+        return json_response({"status": "ok"})
+
+    async def ready(self, request: web.Request) -> web.Response:
+        """Return 200 once the routing table is loaded and a group is ready, else 503 with what is missing."""
+        return json_response(*readiness(self.table, self.context.now(), leaving=self.context.stopping))
+
+    async def cancel(self, request: web.Request) -> web.Response:
+        """End a stream, whichever gateway has it."""
+        name, principal = request.match_info["id"], principal_of(request)
+        if not (streams := self.registry.find(name)):
+            return json_response(await self.canceller.cancel(name, principal))
+        if not all(principal.may_access(stream.caller.principal.name) for stream in streams):
+            raise ClientError(ErrorType.INVALID_REQUEST, "no such stream here", code="not_found", status=404)
+        for stream in streams:
+            stream.feed(ev.CancelRequested("client"))
+        return json_response({"id": name, "state": streams[0].state.phase.value})
+
+    async def resume(self, request: web.Request) -> web.StreamResponse:
+        """Reconnect a client to a stream, whichever gateway has it."""
+        try:
+            return await self.takeover.reconnect(
+                request, request.match_info["id"], principal_of(request), resume_options(request)
+            )
+        except ClientError:
+            self.context.metrics.count(RETURNS, "refused")
+            raise
+
+
+async def _read_body(request: web.Request, limit: int, seconds: float) -> bytes:
+    """Return a body of at most `limit` bytes that arrives within `seconds`. Raises ClientError."""
+    content, size = request.content, request.content_length or 0
+    chunks = []
+    if size <= limit:
+        chunks.append(content.read_nowait())  # usually all of it came with the headers
+        size = len(chunks[0])
+    if size <= limit and not content.at_eof():
+        try:
+            async with asyncio.timeout(seconds):
+                while size <= limit and (chunk := await content.readany()):
+                    chunks.append(chunk)
+                    size += len(chunk)
+        except TimeoutError:
+            message = f"the body did not arrive within {seconds:g} s"
+            raise ClientError(ErrorType.INVALID_REQUEST, message, code="body_too_slow", status=408) from None
+    if size > limit:
+        raise too_large(f"is larger than {limit} bytes")
+    return b"".join(chunks)

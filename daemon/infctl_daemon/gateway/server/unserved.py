@@ -1,0 +1,58 @@
+"""The routes of SGLang's server that the gateway does not serve, each with the reason and what to use instead.
+
+They get a 404, like any unknown path: client libraries would retry a 501.
+"""
+
+from __future__ import annotations
+
+from aiohttp import web
+
+from infctl.domain.request.events import ErrorType
+from infctl_daemon.gateway.errors import ClientError
+
+_ROUTES = {
+    "infctl serves only text generation; use a separate SGLang server for this": """
+        /encode /classify /v1/embeddings /v1/classify /v1/score /v1/rerank /v1/decisions /v1/systemone
+        /v1/audio/transcriptions /v1/realtime""",
+    "the gateway does not translate this API; use POST /v1/chat/completions or POST /generate": """
+        /api/chat /api/generate /invocations /vertex_generate""",
+    "the gateway does not translate Ollama's API; use GET /v1/models": "/api/tags /api/show",
+    "the gateway has its own checks; use GET /health for liveness and GET /ready for readiness": "/ /ping",
+    "load and metrics are not public; use GET /metrics on the gateway's admin port, or `infctl top`": """
+        /metrics /v1/loads /get_load""",
+    "engine request ids change with every attempt; use DELETE /v1/streams/ID with the x-infctl-request-id": """
+        /abort_request""",
+    "a session lives in one worker and would not survive it; send the whole conversation with each request": """
+        /open_session /close_session""",
+    "the gateway parses chats itself; use POST /v1/chat/completions with the group's parser flags set": """
+        /parse_function_call /separate_reasoning""",
+    "caches are shared by all clients; send a new cache_salt to start from an empty one, or use `infctl restart`": """
+        /flush_cache /hicache/storage-backend/clear /clear_hicache_storage_backend""",
+    "an adapter must be on every worker that may continue a stream; "
+    "add --lora-paths to the group's engineArgs, then use `infctl apply` and `infctl restart`": """
+        /load_lora_adapter /load_lora_adapter_from_tensors /unload_lora_adapter""",
+    "a stream must continue on the weights that it began with; "
+    "change the group's modelPath, then use `infctl apply` and `infctl restart`": """
+        /update_weights_from_disk /update_weights_from_tensor /update_weights_from_distributed /update_weights_from_ipc
+        /update_weight_version /init_weights_update_group /destroy_weights_update_group /begin_weight_update
+        /end_weight_update /plugin_weight_update /init_weights_send_group_for_remote_instance
+        /send_weights_to_remote_instance /remote_instance_transfer_engine_info
+        /get_remote_instance_transfer_engine_info""",
+    "a paused worker would count as hung; use `infctl drain` and `infctl undrain`": """
+        /pause_generation /continue_generation /release_memory_occupation /resume_memory_occupation /slow_down
+        /checkpoint/prepare /checkpoint/restore /checkpoint/status""",
+    "a worker's settings come from its group's spec; change the spec, then use `infctl apply` and `infctl restart`": """
+        /set_internal_state /configure_logging /set_trace_level /freeze_gc /pd_role_switch /scale_elastic_ep
+        /is_scaling_elastic_ep /hicache/storage-backend /get_hicache_l3_cache_layout /unified-cache/external-linker
+        /add_external_corpus /remove_external_corpus /list_external_corpora""",
+    "it inspects a single engine; use a separate SGLang server to profile or debug a model": """
+        /start_profile /stop_profile /start_expert_distribution_record /stop_expert_distribution_record
+        /dump_expert_distribution_record /get_weights_by_name /weights_checker /dumper/{method}""",
+}
+UNSERVED = {path: why for why, paths in _ROUTES.items() for path in paths.split()}
+
+
+async def refuse(why: str, request: web.Request) -> web.Response:
+    """Raise the ClientError for a path in UNSERVED."""
+    message = f"{request.path[:200]} is not served: {why}"
+    raise ClientError(ErrorType.INVALID_REQUEST, message, code="route_not_served", status=404)

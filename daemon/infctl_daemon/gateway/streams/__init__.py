@@ -1,0 +1,1 @@
+"""One generation, its committed tokens and its attempts."""

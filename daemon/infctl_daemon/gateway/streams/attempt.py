@@ -1,0 +1,305 @@
+"""Turns the frames and the end of a connection to an engine into events of its stream.
+
+Invariant: a replay that carries state passes on no token before each of its workers has confirmed restoring that state.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Protocol
+
+from infctl.domain.ids import Epoch
+from infctl.domain.model import CONTINUED
+from infctl.domain.request import events as ev
+from infctl.domain.request.events import Break
+from infctl_daemon.gateway.errors import engine_message, first_line
+from infctl_daemon.gateway.streams.ports import Placement
+from infctl_daemon.gateway.streams.stream import Stream
+from infctl_daemon.gateway.upstream.connection import ConnectionEnd, EngineConnection
+from infctl_daemon.gateway.upstream.frames import Frame
+from infctl_daemon.gateway.upstream.last_seen import LastSeen
+from infctl_daemon.gateway.upstream.poller import FastPath
+
+
+class FailureSink(Protocol):
+    """Receives the outcome of an attempt on a launch, and passes failures on to the stream."""
+
+    def attempt_failed(self, attempt: Attempt, launch: str, kind: Break, why: str) -> None: ...
+
+    def attempt_succeeded(self, launch: str) -> None: ...
+
+    def queue_full(self, launch: str) -> None: ...
+
+    def bad_receipt(self, launch: str, why: str) -> None: ...
+
+
+class AttemptEvents(Protocol):
+    """Tracks which attempts depend on which launch."""
+
+    def attempt_ended(self, attempt: Attempt) -> None: ...
+
+    def leave(self, launch: str, attempt: Attempt) -> None: ...
+
+
+class Attempt:
+    """One try on one launch; its events carry its epoch and launch. On a pair, this is the decode half."""
+
+    __slots__ = ("_carried", "_closed", "_ended_well", "_held", "_unconfirmed", "_wants_meta", "base", "epoch",
+                 "events", "failures", "last_seen", "launch", "placement", "prefill", "silent", "stream",
+                 "upstream")  # fmt: skip
+
+    def __init__(
+        self,
+        stream: Stream,
+        epoch: Epoch,
+        placement: Placement,
+        request: bytes,
+        vocab_size: int,
+        events: AttemptEvents,
+        failures: FailureSink,
+        last_seen: LastSeen,
+    ) -> None:
+        self.stream = stream
+        self.epoch = epoch
+        self.placement = placement
+        self.launch = placement.launch
+        self.base = len(stream.tokens)
+        self.events = events
+        self.failures = failures
+        self.last_seen = last_seen
+        self.prefill: PrefillAttempt | None = None
+        self.silent = True
+        self._closed = False
+        self._ended_well = False
+        self._carried = 0
+        self._unconfirmed: set[str] = set()  # launches whose receipt is outstanding
+        self._held: list[Frame] = []  # frames that wait for the prefill worker's receipt
+        self._wants_meta = (stream.shows_meta and stream.contract not in CONTINUED) or stream.job.logprobs is not None
+        self.upstream = EngineConnection(self, request, vocab_size, keep_meta=self._wants_meta)
+
+    @property
+    def launches(self) -> tuple[str, ...]:
+        """The launches that it depends on now."""
+        prefill = self.prefill
+        return (self.launch,) if prefill is None or not prefill.open else (self.launch, prefill.launch)
+
+    @property
+    def received(self) -> int:
+        """The number of tokens that the engine has sent."""
+        stream = self.stream
+        if stream.fast_path is not None and stream.attempt is self:
+            return len(stream.tokens) - self.base
+        return self.upstream.frames.count
+
+    def expect_receipts(self, carried: int, launches: set[str]) -> None:
+        """Require each launch to confirm that it has restored the state of `carried` tokens."""
+        self._carried, self._unconfirmed = carried, launches
+
+    def check_receipt(self, launch: str, frame: Frame) -> str:
+        """Take the launch's receipt from a frame, if one is outstanding. Return what is wrong with it, or ""."""
+        if launch not in self._unconfirmed:
+            return ""
+        receipt = frame.meta.infctl_ack if frame.meta is not None else None
+        if isinstance(receipt, list) and receipt[:1] == [self._carried]:
+            self._unconfirmed.remove(launch)
+            return ""
+        why = f"the engine plugin's receipt for {self._carried} tokens is {'wrong' if receipt else 'missing'}"
+        self.failures.bad_receipt(launch, why)
+        return why
+
+    def _confirmed(self, frame: Frame) -> bool:
+        """Check the receipts before a replay's first tokens. Return whether the frame may be used now."""
+        if not frame.ids and not _is_last(frame):
+            self.upstream.frames.meta_prefix = b""  # so that the next frame's `meta_info` is parsed
+        elif why := self.check_receipt(self.launch, frame):
+            self._broken(Break.NOT_RESTORED, why)
+        elif self._unconfirmed:
+            frame.raw = b""  # it repeats all earlier output
+            self._held.append(frame)
+        return not self._unconfirmed
+
+    def _same_prompt(self, counted: int | None) -> bool:
+        """Learn the length of a prompt with images from its first attempt, and fail a replay that has another.
+
+        The engine expands images anew in each attempt, and for some models tokenises all the text again too.
+        """
+        job = self.stream.job
+        if not counted or not job.request.extra.get("image_data"):
+            return True
+        if not self.base:
+            job.image_tokens = counted - len(job.prompt_ids)
+        elif counted != (expected := job.prompt_tokens + self.base):
+            self._broken(Break.NOT_RESTORED, f"the replay of a chat with images has {counted} tokens, not {expected}")
+            return False
+        return True
+
+    def release_held(self) -> None:
+        """Pass on the frames that came before the prefill worker's receipt."""
+        held, self._held = self._held, []
+        for frame in held:
+            if not self._closed:
+                self.on_frame(frame)
+
+    def classify(self, kind: Break) -> Break:
+        """Return the kind of a failure. A worker that rejects a replay's state says nothing about the request."""
+        return Break.NOT_RESTORED if kind is Break.ERROR_FRAME and self._unconfirmed else kind
+
+    def on_frame(self, frame: Frame) -> None:
+        now, stream, ids = self.last_seen.frame(self.launch), self.stream, frame.ids
+        reason = frame.meta.finish_reason if frame.meta is not None else None
+        if reason is not None and reason.get("type") == "abort":
+            self._broken(*_of_abort(reason))  # its ids are not real: SGLang fills in a 0 when it refuses a prompt
+            return
+        if not frame.start and frame.meta is not None and not self._same_prompt(frame.meta.prompt_tokens):
+            return
+        if self._unconfirmed and frame.error is None and not self._confirmed(frame):
+            return
+        if frame.meta is not None and frame.meta.cached_tokens and not self.base:  # a replay has another prompt
+            stream.job.cached = min(frame.meta.cached_tokens, stream.job.prompt_tokens)
+            stream.job.cached_details = frame.meta.cached_tokens_details
+        if self._wants_meta:
+            meta = self.upstream.frames.last_meta
+            stream.on_meta(meta)
+            if (logprobs := stream.job.logprobs) is not None:
+                logprobs.on_meta(meta, frame.start, ids)
+        if ids:
+            start = self.base + frame.start
+            only_tokens = reason is None and frame.error is None and not self._wants_meta
+            if not (only_tokens and stream.grow(self.epoch, self.launch, start, frame)):
+                stream.feed(ev.TokensArrived(self.epoch, self.launch, start, len(ids)), ids)
+            stream.last_token_at = now
+        if frame.error is not None:
+            self._broken(*_of_error(frame.error))
+        elif reason is not None and not self._closed:
+            self._finished(reason)
+
+    def on_drained(self, fast_paths: dict[int, FastPath], fd: int) -> None:
+        frames = self.upstream.frames
+        if frames.meta_prefix and frames.count and not self._closed:
+            self.stream.offer_fast_path(self, frames, fast_paths, fd)
+
+    def on_end(self, end: ConnectionEnd) -> None:
+        if end.bug:
+            self.stream.feed(ev.GatewayFailed(end.why))
+        elif not (self._held and _is_last(self._held[-1])):
+            self._broken(*_of_end(end))
+
+    def close(self) -> None:
+        """Close the connection; nothing from this attempt reaches the stream afterwards."""
+        self._release()
+        self.upstream.close(gently=self._ended_well)
+        if self.prefill is not None:
+            self.prefill.close()
+            self.prefill = None  # breaks a reference cycle
+
+    def _finished(self, reason: dict[str, Any]) -> None:
+        total, matched = self.base + self.upstream.frames.count, reason.get("matched")
+        self._ended_well = True
+        self.stream.job.meta = self.upstream.frames.last_meta
+        self._release()
+        self.failures.attempt_succeeded(self.launch)
+        event = ev.AttemptFinished(self.epoch, self.launch, str(reason.get("type")), total)
+        self.stream.complete(event, matched if isinstance(matched, str | int) else None)
+
+    def _broken(self, kind: Break, why: str) -> None:
+        if self._closed:
+            return
+        if kind is Break.OVERLOADED and self.silent:
+            self.failures.queue_full(self.launch)  # before a waiting request is admitted in its place
+        self._release()
+        self.failures.attempt_failed(self, self.launch, self.classify(kind), why)
+
+    def _release(self) -> None:
+        if not self._closed:
+            self._closed = True
+            self.stream.close_fast_path()
+            self.events.attempt_ended(self)
+
+
+class PrefillAttempt:
+    """The prefill half of an attempt on a pair; `open` until its worker has responded or the attempt is over.
+
+    Its response confirms that the KV cache has arrived. Any other end fails the attempt at once, because the decode
+    worker would wait until its own timeout.
+    """
+
+    __slots__ = ("_attempt", "launch", "open", "upstream")
+
+    def __init__(self, attempt: Attempt, launch: str, request: bytes, vocab_size: int) -> None:
+        self._attempt = attempt
+        self.launch = launch
+        self.open = True
+        self.upstream = EngineConnection(self, request, vocab_size)
+
+    def on_frame(self, frame: Frame) -> None:
+        attempt = self._attempt
+        attempt.last_seen.frame(self.launch)
+        reason = frame.meta.finish_reason if frame.meta is not None else None
+        if frame.error is not None:
+            self._broken(*_of_error(frame.error))
+        elif reason is not None and reason.get("type") == "abort":
+            self._broken(*_of_abort(reason))
+        elif reason is not None and (why := attempt.check_receipt(self.launch, frame)):
+            self._broken(Break.NOT_RESTORED, why)
+        elif reason is not None and self._release():
+            attempt.failures.attempt_succeeded(self.launch)
+            attempt.stream.feed(ev.TransferDone(attempt.epoch, attempt.launch))
+            attempt.release_held()
+
+    def on_drained(self, fast_paths: object, fd: int) -> None:
+        """Do nothing: this half produces no tokens."""
+
+    def on_end(self, end: ConnectionEnd) -> None:
+        if end.bug:
+            self._attempt.stream.feed(ev.GatewayFailed(end.why))
+        else:
+            self._broken(*_of_end(end))
+
+    def close(self) -> None:
+        self.upstream.close(gently=not self._release())
+
+    def _broken(self, kind: Break, why: str) -> None:
+        if self._release():
+            attempt = self._attempt
+            attempt.failures.attempt_failed(attempt, self.launch, attempt.classify(kind), f"prefill: {why}")
+
+    def _release(self) -> bool:
+        """Return whether it was still open."""
+        was_open, self.open = self.open, False
+        if was_open:
+            self._attempt.events.leave(self.launch, self._attempt)
+        return was_open
+
+
+def _is_last(frame: Frame) -> bool:
+    return frame.meta is not None and frame.meta.finish_reason is not None
+
+
+def _of_error(error: dict[str, Any]) -> tuple[Break, str]:
+    return Break.ERROR_FRAME, first_line(str(error.get("message", error)))
+
+
+def _of_abort(reason: dict[str, Any]) -> tuple[Break, str]:
+    """Classify a `finish_reason` of type abort."""
+    status, message = reason.get("status_code"), first_line(str(reason.get("message", "")))
+    if status == 400:
+        return Break.ERROR_FRAME, message
+    if status == 503:
+        return Break.OVERLOADED, message
+    return (Break.ABORTED if status is None else Break.ENGINE_FAILED), message
+
+
+def _of_end(end: ConnectionEnd) -> tuple[Break, str]:
+    """Classify a connection that ended before its request did."""
+    if not end.connected:
+        kind = Break.REFUSED
+    elif end.status in (401, 403):
+        kind = Break.UNAUTHORIZED
+    elif end.status == 400:
+        kind = Break.ERROR_FRAME
+    elif end.status == 503:
+        kind = Break.OVERLOADED
+    elif end.status not in (0, 200):
+        kind = Break.ENGINE_FAILED
+    else:
+        kind = Break.RESET if end.reset else Break.EOF
+    return kind, engine_message(end.body) if end.body else end.why

@@ -1,0 +1,130 @@
+"""The interfaces through which a stream reaches the rest of the gateway, so that it imports none of it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol, TypeVar
+
+from msgspec import Struct
+
+from infctl.domain.ids import Epoch
+from infctl.domain.request import events as ev
+from infctl.domain.request.events import ErrorType
+from infctl.domain.request.replay import FinishHere
+from infctl.store.routing_choice import RoutingChoice
+from infctl_daemon.gateway.tokenizer.detokenizer import Detokenizer
+from infctl_daemon.gateway.upstream.frames import Frame, FrameReader
+from infctl_daemon.gateway.upstream.poller import FastPath
+
+S = TypeVar("S", contravariant=True)  # Stream, which imports this module
+
+
+class Placement(Struct, frozen=True):
+    """Where a stream's last attempt ran. Before the first, only the variant that its prompt was made for is set."""
+
+    revision: str = ""
+    tokenizer_digest: str = ""
+    engine_version: str = ""
+    group: str = ""
+    launch: str = ""
+    node: str = ""
+    rid: str = ""
+    routing: RoutingChoice | None = None
+
+
+class LiveAttempt(Protocol):
+    """A running attempt. `base` counts the tokens committed before it; `silent`: it has produced none yet."""
+
+    epoch: Epoch
+    placement: Placement
+    base: int
+    silent: bool
+
+    @property
+    def launches(self) -> tuple[str, ...]: ...
+
+    @property
+    def received(self) -> int: ...
+
+    def close(self) -> None: ...
+
+    def __hash__(self) -> int: ...
+
+
+class Dispatch(Protocol[S]):
+    """Starts and aborts attempts."""
+
+    def dispatch(self, stream: S, effect: ev.Dispatch) -> LiveAttempt | ev.NoWorker | FinishHere: ...
+
+    def abort(self, launch: str, rid: str, settled: Callable[[], None]) -> None: ...
+
+
+class StreamEvents(Protocol[S]):
+    """Receives a stream's life-cycle events, never single tokens."""
+
+    def state_changed(self, stream: S) -> None: ...
+
+    def first_token(self, stream: S) -> None: ...
+
+    def announced(self, stream: S, event: ev.Announce) -> None: ...
+
+    def closed(self, stream: S) -> None: ...
+
+
+class FastPathStream(Protocol):
+    """All that a fast path may use of its stream."""
+
+    tokens: list[int]
+    crc: int
+    last_token_at: float
+    placement: Placement
+    detok: Detokenizer
+    fast_path: FastPath | None
+
+    def passed(self, count: int, crc: int, last_token_at: float) -> None: ...
+
+    def read(self) -> None: ...
+
+    def failed(self, error: Exception) -> None: ...
+
+
+class Subscriber:
+    """Receives a stream's tokens and its end; the defaults do nothing. Its client has `position` tokens."""
+
+    __slots__ = ()
+    position: int
+
+    def on_meta(self, meta: dict[str, Any]) -> None:
+        """Take the engine's `meta_info`."""
+
+    def skip(self, ids: Sequence[int], text: str) -> None:
+        """Skip tokens that the client received in an earlier response."""
+
+    def tokens(self, ids: Sequence[int], text: str, position: int, crc: int, note: str) -> None:
+        """Take tokens that end at `position`; `crc` covers all tokens up to there."""
+
+    def rewind(self) -> None:
+        """Forget all tokens, because the stream starts again. Only for a client that has been sent none."""
+
+    def finish(self, reason: str, matched: str | int | None, text: str) -> None: ...
+
+    def fail(self, error: ErrorType, message: str, code: str | None = None) -> None: ...
+
+    def disconnect(self) -> None:
+        """Close the connection without a last frame: another gateway has the stream."""
+
+    @property
+    def repeats(self) -> bool:
+        """Whether it forwards the engine's frames unchanged, and so can be fed through `repeat` and `read`."""
+        return False
+
+    def repeat(self, frame: Frame, position: int, crc: int) -> None:
+        """Forward a cumulative frame whose text has not been decoded."""
+
+    def read(self, ids: Sequence[int], text: str) -> None:
+        """Catch up on the text of the forwarded frames."""
+
+    def open_fast_path(
+        self, stream: FastPathStream, frames: FrameReader, fast_paths: dict[int, FastPath], fd: int, *, repeats: bool
+    ) -> None:
+        """Register a fast path under the engine's socket `fd`, if the client's connection allows one."""

@@ -1,0 +1,118 @@
+"""Client requests, tracked separately from their responses so that a client can reconnect.
+
+An ended request is retained for the resume window if it is resumable or has an idempotency key. Retention is bounded by
+count and size, and evicts the oldest first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from infctl.domain.ids import is_stream_id, request_of
+from infctl.domain.model import Variant
+from infctl.domain.request.machine import Phase
+from infctl_daemon.gateway.auth.principal import Principal
+from infctl_daemon.gateway.protocols.sse import ResponseEncoder
+from infctl_daemon.gateway.request.generation import GenerationJob, RequestBatch
+from infctl_daemon.gateway.streams.registry import StreamObserver
+from infctl_daemon.gateway.streams.stream import Stream
+
+MAX_ENDED = 4096
+MAX_BYTES = 64 * 1024 * 1024
+PER_TOKEN = 48  # bytes of memory per id, in its two lists
+
+
+class OpenResponse(Protocol):
+    def restart(self, encoder: ResponseEncoder, jobs: Sequence[tuple[str, GenerationJob]]) -> None: ...
+
+
+@dataclass(slots=True, eq=False)
+class ClientRequest:
+    """One client request. `encoder` creates an encoder for each response, all with the same response id.
+
+    `responses` are those open now. `switch` moves the request to another variant of its model, if possible.
+    """
+
+    id: str
+    principal: Principal
+    batch: RequestBatch
+    encoder: Callable[[], ResponseEncoder]
+    headers: dict[str, str]
+    streams: list[Stream]
+    retained: bool = False
+    responses: list[OpenResponse] = field(default_factory=list)
+    switch: Callable[[ClientRequest, Variant], None] | None = None
+
+    @property
+    def unstarted(self) -> bool:
+        """Whether all its streams are waiting for a worker and have no token yet."""
+        return all(
+            not one.tokens and one.attempt is None and one.state.phase is Phase.MIGRATING for one in self.streams
+        )
+
+    @property
+    def over(self) -> bool:
+        return all(stream.ended.is_set() for stream in self.streams)
+
+    @property
+    def size(self) -> int:
+        """The approximate size in bytes."""
+        listed = sum(s.job.logprobs.size for s in self.streams if s.job.logprobs is not None)
+        listed += self.batch.response.size if self.batch.response else 0
+        if (request := self.streams[0].job.request).images:
+            listed += sum(map(len, request.extra["image_data"])) * (2 if self.batch.stored else 1)
+        return listed + sum(PER_TOKEN * (len(s.job.prompt_ids) + len(s.tokens)) + len(s.text) for s in self.streams)
+
+
+class RequestRegistry(StreamObserver):
+    """`window` returns the resume window in seconds; it is read when a request ends."""
+
+    def __init__(self, window: Callable[[], float]) -> None:
+        self._window = window
+        self._known: dict[str, ClientRequest] = {}
+        self._ended: dict[str, tuple[int, asyncio.TimerHandle]] = {}
+        self._size = 0
+
+    def add(self, client_request: ClientRequest) -> None:
+        self._known[client_request.id] = client_request
+        if client_request.streams[0].ended.is_set():
+            self.stream_ended(client_request.id)
+
+    def find(self, named: str) -> ClientRequest | None:
+        """Find a request by its own id or that of one of its streams."""
+        found = self._known.get(named)
+        if found is None and is_stream_id(named):
+            found = self._known.get(request_of(named))
+        return found
+
+    def resumable(self) -> list[ClientRequest]:
+        """Return the running requests that a client may come back to."""
+        return [one for one in self._known.values() if one.retained and not one.over]
+
+    def closed(self, stream: Stream) -> None:
+        self.stream_ended(stream.id)
+
+    def stream_ended(self, stream: str) -> None:
+        """Retain or drop the request once its last stream has ended."""
+        client_request = self.find(stream)
+        if client_request is None or client_request.id in self._ended or not client_request.over:
+            return
+        client_request.switch = None  # frees the request's text
+        if not client_request.retained or not all(one.state.owned for one in client_request.streams):
+            del self._known[client_request.id]
+            return
+        timer = asyncio.get_running_loop().call_later(self._window(), self._drop, client_request.id)
+        size = client_request.size
+        self._ended[client_request.id] = (size, timer)
+        self._size += size
+        while len(self._ended) > MAX_ENDED or self._size > MAX_BYTES:
+            self._drop(next(iter(self._ended)))
+
+    def _drop(self, named: str) -> None:
+        size, timer = self._ended.pop(named)
+        timer.cancel()
+        self._size -= size
+        del self._known[named]

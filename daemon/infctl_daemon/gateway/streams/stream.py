@@ -1,0 +1,593 @@
+"""One generation: its state machine, its committed tokens, and the subscribers that follow them.
+
+Events go through `feed`: the machine decides and `_execute` acts (R10). Events raised meanwhile are queued, so that
+each step sees the state that the last one left. Frames that only add tokens to the live attempt skip the machine,
+through `grow` or a fast path; `machine.straight` says when that gives the same result.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+import structlog
+
+from infctl.domain.ids import FIRST, Epoch, engine_rid
+from infctl.domain.model import Contract
+from infctl.domain.request import events as ev
+from infctl.domain.request import machine
+from infctl.domain.request.events import ErrorType
+from infctl.domain.request.replay import FinishHere
+from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.errors import INTERNAL_ERROR
+from infctl_daemon.gateway.request.context import RequestContext
+from infctl_daemon.gateway.request.generation import GenerationJob
+from infctl_daemon.gateway.request.options import JournalMode
+from infctl_daemon.gateway.streams.fence import Fence
+from infctl_daemon.gateway.streams.history import AttemptHistory, AttemptRecord
+from infctl_daemon.gateway.streams.output_buffer import OutputBuffer
+from infctl_daemon.gateway.streams.ports import Dispatch, LiveAttempt, Placement, StreamEvents, Subscriber
+from infctl_daemon.gateway.tokenizer.checksum import crc_of
+from infctl_daemon.gateway.tokenizer.detokenizer import Detokenizer
+from infctl_daemon.gateway.upstream.frames import Frame, FrameReader
+from infctl_daemon.gateway.upstream.poller import FastPath
+
+log = structlog.get_logger()
+UNREAD: Final = 256  # forwarded tokens whose text is decoded together; other frames wait meanwhile
+_INTERRUPTIONS: Final = frozenset({"stream.migrating", "stream.moving", "stream.taken-over"})  # clients see these too
+
+
+def _ignore_term(term: int) -> None:
+    """Ignore a change of owner after the stream has ended."""
+
+
+class Stream:
+    """`tokens` are the committed ids; subscribers' positions index into them.
+
+    While a `fast_path` is open only `tokens` is current; `state` and `read` bring the rest up to date.
+    """
+
+    __slots__ = (
+        "__weakref__",
+        "_ahead",
+        "_busy",
+        "_can_grow",
+        "_dispatched_at",
+        "_dispatcher",
+        "_events",
+        "_final_text",
+        "_meta",
+        "_queue",
+        "_repeats",
+        "_state",
+        "_timers",
+        "_unread",
+        "allowed",
+        "attempt",
+        "buffer",
+        "caller",
+        "chain",
+        "context",
+        "contract",
+        "contract_reason",
+        "crc",
+        "detok",
+        "dropped",
+        "ended",
+        "error",
+        "fast_path",
+        "fence",
+        "finish_reason",
+        "history",
+        "id",
+        "interrupted_ms",
+        "job",
+        "journal",
+        "last_token_at",
+        "matched",
+        "moved_as_suspect",
+        "note",
+        "placement",
+        "replayed",
+        "shows_meta",
+        "started_ms",
+        "subscribers",
+        "target_group",
+        "tokens",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        context: GatewayContext,
+        dispatcher: Dispatch[Stream],
+        events: StreamEvents[Stream],
+        state: machine.Request,
+        job: GenerationJob,
+        detokenizer: Detokenizer,
+        contract: tuple[Contract, str],
+        caller: RequestContext,
+    ) -> None:
+        self.context = context
+        self._dispatcher = dispatcher
+        self._events = events
+        self.id = state.id
+        self._state = state
+        self._ahead = 0  # tokens not yet counted in `_state`
+        self._can_grow: tuple[machine.Request, Epoch, str] | None = None  # cached result of `_only_grows`
+        self.job = job
+        self.subscribers: list[Subscriber] = []
+        self.shows_meta = False  # the client's API includes the engine's `meta_info`
+        self.fast_path: FastPath | None = None
+        self.buffer: OutputBuffer | None = None
+        self.journal = JournalMode.OFF
+        self.fence = Fence(
+            context.keys.stream(state.id),
+            context.name,
+            context.incarnation,
+            state.epoch.term,
+            lambda term: self.feed(ev.TermSeen(term)),
+        )
+        self.contract, self.contract_reason = contract
+        self.caller = caller
+        self.allowed = state.deadline - context.now()  # its timeout, in seconds
+        self.target_group = ""  # the target group of a planned migration
+        self.moved_as_suspect = False  # it left a stall that it may have caused
+        self.tokens: list[int] = []
+        self.crc = 0
+        self.attempt: LiveAttempt | None = None
+        self.placement = Placement()
+        self.finish_reason = ""
+        self.error: tuple[ErrorType, str] | None = None
+        self.dropped = 0
+        self.replayed = 0
+        self.chain: tuple[tuple[int, int], ...] = ()  # (term, tokens reached) of earlier owners
+        self.history = AttemptHistory()
+        self.last_token_at = 0.0
+        self.started_ms = time.time() * 1000.0
+        self.note = ""
+        self.ended = asyncio.Event()
+        self.detok = detokenizer
+        self._repeats: Subscriber | None = None  # the only subscriber, if it forwards frames unchanged
+        self._unread = 0  # forwarded tokens that are not detokenized yet
+        self._meta: dict[str, Any] = {}
+        self._final_text = ""  # text flushed at the end
+        self.matched: str | int | None = None
+        self._queue: deque[tuple[ev.RequestEvent, list[int] | None]] = deque()
+        self._busy = False
+        self._timers: dict[str, asyncio.TimerHandle] = {}
+        self._dispatched_at = 0.0
+        self.interrupted_ms = 0.0  # when it last lost or left its worker
+
+    @property
+    def state(self) -> machine.Request:
+        """The machine's current state."""
+        if self.fast_path is not None:
+            self.fast_path.sync()
+        if self._ahead:
+            self._state, self._ahead = machine.grown(self._state, self._state.committed + self._ahead), 0
+        return self._state
+
+    @state.setter
+    def state(self, state: machine.Request) -> None:
+        self._state, self._ahead = state, 0
+
+    @property
+    def decoding(self) -> bool:
+        """Whether it is decoding; cheaper than `state`, which syncs the fast path."""
+        return self._state.phase is machine.Phase.DECODING
+
+    def feed(self, event: ev.RequestEvent, ids: list[int] | None = None) -> None:
+        """Let the machine decide on `event`, and carry out its effects. `ids` are the tokens of a TokensArrived."""
+        self.close_fast_path()
+        self._queue.append((event, ids))
+        if self._busy:
+            return
+        self._busy = True
+        try:
+            while self._queue:
+                self._step(*self._queue.popleft())
+        except Exception as error:
+            self.failed(error)
+        finally:
+            self._busy = False
+
+    def complete(self, event: ev.AttemptFinished | ev.NothingLeft, matched: str | int | None) -> None:
+        """Feed the end of the output, with the stop string or token that caused it."""
+        self.matched = matched
+        self.feed(event)
+
+    def grow(self, epoch: Epoch, launch: str, start: int, frame: Frame) -> bool:
+        """Commit the live attempt's next tokens without the machine. Return False if they must go through `feed`."""
+        state = self._state
+        if start != state.committed + self._ahead:
+            return False
+        known = self._can_grow
+        if known is None or known[0] is not state or known[1] is not epoch or known[2] is not launch:
+            if not self._only_grows(epoch, launch):
+                return False
+            self._can_grow = state, epoch, launch
+            self._choose_forwarding(whole=start == frame.start)
+        if self._busy:
+            return False
+        ids = frame.ids
+        self._ahead += len(ids)
+        self._busy = True
+        try:
+            subscribers, reader = self.subscribers, self._repeats
+            if (
+                reader is not None
+                and frame.raw
+                and len(subscribers) == 1
+                and subscribers[0] is reader
+                and self.buffer is None
+            ):
+                self._commit(ids)
+                self._unread += len(ids)
+                reader.repeat(frame, len(self.tokens), self.crc)
+                if self._unread >= UNREAD:
+                    self.read()
+            else:
+                self.read()
+                self._commit(ids)
+                self._publish(ids, self.detok.feed(ids))
+            while self._queue:
+                self._step(*self._queue.popleft())
+        except Exception as error:
+            self.failed(error)
+        finally:
+            self._busy = False
+        return True
+
+    def _only_grows(self, epoch: Epoch, launch: str) -> bool:
+        return (
+            machine.straight(self._state, epoch, launch) and not self.context.recorder.on and self.job.logprobs is None
+        )
+
+    def _choose_forwarding(self, *, whole: bool) -> None:
+        """Decide whether frames can be forwarded undecoded. `whole`: they contain the entire output."""
+        only = self.subscribers[0] if len(self.subscribers) == 1 else None
+        plain = whole and self.detok.plain and not self.note
+        chosen = only if plain and only is not None and only.repeats else None
+        if chosen is not self._repeats:
+            self.read()
+            self._repeats = chosen
+
+    def offer_fast_path(
+        self, attempt: LiveAttempt, frames: FrameReader, fast_paths: dict[int, FastPath], fd: int
+    ) -> None:
+        """Offer a fast path to the only subscriber, if `grow` would take the attempt's next frames."""
+        subscribers = self.subscribers
+        if (
+            len(subscribers) != 1
+            or self.buffer is not None
+            or self.note
+            or attempt.base + frames.count != len(self.tokens)
+        ):
+            return
+        if self._only_grows(attempt.epoch, attempt.placement.launch):
+            self._choose_forwarding(whole=not attempt.base)
+            subscribers[0].open_fast_path(self, frames, fast_paths, fd, repeats=self._repeats is not None)
+
+    def close_fast_path(self) -> None:
+        if self.fast_path is not None:
+            self.fast_path.close()
+
+    def passed(self, count: int, crc: int, last_token_at: float) -> None:
+        """Account for `count` tokens that the fast path has added to `tokens`."""
+        self._ahead += count
+        self.crc, self.last_token_at = crc, last_token_at
+        if self._repeats is not None:
+            self._unread += count
+
+    def read(self) -> None:
+        """Detokenize the tokens that were forwarded without their text."""
+        if self.fast_path is not None:
+            self.fast_path.sync()
+        if self._unread:
+            ids, self._unread = self.tokens[-self._unread :], 0
+            text = self.detok.feed(ids)
+            if self._repeats in self.subscribers:
+                self._repeats.read(ids, text)
+
+    def failed(self, error: Exception) -> None:
+        """End this stream, in whatever state, after a bug in the gateway."""
+        log.error("stream.failed", stream=self.id, exc_info=error)
+        self._queue.clear()
+        if self.ended.is_set():
+            return
+        with contextlib.suppress(Exception):
+            self._step(ev.GatewayFailed(INTERNAL_ERROR))
+        self.error = self.error or (ErrorType.INTERNAL, INTERNAL_ERROR)
+        for subscriber in self.subscribers:  # an earlier end may not have reached them
+            subscriber.fail(*self.error)
+        if not self.ended.is_set():
+            with contextlib.suppress(Exception):
+                self._events.state_changed(self)
+            self._close()
+
+    def _step(self, event: ev.RequestEvent, ids: list[int] | None = None) -> None:
+        now, recorder = self.context.now(), self.context.recorder
+        self._state, effects = machine.step(self.state, event, now)
+        if recorder.on:
+            recorder.step("request", self.id, now, event, effects)
+        for effect in effects:
+            self._execute(effect, ids or [])
+
+    def _execute(self, effect: ev.RequestEffect, ids: list[int]) -> None:
+        match effect:
+            case ev.Deliver():
+                self._deliver(effect, ids)
+            case ev.Record():
+                self._record()
+            case ev.Dispatch():
+                self._dispatch(effect)
+            case ev.SetTimer():
+                self._set_timer(effect.name, effect.epoch, effect.delay)
+            case ev.Rewind():
+                self._rewind()
+            case ev.Drop(why, count):
+                self.dropped += count
+                self.context.counters[f"dropped_{why}"] += count
+            case ev.AbortAttempt(epoch, launch, prefill):
+                self._abort(epoch, {launch, prefill} - {""})
+            case ev.Finish(reason):
+                self.finished(reason, self.matched)
+                self._publish_end(lambda subscriber: subscriber.finish(reason, self.matched, self._final_text))
+            case ev.Fail(error, message):
+                self.error = (error, message)
+                for subscriber in self.subscribers:
+                    subscriber.fail(error, message)
+            case ev.Silence():
+                self.disconnect_clients()
+                self._close()
+            case ev.Announce():
+                self._announce(effect)
+
+    def _record(self) -> None:
+        phase = self._state.phase
+        if phase in machine.TERMINAL:
+            self.context.call_soon(self._close_after_end)
+            return
+        self._events.state_changed(self)
+        if phase is machine.Phase.DECODING:
+            self.history.first_token(self.context.now(), self.last_token_at)
+            self._events.first_token(self)
+
+    def _deliver(self, effect: ev.Deliver, ids: list[int]) -> None:
+        self.read()
+        if effect.skip or effect.count != len(ids):
+            ids = ids[effect.skip : effect.skip + effect.count]
+        self._commit(ids)
+        if (known := self.job.logprobs) is None:
+            text = self.detok.feed(ids)
+        else:
+            known.commit(effect.skip, effect.count)
+            text, offsets = self.detok.feed_each(ids)
+            known.offsets += offsets
+        self._publish(ids, text)
+
+    def _rewind(self) -> None:
+        self.pause()
+        self.job.recomputed += self.job.prompt_tokens + len(self.tokens)
+        if self.job.logprobs is not None:
+            self.job.logprobs.restore({}, {})
+        self.tokens, self.crc, self.detok, self._meta = [], 0, self.detok.fresh(), {}
+        if self.buffer is not None:
+            self.buffer.rewind()
+        for subscriber in self.subscribers:
+            subscriber.rewind()
+
+    def _commit(self, ids: list[int]) -> None:
+        """Append tokens to the output."""
+        self.tokens += ids
+        self.crc = crc_of(ids, self.crc)
+
+    def _publish(self, ids: list[int], text: str) -> None:
+        """Pass the newest tokens to the subscribers."""
+        if (note := self.note) and self.subscribers:
+            self.note = ""
+        count, crc = len(self.tokens), self.crc
+        if self.buffer is not None:
+            self.buffer.tokens(ids, text, count, crc, note)
+            return
+        for subscriber in self.subscribers:
+            subscriber.tokens(ids, text, count, crc, note)
+
+    def _publish_end(self, notify: Callable[[Subscriber], None]) -> None:
+        if self.buffer is not None:
+            self.buffer.end(notify)
+            return
+        for subscriber in self.subscribers:
+            notify(subscriber)
+
+    # takeover
+    def restore(self, tokens: list[int]) -> None:
+        """Load the tokens that a previous owner committed."""
+        self.tokens, self.crc = tokens, crc_of(tokens)
+        known = self.job.logprobs
+        if known is None or len(known.offsets) == len(tokens):
+            self.detok.feed(tokens)
+        else:
+            known.offsets = self.detok.feed_each(tokens)[1]
+
+    def finished(self, reason: str, matched: str | int | None) -> None:
+        self.read()
+        self.finish_reason, self.matched = reason, matched
+        self._final_text = self.detok.finish(matched)
+
+    def pause(self) -> None:
+        """Close the current attempt without changing the state."""
+        if self.attempt is not None:
+            self.attempt.close()
+            self.attempt = None
+
+    def disconnect_clients(self) -> None:
+        """Close the clients' connections, because another gateway owns the stream."""
+        self.error = (ErrorType.UNAVAILABLE, "another gateway took over this stream")
+        for subscriber in self.subscribers:
+            subscriber.disconnect()
+
+    def hand_over(self) -> None:
+        """Tell clients to reconnect elsewhere, and leave the record open for another gateway to take over."""
+        for subscriber in self.subscribers:
+            subscriber.fail(
+                ErrorType.UNAVAILABLE, "gateway is shutting down; resume the stream on another gateway", "moved"
+            )
+        self.subscribers.clear()
+        self.feed(ev.TermSeen(self.state.epoch.term + 1))
+
+    # subscribers
+    @property
+    def text(self) -> str:
+        """The text of the committed tokens, excluding what was flushed at the end."""
+        self.read()
+        text = self.detok.text
+        return text[: len(text) - len(self._final_text)] if self._final_text else text
+
+    def show(self, subscriber: Subscriber, position: int = 0) -> None:
+        """Subscribe from `position`, delivering what is already committed, and the end if it was reached."""
+        self.close_fast_path()
+        tokens, text, crc, buffer = self.tokens, self.text, self.crc, self.buffer
+        if buffer is not None:
+            tokens, text, crc = tokens[: buffer.count], text[: buffer.length], buffer.crc
+        if self._meta:
+            subscriber.on_meta(self._meta)
+        if position:
+            known = tokens[:position]
+            before = text if position == len(tokens) else self.detok.again(known)
+            subscriber.skip(known, before)
+            text = text[len(before) :]
+        if position < len(tokens):
+            note, self.note = self.note, ""
+            subscriber.tokens(tokens[position:], text, len(tokens), crc, note)
+        if self.error is not None:
+            subscriber.fail(*self.error)
+        elif self.finish_reason and (buffer is None or not buffer.ending):
+            subscriber.finish(self.finish_reason, self.matched, self._final_text)
+        elif buffer is not None and buffer.ending and buffer.late:
+            buffer.refuse(subscriber)
+        else:
+            self.subscribers.append(subscriber)
+
+    @property
+    def needs_prompt_write(self) -> bool:
+        """Whether to write it to etcd promptly: its client may reconnect elsewhere, or it has been interrupted."""
+        options, epoch = self.caller.options, self._state.epoch
+        return options.resume or bool(options.key) or self.buffer is not None or (epoch is not FIRST and epoch > FIRST)
+
+    @property
+    def why_failed(self) -> str:
+        """The error as stored in its record, or ""."""
+        return f"{self.error[0]}: {self.error[1]}" if self.error else ""
+
+    @property
+    def full_text(self) -> str:
+        """The text, including what was flushed at the end."""
+        self.read()
+        return self.detok.text
+
+    @property
+    def shown(self) -> int:
+        """The number of tokens released to subscribers."""
+        return len(self.tokens) if self.buffer is None else self.buffer.count
+
+    def held(self, more: Callable[[], None]) -> OutputBuffer:
+        """Start buffering output; `more` is called whenever tokens are added."""
+        self.close_fast_path()
+        self.buffer = OutputBuffer(self.subscribers, len(self.tokens), self.crc, len(self.text), more)
+        return self.buffer
+
+    def leave(self, subscriber: Subscriber) -> None:
+        """Unsubscribe, because the response has ended."""
+        if subscriber in self.subscribers:
+            self.subscribers.remove(subscriber)
+        self.feed(ev.ReaderLeft())
+
+    def on_meta(self, meta: dict[str, Any]) -> None:
+        """Pass the engine's `meta_info` to the subscribers."""
+        self._meta = meta
+        for subscriber in self.subscribers:
+            subscriber.on_meta(meta)
+
+    # attempts
+    def _dispatch(self, effect: ev.Dispatch) -> None:
+        epoch, recovering, self.target_group = effect.epoch, effect.recovering, effect.to
+        self.pause()
+        if recovering:
+            self.history.left(self._state.lost, self.context.now(), self.last_token_at)
+        if self.tokens and (stop := self.detok.stopped(self.tokens)):
+            # the previous owner committed the stop token but did not record the end
+            self.complete(ev.NothingLeft(epoch, "stop"), stop)
+            return
+        result = self._dispatcher.dispatch(self, effect)
+        if isinstance(result, ev.NoWorker):
+            self.feed(result)
+        elif isinstance(result, FinishHere):
+            self.complete(ev.NothingLeft(epoch, result.reason), result.matched)
+        else:
+            self.attempt, self.placement = result, result.placement
+            at, base = result.placement, result.base
+            self.history.began(AttemptRecord(epoch, at.group, at.launch, at.node, time.time() * 1000.0, base))
+            self.replayed += base if recovering else 0
+            if base:
+                self.job.recomputed += self.job.prompt_tokens + base
+            self._dispatched_at = self.context.now()
+            self.feed(ev.WorkerChosen(epoch, at.launch, base, *result.launches[1:]))
+
+    def _abort(self, epoch: Epoch, launches: set[str]) -> None:
+        if self.attempt is not None and self.attempt.epoch == epoch:
+            self.pause()
+        settles = self.state.epoch
+        rid = engine_rid(self.id, epoch, self.context.incarnation)
+        left = set(launches)
+
+        def settled(launch: str) -> None:
+            left.discard(launch)
+            if not left:
+                self.feed(ev.AbortSettled(settles))
+
+        for launch in launches:
+            self._dispatcher.abort(launch, rid, partial(settled, launch))
+
+    def _close_after_end(self) -> None:
+        """Record the end and close. Deferred, so that clients get their last frame first."""
+        if not self.ended.is_set():
+            try:
+                self._events.state_changed(self)
+            finally:
+                self._close()
+
+    def _close(self) -> None:
+        for timer in self._timers.values():
+            timer.cancel()
+        self._timers.clear()
+        self._repeats = None
+        self.pause()
+        self.ended.set()
+        self._events.closed(self)
+        self.fence.lost = _ignore_term  # breaks a reference cycle
+
+    def _set_timer(self, name: str, epoch: Epoch, delay: float) -> None:
+        if (old := self._timers.pop(name, None)) is not None:
+            old.cancel()
+        if name == "retry":  # the next attempt is delayed
+            self.history.left(self.state.lost, self.context.now(), self.last_token_at)
+        loop = asyncio.get_running_loop()
+        self._timers[name] = loop.call_later(delay, self.feed, ev.TimerFired(name, epoch))
+
+    def waited(self) -> float:
+        """Return the seconds since the attempt was sent."""
+        return self.context.now() - self._dispatched_at
+
+    def _announce(self, event: ev.Announce) -> None:
+        if event.kind in _INTERRUPTIONS:
+            self.interrupted_ms = time.time() * 1000.0
+            epoch = self.state.epoch
+            how = f"taken-over term={epoch.term}" if epoch.attempt == 1 else f"migrated attempt={epoch.attempt}"
+            self.note = f"infctl {how} at={self.state.committed}"
+        self._events.announced(self, event)

@@ -1,0 +1,1 @@
+"""Observes streams for metrics, logs and traces, and decides nothing."""

@@ -1,0 +1,137 @@
+"""Sums up each fault's impact on this gateway's streams, for `infctl slo` (`domain.operations.slo`).
+
+Each fault has one event, rewritten as streams recover and retained for days. It holds counts, not stream ids. Planned
+migrations and overload rejections are not faults.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+
+from infctl.domain.causes import Cause, traits
+from infctl.domain.operations.slo import LONGEST, FaultImpact, step_of
+from infctl.store import stamp
+from infctl.store.fault_impact import event_of
+from infctl.store.records import EventRecord
+from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.routing.table import RoutingTable
+
+MAX_FAULTS = 256  # the oldest is evicted first
+QUIET = 120.0  # seconds without updates after which a fault is dropped
+LEASE_EVERY = 3600.0  # seconds between lease rotations for these events
+RETENTION = LONGEST + LEASE_EVERY
+WRITE_INTERVAL = 0.1  # minimum seconds between writes
+POLL_INTERVAL = 2.0  # seconds between checks for requests still sent to an ended launch
+
+
+@dataclass(slots=True)
+class _Fault:
+    """The fault of one launch; "" stands for lost gateways, which have no notices."""
+
+    launch: str
+    cause: str
+    at_ms: float
+    event: str = field(default_factory=stamp.event_id)
+    fault_id: str = ""
+    gaps: Counter[int] = field(default_factory=Counter)
+    ended: int = 0
+    tokens: int = 0
+    lost: int = 0
+    bound: int = 0
+    touched: float = 0.0
+    dirty: bool = True
+    last_ms: float = 0.0  # the last dispatch to the launch, as last written
+
+
+class FaultImpactTracker:
+    """Counts each stream once, under the launch that it lost. `cause` comes from `domain.causes`."""
+
+    def __init__(self, context: GatewayContext, table: RoutingTable) -> None:
+        self._context = context
+        self._table = table
+        self._faults: dict[str, _Fault] = {}
+        self._changed = asyncio.Event()
+
+    def noticed(self, launch: str, cause: str, at_ms: float, fault_id: str) -> None:
+        """Record the end of a launch from the routing table, with or without streams."""
+        # a broken connection may turn out to be a planned stop
+        if (fault := self._faults.get(launch) or self._of(launch, cause)) is not None:
+            fault.cause, fault.fault_id, fault.at_ms, fault.dirty = cause, fault_id, at_ms or fault.at_ms, True
+            self._changed.set()
+
+    def resumed(self, launch: str, cause: str, gap: float, tokens: int) -> None:
+        """Count a stream that resumed after `gap` seconds, with `tokens` committed before."""
+        if (fault := self._of(launch, cause)) is not None:
+            fault.gaps[step_of(gap)] += 1
+            fault.tokens += tokens
+
+    def ended(self, launch: str, cause: str, tokens: int) -> None:
+        """Count a stream that failed because no worker continued it."""
+        if (fault := self._of(launch, cause)) is not None:
+            fault.ended += 1
+            fault.tokens += tokens
+            fault.lost += tokens
+
+    def bound(self, launch: str, cause: str) -> None:
+        """Count a stream that no worker could have continued."""
+        if (fault := self._of(launch, cause)) is not None:
+            fault.bound += 1
+
+    def _of(self, launch: str, cause: str) -> _Fault | None:
+        if traits(cause).planned or cause == Cause.OVERLOADED:
+            return None
+        if (fault := self._faults.get(launch)) is None:
+            fault = self._faults[launch] = _Fault(launch, cause, stamp.now_ms())
+            fault.fault_id = "" if launch else stamp.fault_id()
+            if len(self._faults) > MAX_FAULTS:
+                del self._faults[next(iter(self._faults))]
+        fault.touched, fault.dirty = self._context.now(), True
+        self._changed.set()
+        return fault
+
+    async def run(self, write: Callable[[str, EventRecord], None]) -> None:
+        """Write changes promptly, since this gateway may be the next to fail."""
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(POLL_INTERVAL):
+                    await self._changed.wait()
+            self._changed.clear()
+            for event, record in self.events():
+                write(event, record)
+            await asyncio.sleep(WRITE_INTERVAL)
+
+    def events(self) -> Iterator[tuple[str, EventRecord]]:
+        """Yield the events that changed since the last call, with their ids."""
+        for launch, fault in list(self._faults.items()):
+            if fault.dirty or self._last(fault) > fault.last_ms:
+                fault.dirty = False
+                yield fault.event, self._event(fault)
+            elif self._context.now() - fault.touched > QUIET:
+                del self._faults[launch]
+
+    def _last(self, fault: _Fault) -> float:
+        return self._table.dispatched.get(fault.launch, (0, 0.0))[1]
+
+    def _event(self, fault: _Fault) -> EventRecord:
+        table = self._table
+        record = table.record(fault.launch)
+        last = fault.last_ms = self._last(fault)
+        # without a notice, it is unknown when or whether the launch ended
+        late = max(0.0, last - fault.at_ms) / 1000.0 if fault.launch and fault.fault_id else None
+        impact = FaultImpact(
+            fault=fault.fault_id or fault.launch,
+            at_ms=fault.at_ms,
+            group=record.group if record else fault.launch.rpartition("-")[0],
+            cause=fault.cause,
+            late=late,
+            gaps=dict(fault.gaps),
+            ended=fault.ended,
+            tokens=fault.tokens,
+            lost=fault.lost,
+            bound=fault.bound,
+        )
+        return event_of(impact, fault.launch, fault.fault_id, self._context.name)

@@ -1,0 +1,81 @@
+"""Reports what this gateway has on each launch, for its etcd record and for the headroom metrics."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+from infctl.domain.model import EndpointState, Role
+from infctl.domain.routing.headroom import GroupUsage
+from infctl.store.records import LaunchLoad
+from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.health.pending_prefill import PendingPrefill
+from infctl_daemon.gateway.metrics import CACHED_TOKENS, PREDICTED_TOKENS, PROMPT_TOKENS
+from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.streams.attempt import Attempt
+from infctl_daemon.gateway.streams.registry import StreamObserver, StreamRegistry
+from infctl_daemon.gateway.streams.stream import Stream
+from infctl_daemon.gateway.telemetry.cache_hits import CacheHits
+from infctl_daemon.gateway.telemetry.latency import LatencyStats, LatencyTracker
+
+
+@dataclass(eq=False)
+class LoadReport(StreamObserver):
+    """Measures each launch's latency and cache hits from the attempts that run on it."""
+
+    context: GatewayContext
+    table: RoutingTable
+    registry: StreamRegistry
+    prefills: PendingPrefill
+    latency: LatencyTracker = field(default_factory=LatencyTracker)
+    hits: CacheHits = field(default_factory=CacheHits)
+
+    def first_token(self, stream: Stream) -> None:
+        self.latency.first_token(stream.attempt, stream.placement.launch, stream.waited(), self.context.now())
+        attempt, choice = stream.attempt, stream.placement.routing
+        if attempt is not None and not attempt.base and choice is not None:  # a replay's hits are not recorded
+            for metric, tokens in (
+                (PROMPT_TOKENS, choice.tokens), (PREDICTED_TOKENS, choice.cached), (CACHED_TOKENS, stream.job.cached)
+            ):  # fmt: skip
+                self.context.metrics.count(metric, by=tokens)
+            if (record := self.table.of_group(choice.group)) is not None:
+                self.hits.add(record.launch, choice.tokens, choice.cached, stream.job.cached, self.context.now())
+
+    def attempt_ended(self, attempt: Attempt) -> None:
+        self.latency.ended(attempt, attempt.launch, attempt.upstream.frames.count, self.context.now())
+
+    def loads(self) -> dict[str, LaunchLoad]:
+        """Return our streams, their tokens and the latency, by launch."""
+        running, now = self.registry.received(), self.context.now()
+        latencies = self.latency.latencies(running, now)
+        found: dict[str, LaunchLoad] = {}
+        for launch in {**running, **latencies, **dict.fromkeys(filter(self.table.record, self.hits.recent(now)))}:
+            streams = [attempt.stream for attempt in self.registry.attempts_on(launch)]
+            latency = latencies.get(launch, LatencyStats())
+            rate, cache = self.prefills.stats(launch)
+            hits = self.hits.of(launch, now)
+            found[launch] = LaunchLoad(
+                streams=len(streams),
+                tokens=sum(len(s.tokens) for s in streams),
+                oldest_at_ms=min((s.started_ms for s in streams), default=0.0),
+                tokens_per_s=latency.tokens_per_s,
+                ttft_ms=latency.ttft_ms,
+                ttft_p95_ms=latency.ttft_p95_ms,
+                itl_ms=latency.itl_ms,
+                prefill_tokens_per_s=round(rate, 1) if rate else None,
+                kv_tokens=cache,
+                prompt_tokens=round(hits.prompt),
+                predicted_tokens=round(hits.predicted),
+                cached_tokens=round(hits.cached),
+            )
+        return found
+
+    def usage(self) -> Iterator[GroupUsage]:
+        """Yield the load of all gateways on each ready group, assuming that their streams are as long as ours."""
+        for endpoint in self.table.endpoints():
+            if endpoint.state is EndpointState.READY and endpoint.role is not Role.PREFILL:
+                launch = endpoint.launch
+                ours = len(self.registry.attempts_on(launch))
+                streams = max(ours, self.table.cluster_load.load.get(launch, 0))
+                tokens = self.registry.context_tokens(launch) * streams // ours if ours else 0
+                yield GroupUsage(endpoint.model, streams, tokens, endpoint.max_running, self.prefills.stats(launch)[0])

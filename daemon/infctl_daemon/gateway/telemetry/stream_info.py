@@ -1,0 +1,98 @@
+"""Stream details for operators: positions, budgets and attempts, but no tokens or text."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from infctl.domain.request.machine import TERMINAL
+from infctl.store.stamp import text_of
+from infctl_daemon.gateway.journal.token_log import TokenLog
+from infctl_daemon.gateway.streams.history import AttemptRecord
+from infctl_daemon.gateway.streams.registry import StreamObserver
+from infctl_daemon.gateway.streams.stream import Stream
+
+MAX_ENDED = 1024
+
+
+class StreamInfoCache(StreamObserver):
+    """Retains the details of recently ended streams, evicting the oldest first."""
+
+    def __init__(self, token_log: TokenLog) -> None:
+        self._token_log = token_log
+        self._ended: dict[str, dict[str, Any]] = {}
+
+    def closed(self, stream: Stream) -> None:
+        self._ended.pop(stream.id, None)
+        self._ended[stream.id] = self.describe(stream)
+        if len(self._ended) > MAX_ENDED:
+            del self._ended[next(iter(self._ended))]
+
+    def describe(self, stream: Stream) -> dict[str, Any]:
+        return _describe(stream, self._token_log.upto(stream))
+
+    def find(self, named: str) -> list[dict[str, Any]]:
+        """Return the details of one stream, or of all streams of a request."""
+        if (one := self._ended.get(named)) is not None:
+            return [one]
+        return [info for sid, info in sorted(self._ended.items()) if sid[:-2] == named]
+
+
+def _describe(stream: Stream, journalled: int | None) -> dict[str, Any]:
+    """Describe a stream.
+
+    Tokens are `received` from engines, `committed` to the output, `shown` (released) to subscribers, and `written` to
+    each connection.
+    """
+    state, job, attempt = stream.state, stream.job, stream.attempt
+    now = stream.context.now()
+    over = state.phase in TERMINAL
+    return {
+        "stream": stream.id,
+        "state": state.phase.value,
+        "owned": state.owned,
+        "term": state.epoch.term,
+        "attempt": state.epoch.attempt,
+        "priority": stream.caller.options.priority.value,
+        "most_tokens": job.sampling.max_new,
+        "received": attempt.base + attempt.received if attempt else state.committed,
+        "committed": state.committed,
+        "shown": stream.shown,
+        "written": [subscriber.position for subscriber in stream.subscribers],
+        "journalled": journalled,
+        "migrations": state.migrations,
+        "migration_limit": state.migration_limit,
+        "recomputed_tokens": job.recomputed,
+        "dropped_tokens": stream.dropped,
+        "lost": state.lost,
+        "finish_reason": stream.finish_reason,
+        "error": stream.why_failed,
+        "deadline_left_ms": None if over or state.no_progress else _ms(state.deadline - now),
+        "grace_left_ms": _ms(state.grace_until - now) if state.detached and not over else None,
+        "attempts": _attempts(stream),
+        "attempts_forgotten": stream.history.forgotten,
+    }
+
+
+def _attempts(stream: Stream) -> list[dict[str, Any]]:
+    tried = list(stream.history.tried)
+    ends = [one.start for one in tried[1:]] + [stream.state.committed]
+    return [_attempt(one, end) for one, end in zip(tried, ends, strict=True)]
+
+
+def _attempt(one: AttemptRecord, end: int) -> dict[str, Any]:
+    return {
+        "term": one.epoch.term,
+        "attempt": one.epoch.attempt,
+        "group": one.group,
+        "launch": one.launch,
+        "node": one.node,
+        "began_at": text_of(one.began_ms),
+        "start": one.start,
+        "tokens": end - one.start,
+        "silence_ms": None if one.silence is None else _ms(one.silence),
+        "left": one.left,
+    }
+
+
+def _ms(seconds: float) -> float:
+    return round(max(0.0, seconds) * 1000.0, 1)

@@ -1,0 +1,186 @@
+"""Metrics and log lines for the life cycle and failover of streams.
+
+Nothing runs per frame. Log lines are deferred and written a few per loop iteration, so that they do not delay a
+failover. They contain no prompts or output.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from dataclasses import dataclass
+from typing import Any
+
+import structlog
+
+from infctl.domain.causes import Cause, named, traits
+from infctl.domain.ids import request_of
+from infctl.domain.request import events as ev
+from infctl.domain.request.events import Break, ErrorType
+from infctl.domain.request.fault_cause import cause_of
+from infctl.domain.request.machine import Phase
+from infctl.store import stamp
+from infctl.store.records import FaultNotice
+from infctl_daemon.gateway import metrics as of
+from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.streams.attempt import Attempt
+from infctl_daemon.gateway.streams.registry import StreamObserver
+from infctl_daemon.gateway.streams.stream import Stream
+from infctl_daemon.gateway.telemetry.fault_impact import FaultImpactTracker
+from infctl_daemon.runtime.log import is_enabled, record_fields
+
+log = structlog.get_logger()
+LINES_PER_ITERATION = 32
+MAX_QUEUED_LINES = 10_000  # the oldest are dropped first
+_ACTIONS = {"stream.migrating": "replay", "stream.moving": "move", "stream.taken-over": "take-over"}
+# logged at debug level: these are frequent under overload, or the client's fault
+_QUIET = frozenset({Break.OVERLOADED, ErrorType.OVERLOADED, ErrorType.INVALID_REQUEST, ErrorType.MODEL_NOT_FOUND})
+# the messages of other failures come from the engine, and may quote the request
+_SAFE_TO_LOG = frozenset({Break.FAULT, Break.FROZEN, Break.GAP})
+
+
+def _is_bound(stream: Stream) -> bool:
+    """Return whether it could not have been continued: it is not recoverable, or it crashes engines."""
+    return stream.error is not None and stream.error[0] in (ErrorType.NOT_RECOVERABLE, ErrorType.POISON)
+
+
+@dataclass(frozen=True, slots=True)
+class _Move:
+    """A migration in progress away from `launch`; `since` is by the loop's clock."""
+
+    action: str
+    launch: str
+    seen: Break | None
+    since: float
+
+
+class StreamMetrics(StreamObserver):
+    """`tokens` counts the tokens of ended attempts."""
+
+    def __init__(self, context: GatewayContext, table: RoutingTable) -> None:
+        self._context = context
+        self._table = table
+        self._metrics = context.metrics
+        self.impacts = FaultImpactTracker(context, table)
+        self.tokens = 0
+        self._moves: dict[str, _Move] = {}
+        self._lines: deque[tuple[str, str, dict[str, Any]]] = deque(maxlen=MAX_QUEUED_LINES)
+
+    def first_token(self, stream: Stream) -> None:
+        if stream.state.epoch.attempt == 1 and stream.state.epoch.term == 1:
+            self._metrics.add(of.FIRST_TOKEN, stream.waited())
+
+    def attempt_ended(self, attempt: Attempt) -> None:
+        self.tokens += attempt.upstream.frames.count
+
+    # streams
+    def announced(self, stream: Stream, event: ev.Announce) -> None:
+        if action := _ACTIONS.get(event.kind):
+            if event.cause == Break.GAP:
+                self._metrics.count(of.SEQUENCE_GAPS)
+                self._metrics.count(of.BROKEN, Break.GAP)
+            seen = Break(event.cause) if event.cause else None
+            self._moves.setdefault(stream.id, _Move(action, event.launch, seen, self._context.now()))
+            self._log("debug" if event.cause in _QUIET else "info", stream, event, recovery_action=action)
+        elif event.kind == "stream.resumed":
+            self._resumed(stream, event)
+        elif event.kind == "stream.failed":
+            self._log("debug" if event.cause in _QUIET else "warning", stream, event, recovery_action="end")
+        else:
+            self._log("debug", stream, event)
+
+    def _resumed(self, stream: Stream, event: ev.Announce) -> None:
+        attempt, tried = stream.attempt, stream.history.tried
+        self._metrics.count(of.REPLAYED, by=stream.job.prompt_tokens + (attempt.base if attempt else 0))
+        if (move := self._moves.pop(stream.id, None)) is None:
+            return
+        (kind, fault), took = self._fault(move), self._context.now() - move.since
+        self._metrics.count(of.MIGRATIONS, kind, "resumed")
+        self._metrics.add(of.MIGRATION, took, kind)
+        silence = tried[-1].silence if tried else None
+        if silence is not None:
+            self._metrics.add(of.GAP, silence, kind)
+        self.impacts.resumed(move.launch, fault, took if silence is None else silence, attempt.base if attempt else 0)
+        extra: dict[str, Any] = {} if silence is None else {"gap_ms": round(silence * 1000.0, 1)}
+        if (notice := self._table.faulted(move.launch)) is not None:
+            extra["fault_id"] = notice.fault_id
+        self._log(
+            "info", stream, event, fault=fault, recovery_action=move.action, took_ms=round(took * 1000.0, 1), **extra
+        )
+
+    def closed(self, stream: Stream) -> None:
+        state = stream.state
+        if not state.owned:
+            outcome = "handed-over"
+        elif state.phase is Phase.FAILED and stream.error is not None:
+            outcome = str(stream.error[0])
+        else:
+            outcome = str(state.phase).lower()
+        self._metrics.count(of.ENDED, outcome)
+        if (move := self._moves.pop(stream.id, None)) is not None:
+            kind, fault = self._fault(move)
+            outcome = "failed" if state.phase is Phase.FAILED and state.owned else outcome
+            # a stream that completed while migrating had nothing left to generate
+            self._metrics.count(of.MIGRATIONS, kind, "resumed" if outcome == "completed" else outcome)
+            if outcome == "completed":
+                self.impacts.resumed(move.launch, fault, self._context.now() - move.since, state.committed)
+            elif outcome == "failed" and not _is_bound(stream):
+                self.impacts.ended(move.launch, fault, state.committed)
+        if state.owned and _is_bound(stream):
+            launch = move.launch if move is not None else stream.placement.launch
+            notice = self._table.faulted(launch)
+            self.impacts.bound(launch, notice.reason if notice else Cause.OTHER)
+
+    def _fault(self, move: _Move) -> tuple[str, str]:
+        """Return the kind and cause of the fault behind a migration."""
+        if move.action == "take-over":
+            return of.GATEWAY_LOST, "gateway-lost"
+        notice = self._table.faulted(move.launch)
+        cause = Cause.MOVED if move.action == "move" else cause_of(move.seen, notice.reason if notice else "")
+        return str(traits(cause).kind), str(cause)
+
+    # faults
+    def noticed(self, notice: FaultNotice) -> None:
+        """Record how late a fault notice arrived, and how long we kept sending to its launch."""
+        self._metrics.count(of.FAULTS, str(named(notice.reason)))
+        self.impacts.noticed(notice.launch, notice.reason, notice.at_ms, notice.fault_id)
+        if notice.at_ms:
+            self._metrics.add(of.NOTICE, max(0.0, stamp.now_ms() - notice.at_ms) / 1000.0)
+            _, last = self._table.dispatched.get(notice.launch, (0, 0.0))
+            self._metrics.add(of.LAST_REQUEST, max(0.0, last - notice.at_ms) / 1000.0)
+
+    # logging
+    def _log(self, level: str, stream: Stream, event: ev.Announce, **more: Any) -> None:
+        """Queue a log line with the request, its position and the worker."""
+        if not is_enabled(level):
+            return
+        state, table, launch = stream.state, self._table, event.launch or stream.placement.launch
+        notice, record = (table.faulted(launch), table.record(launch)) if launch else (None, None)
+        fields = {
+            "request_id": request_of(stream.id) or stream.id,
+            "stream": stream.id,
+            "term": state.epoch.term,
+            "attempt": state.epoch.attempt,
+            "launch": launch,
+            **record_fields(record),
+            "fault_id": notice.fault_id if notice else "",
+            "model_revision": stream.placement.revision,
+            "adapter": stream.job.adapter,
+            "position": state.committed,
+            "failure_reason": str(event.cause) or state.lost.partition(":")[0],
+            "why": event.message if event.cause in _SAFE_TO_LOG else "",
+            **more,
+        }
+        if not self._lines:
+            asyncio.get_running_loop().call_soon(self._write)
+        self._lines.append(
+            (level, event.kind, {key: value for key, value in fields.items() if value not in ("", None)})
+        )
+
+    def _write(self) -> None:
+        for _ in range(min(LINES_PER_ITERATION, len(self._lines))):
+            level, event, fields = self._lines.popleft()
+            getattr(log, level)(event, **fields)
+        if self._lines:
+            asyncio.get_running_loop().call_soon(self._write)

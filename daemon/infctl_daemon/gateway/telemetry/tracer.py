@@ -1,0 +1,63 @@
+"""Samples requests for tracing and exports their spans.
+
+Spans are built when a stream ends, never per token. A slow or missing collector delays no request.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import Protocol
+
+import structlog
+
+from infctl.domain.ids import Epoch
+from infctl.domain.request.trace_context import TraceParent, in_share, span_of
+from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.streams.registry import StreamObserver
+from infctl_daemon.gateway.streams.stream import Stream
+from infctl_daemon.gateway.telemetry.spans import Span, met_fault, spans_of, stream_span, trace_context_of, trace_id
+
+log = structlog.get_logger()
+
+
+class Exporter(Protocol):
+    """Accepts the spans of one trace; never blocks or raises."""
+
+    def take(self, trace: str, spans: Sequence[Span]) -> None: ...
+
+
+class Tracer(StreamObserver):
+    """Follows the client's sampling decision, else samples by `ratio`. Streams that meet a fault are always traced."""
+
+    def __init__(self, exporter: Exporter, ratio: float, table: RoutingTable) -> None:
+        self._table = table
+        self._exporter = exporter
+        self._ratio = ratio
+
+    def keeps(self, stream: Stream) -> bool:
+        parent = stream.caller.trace
+        chosen = parent.sampled if parent is not None else in_share(trace_id(stream), self._ratio)
+        return chosen or met_fault(stream)
+
+    def context_for(self, stream: Stream, epoch: Epoch) -> TraceParent:
+        """Return the trace context to send to the engine for an attempt."""
+        return trace_context_of(stream, epoch, sampled=self.keeps(stream))
+
+    def closed(self, stream: Stream) -> None:
+        if not self.keeps(stream):
+            return
+        try:
+            self._exporter.take(trace_id(stream), spans_of(stream, self._table))
+        except Exception as error:  # tracing must never fail a stream
+            log.error("trace.failed", stream=stream.id, exc_info=error)
+
+    def written(self, stream: Stream, began: float, *, whole: bool) -> None:
+        """Export the span of a response that began at `began` (Unix ms); `stream` is the request's first."""
+        if not self.keeps(stream):
+            return
+        tried = stream.history.tried
+        top = stream_span(stream, tried[0].epoch.term if tried else stream.state.epoch.term)
+        span = Span("client write", span_of(top, "client write", began), top, began, time.time() * 1000.0,
+                    failed="" if whole else "cut")  # fmt: skip
+        self._exporter.take(trace_id(stream), [span])

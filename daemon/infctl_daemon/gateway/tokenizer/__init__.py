@@ -1,0 +1,1 @@
+"""Loads tokenizers, counts tokens and turns token ids into text."""

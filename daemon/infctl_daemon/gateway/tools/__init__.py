@@ -1,0 +1,1 @@
+"""The ledger of tool executions, its routes, and the guard against rewinding past a claimed call."""

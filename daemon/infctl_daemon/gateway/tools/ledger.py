@@ -1,0 +1,193 @@
+"""The ledger of tool executions in etcd. `domain.tools.execution` has its rules.
+
+Invariant: a claim is granted only after etcd has confirmed it, and every write is conditional on the record that was
+read. A gateway keeps no state about a call, so any gateway serves any step.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from infctl.domain.errors import LeaseLost, StoreError
+from infctl.domain.request.events import ErrorType
+from infctl.domain.tools.execution import Claim, Refusal, State, finish, grant
+from infctl.domain.tools.key import ToolKey
+from infctl.ports.store import Compare, Delete, Get, KeyValue, Op, Put, Store
+from infctl.store.codec import Record, Stored, decode, encode
+from infctl.store.keys import Keys
+from infctl.store.stamp import now_text
+from infctl.store.tool_records import LEASE, RECORD, ToolData, ToolEntry, ToolRecord, calls_in, decode_entry
+from infctl_daemon.gateway.errors import ClientError
+from infctl_daemon.gateway.journal.wait import wait_for_change
+from infctl_daemon.gateway.tools.space import LedgerSpace
+
+TRIES = 5  # of a write that loses a race
+FULL_RETRY_AFTER = 60
+
+
+@dataclass(frozen=True, slots=True)
+class Reading:
+    """All that etcd holds about a call at `revision`. `restarted`: its request was replaced by another one."""
+
+    entry: ToolEntry | None
+    data: ToolData
+    restarted: bool
+    counts: Sequence[KeyValue]
+    revision: int
+
+
+@dataclass(eq=False)
+class ToolLedger:
+    """Its methods raise ClientError, StoreError and BadRecord."""
+
+    store: Store
+    keys: Keys
+    space: LedgerSpace
+
+    async def claim(
+        self, key: ToolKey, principal: str, claim: Claim, arguments: str, lease_seconds: float
+    ) -> tuple[ToolEntry, ToolData]:
+        """Return the call after the claim. The claim was granted if the execution is `held_by` it."""
+        for _ in range(TRIES):
+            read = await self._read(key, principal)
+            known = read.entry
+            execution = grant(known.record.execution if known else None, claim, leased=bool(known and known.lease))
+            if isinstance(execution, Refusal):
+                message = f"{key} was claimed for another tool or with other arguments"
+                raise ClientError(ErrorType.CONFLICT, message, code="tool_call_mismatch")
+            if known and not execution.held_by(claim.id):
+                return known, read.data
+            compares, ops = ([], []) if known else await self._admit(key, principal, read)
+            now, data = now_text(), ToolData(arguments=arguments)
+            record = ToolRecord(
+                execution=execution,
+                lease_seconds=lease_seconds,
+                created_at=known.record.created_at if known else now,
+                updated_at=now,
+            )
+            if written := await self._write(key, principal, known, record, data, compares, ops):
+                return written, data
+        raise _contended()
+
+    async def renew(self, key: ToolKey, principal: str, claim: str) -> tuple[ToolEntry, ToolData]:
+        """Extend a claim's lease, or replace an expired one if the call was not granted to another claim since."""
+        for _ in range(TRIES):
+            known, read = await self._existing(key, principal)
+            if not known.record.execution.held_by(claim):
+                raise _claim_lost(known)
+            if known.lease:
+                with contextlib.suppress(LeaseLost):
+                    await self.store.keep_alive(known.lease, timeout=5.0)
+                    return known, read.data
+            if written := await self._write(key, principal, known, known.record, read.data):
+                return written, read.data
+        raise _contended()
+
+    async def record(
+        self, key: ToolKey, principal: str, claim: str, outcome: State, data: ToolData
+    ) -> tuple[ToolEntry, ToolData]:
+        """Record the outcome of a claim."""
+        for _ in range(TRIES):
+            known, read = await self._existing(key, principal)
+            execution = finish(known.record.execution, claim, outcome)
+            if isinstance(execution, Refusal):
+                raise _claim_lost(known)
+            if execution == known.record.execution:
+                return known, read.data
+            record = replace(known.record, execution=execution, updated_at=now_text())
+            data = replace(data, arguments=read.data.arguments)
+            if written := await self._write(key, principal, known, record, data):
+                return written, data
+        raise _contended()
+
+    async def get(self, key: ToolKey, principal: str, wait: float) -> tuple[ToolEntry, ToolData]:
+        """Return a call once it is not running, or after `wait` seconds."""
+        now = asyncio.get_running_loop().time
+        until = now() + wait
+        while True:
+            known, read = await self._existing(key, principal)
+            if known.state is not State.RUNNING or now() >= until:
+                return known, read.data
+            await wait_for_change(self.store, [self.keys.tool_call(key, principal)], read.revision, until - now())
+
+    async def _read(self, key: ToolKey, principal: str) -> Reading:
+        reads = [
+            Get(self.keys.tool_call(key, principal), prefix=True),
+            Get(self.keys.tool_data(key, principal)),
+            Get(self.keys.tool_restart(key.request, principal)),
+            Get(self.keys.tool_counts(principal), prefix=True),
+        ]
+        done = await self.store.txn([], reads)
+        found, data, restarted, counts = done.gets
+        entry = next((decode_entry(*call) for call in calls_in(self.keys, found)), None)
+        return Reading(
+            entry, decode(ToolData, data[0].value) if data else ToolData(), bool(restarted), counts, done.revision
+        )
+
+    async def _existing(self, key: ToolKey, principal: str) -> tuple[ToolEntry, Reading]:
+        read = await self._read(key, principal)
+        if read.entry is None:
+            message = f"{key} was never claimed by {principal}, or its record has expired"
+            raise ClientError(ErrorType.INVALID_REQUEST, message, code="not_found", status=404)
+        return read.entry, read
+
+    async def _admit(self, key: ToolKey, principal: str, read: Reading) -> tuple[list[Compare], list[Op]]:
+        """Return the further conditions and writes of a call's first claim."""
+        if not self.space.covers(key.request):
+            message = (
+                f"{key} was not issued in the last {self.space.settings.retention:g} s (tools.retentionSeconds), "
+                "so the ledger cannot tell whether it has run"
+            )
+            raise ClientError(ErrorType.INVALID_REQUEST, message, code="tool_key_expired", status=410)
+        if read.restarted:
+            message = f"the request of {key} was restarted; run the calls of the new response instead"
+            raise ClientError(ErrorType.CONFLICT, message, code="tool_call_superseded")
+        if isinstance(room := await self.space.reserve(principal, read.counts), str):
+            message = f"the tool ledger is full: {room}"
+            raise ClientError(ErrorType.OVERLOADED, message, code="tool_ledger_full", retry_after=FULL_RETRY_AFTER)
+        return [room[0], Compare.absent(self.keys.tool_restart(key.request, principal))], [room[1]]
+
+    async def _write(
+        self,
+        key: ToolKey,
+        principal: str,
+        known: ToolEntry | None,
+        record: ToolRecord,
+        data: ToolData,
+        compares: Sequence[Compare] = (),
+        ops: Sequence[Op] = (),
+    ) -> ToolEntry | None:
+        """Replace `known`, with a new lease for the executor if the call is running. Return None after a lost race."""
+        place, retention = self.keys.tool_call(key, principal), await self.space.lease()
+        stored = known.stored if known else Stored(record, {})
+        lease = (await self.store.grant(record.lease_seconds)).id if record.execution.state is State.RUNNING else 0
+        writes = [
+            Put(place + RECORD, stored.encode(record), retention),
+            Put(self.keys.tool_data(key, principal), encode(data), retention),
+            Put(place + LEASE, encode(Record()), lease) if lease else Delete(place + LEASE),
+        ]
+        try:
+            unchanged = Compare.unchanged(place + RECORD, stored.mod_revision)
+            done = await self.store.txn([unchanged, *compares], [*writes, *ops])
+        except LeaseLost:
+            self.space.lease_lost()
+            return None
+        if unused := ((known.lease if known else 0) if done.succeeded else lease):
+            with contextlib.suppress(StoreError):  # it also expires
+                await self.store.revoke(unused, timeout=1.0)
+        written = ToolEntry(key, principal, Stored(record, stored.unknown, done.revision), lease)
+        return written if done.succeeded else None
+
+
+def _claim_lost(known: ToolEntry) -> ClientError:
+    message = f"this claim does not hold {known.key}, which is {known.state}"
+    return ClientError(ErrorType.CONFLICT, message, code="tool_claim_lost", param="claim_id")
+
+
+def _contended() -> ClientError:
+    return ClientError(ErrorType.UNAVAILABLE, "the call's record keeps changing; try again")

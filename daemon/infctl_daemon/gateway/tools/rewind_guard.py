@@ -1,0 +1,96 @@
+"""Keeps a request from being generated again from before a tool call that an executor has claimed.
+
+New output could repeat the call under another key, and its effect with it. Only requests with tools are checked.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from dataclasses import dataclass
+
+from infctl.domain.errors import LeaseLost, StoreDenied
+from infctl.domain.ids import is_stream_id, request_of
+from infctl.domain.parsing.output import OutputParser, ParserOptions
+from infctl.domain.request.events import ErrorType
+from infctl.domain.request.machine import TERMINAL
+from infctl.domain.tools.key import ToolKey
+from infctl.ports.store import Compare, Put, Relation, Store, Target
+from infctl.store.codec import Record, encode
+from infctl.store.keys import Keys
+from infctl.store.tool_records import calls_in
+from infctl_daemon.gateway.errors import ClientError, invalid
+from infctl_daemon.gateway.request.generation import RequestBatch
+from infctl_daemon.gateway.streams.request_registry import ClientRequest
+from infctl_daemon.gateway.tools.errors import ledger_errors
+from infctl_daemon.gateway.tools.space import LedgerSpace
+
+REPLACES = "x-infctl-replaces"
+
+
+@dataclass(eq=False)
+class RewindGuard:
+    """Its checks raise ClientError, also if etcd is unavailable."""
+
+    store: Store
+    keys: Keys
+    space: LedgerSpace
+
+    async def check_rewind(self, request: ClientRequest) -> None:
+        """Refuse to replace output that a client has received."""
+        if _tools_of(request.batch) and (claimed := await self._claimed(request.id, request.principal.name)):
+            raise _refusal(claimed[0], "rewound")
+
+    async def check_takeover(self, request: ClientRequest) -> None:
+        """Refuse to continue a restored request whose journal ends before a claimed call does."""
+        if not (parsing := _tools_of(request.batch)):
+            return
+        claimed = await self._claimed(request.id, request.principal.name)
+        for stream in request.streams:
+            numbers = [key.number for key in claimed if key.stream == stream.id]
+            if numbers and stream.state.phase not in TERMINAL:
+                parser = OutputParser(parsing)
+                await asyncio.to_thread(parser.feed, stream.text)
+                if max(numbers) >= parser.complete_calls:
+                    raise _refusal(ToolKey(stream.id, max(numbers)), "continued from its journal, which ends earlier")
+
+    async def restart(self, batch: RequestBatch, principal: str, earlier: str) -> None:
+        """Let `batch` replace the request `earlier`. Either this or a claim of that request's calls succeeds."""
+        if not is_stream_id(earlier):
+            raise invalid(f"{REPLACES} must be a request id, not {earlier[:40]!r}", REPLACES)
+        if not _tools_of(batch):
+            return
+        earlier = request_of(earlier) or earlier
+        with ledger_errors(), contextlib.suppress(StoreDenied):
+            counts = (await self.store.range(self.keys.tool_counts(principal))).kvs
+            if not isinstance(room := await self.space.reserve(principal, counts), str):  # if full, claims fail anyway
+                calls, count = self.keys.tool_calls_of(earlier, principal), room[1]
+                unclaimed = Compare(calls, Target.CREATE, Relation.EQUAL, 0, prefix=True)
+                mark = Put(self.keys.tool_restart(earlier, principal), encode(Record()), count.lease)
+                try:
+                    await self.store.txn([unclaimed], [mark, count])
+                except LeaseLost:
+                    self.space.lease_lost()
+                    raise
+        if claimed := await self._claimed(earlier, principal):
+            raise _refusal(claimed[0], "restarted")
+
+    async def _claimed(self, request: str, principal: str) -> list[ToolKey]:
+        with ledger_errors(), contextlib.suppress(StoreDenied):  # with the roles of 0.1.0, nothing can be claimed
+            found = await self.store.range(self.keys.tool_calls_of(request, principal), keys_only=True, timeout=5.0)
+            return [key for key, *_ in calls_in(self.keys, found.kvs)]
+        return []
+
+
+def _tools_of(batch: RequestBatch) -> ParserOptions | None:
+    return batch.parsing if batch.parsing is not None and batch.parsing.tools else None
+
+
+def _refusal(key: ToolKey, what: str) -> ClientError:
+    message = (
+        f"the tool call {key} was claimed, so request {key.request} cannot be {what}; "
+        "send a new request with that call and its result"
+    )
+    error = ClientError(ErrorType.CONFLICT, message, code="tool_call_claimed")
+    error.headers = {"x-should-retry": "false"}  # OpenAI's and Anthropic's clients would retry a 409
+    return error

@@ -1,0 +1,68 @@
+"""Bounds the tool ledger in time and size.
+
+Every key is on a lease that outlasts the retention. A principal's new records are counted in the etcd version of one
+key for each period, so that concurrent claims do not conflict and the counts expire with the records.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from infctl.domain.ids import made_at
+from infctl.ports.store import Compare, KeyValue, Put, Relation, Store, Target
+from infctl.store.codec import Record, encode
+from infctl.store.keys import Keys
+from infctl_daemon.gateway.journal.leases import KEYS_PER_LEASE
+from infctl_daemon.gateway.journal.space import SpaceGuard
+
+PERIODS = 24  # per retention
+FULL_ABOVE = 0.5  # of etcd's quota; the journal stops later
+
+
+@dataclass(frozen=True, slots=True)
+class ToolSettings:
+    """`retention` is in seconds. `max_executions` is per principal."""
+
+    retention: float = 86400.0
+    max_executions: int = 100_000
+    max_result_bytes: int = 64 << 10
+
+
+class LedgerSpace:
+    def __init__(self, store: Store, keys: Keys, settings: ToolSettings, etcd: SpaceGuard) -> None:
+        self.settings = settings
+        self._store, self._keys, self._etcd = store, keys, etcd
+        self._period = settings.retention / PERIODS
+        self._lease, self._uses, self._until = 0, 0, 0.0
+
+    def covers(self, request: str) -> bool:
+        """Return whether every record of this request must still exist. Clocks may differ by a period."""
+        return -self._period <= time.time() - made_at(request) / 1000.0 <= self.settings.retention
+
+    async def lease(self) -> int:
+        """Return a lease that outlasts `covers` for any request that it accepts now. Raises StoreError."""
+        if self._uses >= KEYS_PER_LEASE // 2 or time.time() >= self._until:
+            now = time.time()
+            self._lease = (await self._store.grant(self.settings.retention + 3 * self._period)).id
+            self._uses, self._until = 0, now + self._period
+        self._uses += 1
+        return self._lease
+
+    def lease_lost(self) -> None:
+        self._until = 0.0
+
+    async def reserve(self, principal: str, counts: Sequence[KeyValue]) -> tuple[Compare, Put] | str:
+        """Return the condition and the write that count a new record, or why there is no room. Raises StoreError.
+
+        `counts` are the keys under `Keys.tool_counts`.
+        """
+        if self._etcd.used > FULL_ABOVE:
+            return f"etcd is more than {FULL_ABOVE:.0%} full"
+        limit = self.settings.max_executions
+        if sum(kv.version for kv in counts) >= limit:
+            return f"{principal} has {limit} recorded executions (tools.maxExecutions)"
+        key = f"{self._keys.tool_counts(principal)}{int(time.time() // self._period * self._period)}"
+        room = limit - sum(kv.version for kv in counts if kv.key != key)
+        return Compare(key, Target.VERSION, Relation.LESS, room), Put(key, encode(Record()), await self.lease())

@@ -1,0 +1,1 @@
+"""Connections to engines, the connection pool, and the engines' frames."""

@@ -1,0 +1,323 @@
+"""One attempt's HTTP connection to an engine, parsed as bytes arrive (R12) and reported through callbacks.
+
+A frame needs no task and no timer. Plain HTTP connections come from the connection pool if it has one, and return to it
+once the response has been read completely.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+import time
+from dataclasses import dataclass
+from typing import Final, Protocol, cast
+
+import httptools
+import structlog
+
+from infctl.domain.tls_failure import explain
+from infctl_daemon.gateway.errors import INTERNAL_ERROR
+from infctl_daemon.gateway.upstream.frames import BadFrame, Frame, FrameReader
+from infctl_daemon.gateway.upstream.poller import FastPath, Poller
+from infctl_daemon.gateway.upstream.pool import ConnectionPool
+
+CONNECT_TIMEOUT: Final = 2.0
+TLS_TIMEOUT: Final = 5.0  # includes the handshake; a failover starts hundreds at once
+CLOSE_TIMEOUT: Final = 1.0  # seconds to wait for the end of the response after its last frame
+LOOP_LAG: Final = 0.1  # seconds; if our own timer fires later than this, the timeout is not the engine's fault
+BODY_LIMIT: Final = 64 * 1024
+FRAME_LIMIT: Final = 128 * 1024 * 1024  # frames are cumulative: 30,000 tokens with 20 alternatives each take 20 MiB
+SLOW_PARSE: Final = 0.001  # seconds; after a slower parse, frames are skipped for ten times as long
+MAX_SKIP: Final = 0.25
+log = structlog.get_logger()
+
+
+class AttemptListener(Protocol):
+    """Receives a connection's events. `on_end` is called once, last, and never after `EngineConnection.close`."""
+
+    def on_frame(self, frame: Frame) -> None: ...
+
+    def on_drained(self, fast_paths: dict[int, FastPath], fd: int) -> None:
+        """Called by the poller when no partial frame is buffered, so a fast path may take over."""
+
+    def on_end(self, end: ConnectionEnd) -> None: ...
+
+
+@dataclass(slots=True)
+class ConnectionEnd:
+    """How a connection ended. `done`: the body ended with [DONE]. `bug`: the gateway failed, not the engine."""
+
+    connected: bool
+    status: int
+    done: bool
+    why: str
+    body: bytes = b""
+    bug: bool = False
+    reset: bool = False
+
+
+class EngineConnection(asyncio.Protocol):
+    """POSTs one request to `/generate` and reads its event stream."""
+
+    def __init__(self, listener: AttemptListener, request: bytes, vocab_size: int, *, keep_meta: bool = False) -> None:
+        self._listener: AttemptListener | None = listener
+        self._payload = request
+        self._parser: httptools.HttpResponseParser | None = httptools.HttpResponseParser(self)
+        self._transport: asyncio.Transport | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._status = 0
+        self._buffer = bytearray()
+        self._scanned = 0
+        self._done = False
+        self._chunk_over = self._between_chunks = False  # the parser is between two chunks
+        self._poller: Poller | None = None
+        self._pool: ConnectionPool | None = None  # receives the connection after a clean response
+        self._address = ("", 0)
+        self._reusable = False  # the response ended cleanly, with no bytes after it
+        self._fd: int | None = None
+        self._skip_until = 0.0
+        self.frames = FrameReader(vocab_size, keep_meta=keep_meta)
+
+    def start(
+        self,
+        host: str,
+        port: int,
+        tls: ssl.SSLContext | None = None,
+        poller: Poller | None = None,
+        pool: ConnectionPool | None = None,
+    ) -> None:
+        """Connect in the background and report the outcome to the listener. TLS uses neither `poller` nor `pool`."""
+        self._poller = None if tls else poller
+        if not tls and pool is not None:
+            self._pool, self._address = pool, (host, port)
+            if (ready := pool.take(self._address)) is not None:
+                ready.set_protocol(self)
+                self.connection_made(ready)
+                return
+        self._task = asyncio.get_running_loop().create_task(self._connect(host, port, tls))
+        self._await_connection(TLS_TIMEOUT if tls else CONNECT_TIMEOUT)
+
+    async def _connect(self, host: str, port: int, tls: ssl.SSLContext | None) -> None:
+        name = host if tls else None
+        try:
+            await asyncio.get_running_loop().create_connection(lambda: self, host, port, ssl=tls, server_hostname=name)
+        except OSError as error:
+            known = explain(str(error), "the engine") if tls else None
+            self._end(False, f"{known.message}: {known.hint}" if known else error.strerror or str(error))
+        finally:
+            if self._transport is None:  # `connection_lost` will not be called, and the prompt must be freed
+                self._forget_parser()
+                if self._timer is not None:
+                    self._timer.cancel()
+
+    def _await_connection(self, timeout: float, retries: int = 2) -> None:
+        loop = asyncio.get_running_loop()
+        self._timer = loop.call_later(timeout, self._connect_timed_out, timeout, loop.time() + timeout, retries)
+
+    def _connect_timed_out(self, timeout: float, due: float, retries: int) -> None:
+        if self._listener is None or self._transport is not None:
+            return
+        if retries and asyncio.get_running_loop().time() > due + LOOP_LAG:
+            self._await_connection(timeout, retries - 1)  # our loop was late; it may have connected long ago
+            return
+        self._end(False, "connection timed out")
+        self.close()
+
+    def close(self, *, gently: bool = False) -> None:
+        """Stop reporting to the listener, and reset the connection.
+
+        With `gently`, the last frame has arrived: close cleanly, or read the rest and return it to the pool.
+        """
+        self._listener = None
+        if self._task is not None and not self._task.done() and self._transport is None:
+            self._task.cancel()
+        if self._transport is None or self._transport.is_closing():
+            return
+        if not gently:
+            self.abort()
+        elif self._pool is None:
+            self._transport.close()
+        else:
+            self._timer = asyncio.get_running_loop().call_later(CLOSE_TIMEOUT, self.abort)
+
+    def _return_to_pool(self) -> None:
+        """Return the connection to the pool."""
+        transport = self._transport
+        if self._pool is not None and transport is not None and not transport.is_closing():
+            self._transport = None
+            self._detach()
+            transport.resume_reading()
+            self._pool.put(self._address, transport)
+
+    def _detach(self) -> None:
+        if self._poller is not None and self._fd is not None:
+            self._poller.unregister(self._fd)
+        if self._timer is not None:
+            self._timer.cancel()
+        self._forget_parser()
+
+    def _forget_parser(self) -> None:
+        """Break the reference cycle with the parser."""
+        self._parser = None
+
+    # asyncio.Protocol
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        transport = cast("asyncio.Transport", transport)  # uvloop's transports do not subclass it
+        self._transport = transport
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._listener is None:
+            transport.abort()
+            return
+        transport.write(self._payload)
+        self._payload = b""
+
+    def data_received(self, data: bytes) -> None:
+        if self._listener is None and self._pool is None:
+            return
+        if (frame := self.one_frame(data)) is not None:
+            self.deliver(frame)
+        elif self._parser is not None:
+            self._parse(data, self._parser)
+        if self._fd is None and self._poller is not None and self.frames.count and self._listener is not None:
+            assert self._transport is not None
+            self._fd = self._poller.register(self._transport, self)  # only now, so the first token is not batched
+            self._poller.drained(self)
+
+    def _parse(self, data: bytes, parser: httptools.HttpResponseParser) -> None:
+        try:
+            parser.feed_data(data)
+            self._between_chunks = self._chunk_over and self._status == 200 and data.endswith(b"\r\n")
+        except httptools.HttpParserCallbackError as error:
+            self._failed(error)
+        except httptools.HttpParserError as error:
+            self._end(True, f"invalid HTTP: {error}")
+        if self._reusable:
+            self._return_to_pool()
+
+    def one_frame(self, data: bytes) -> Frame | None:
+        """Parse a chunk that holds exactly one frame, bypassing the HTTP parser. Return None for anything else.
+
+        The listener is not called; see `deliver`.
+        """
+        if not self._between_chunks or self._buffer:
+            return None
+        if data[-5:] != b"}\n\n\r\n":  # slicing is cheaper than `endswith`, here and in `frames`
+            return None
+        at = data.find(b"\r\n", 0, 10)
+        if at < 0 or data[:at] != b"%x" % (len(data) - at - 4):
+            return None
+        return self.frames.next(data, at + 2, -5)
+
+    def deliver(self, frame: Frame) -> None:
+        """Pass a frame from `one_frame` to the listener, unless the attempt has been closed."""
+        if (listener := self._listener) is None:
+            return
+        try:
+            listener.on_frame(frame)
+        except Exception as error:
+            self._failed(error)
+
+    def drained(self, fast_paths: dict[int, FastPath]) -> None:
+        """Offer a fast path, now that all received data is handled and written to clients."""
+        if self._listener is not None and self._fd is not None and self._between_chunks and not self._buffer:
+            self._listener.on_drained(fast_paths, self._fd)
+
+    def abort(self) -> None:
+        if self._transport is not None:
+            self._transport.abort()
+
+    def _failed(self, error: Exception) -> None:
+        """End the attempt after a bug in the gateway."""
+        log.error("attempt.failed", exc_info=error)
+        self._end(True, INTERNAL_ERROR, bug=True)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._detach()
+        self._end(True, f"connection reset: {exc}" if exc else "connection closed", reset=exc is not None)
+
+    # httptools
+    def on_message_begin(self) -> None:
+        if self._reusable:
+            self.abort()
+
+    def on_headers_complete(self) -> None:
+        assert self._parser is not None
+        self._status = self._parser.get_status_code()
+        if self._pool is not None:
+            self._pool.renew(self._address)  # not earlier, or the new connection would delay this request
+
+    def on_chunk_header(self) -> None:
+        self._chunk_over = False
+
+    def on_chunk_complete(self) -> None:
+        self._chunk_over = True
+
+    def on_body(self, data: bytes) -> None:
+        if self._listener is None:
+            return
+        buffer = self._buffer
+        if not buffer and self._status == 200 and data.endswith(b"}\n\n") and (frame := self.frames.next(data, 0, -3)):
+            self._listener.on_frame(frame)
+            return
+        buffer += data
+        if self._status != 200:
+            del buffer[BODY_LIMIT:]
+            return
+        while self._listener is not None:
+            at = buffer.find(b"\n\n", self._scanned)
+            if at < 0:
+                self._scanned = max(0, len(buffer) - 1)
+                if len(buffer) > FRAME_LIMIT:
+                    self._end(True, f"a frame is larger than {FRAME_LIMIT >> 20} MiB")
+                return
+            block = bytes(buffer[:at])
+            del buffer[: at + 2]
+            self._scanned = 0
+            self._block(block)
+
+    def on_message_complete(self) -> None:
+        assert self._parser is not None
+        self._reusable = self._pool is not None and self._status == 200 and self._parser.should_keep_alive()
+        if self._reusable:
+            self._report_end(True, "response ended")
+        else:
+            self._end(True, "response ended")
+
+    def _block(self, block: bytes) -> None:
+        if not block.startswith(b"data:"):
+            return
+        data = block[5:].strip()
+        if data == b"[DONE]":
+            self._done = True
+            return
+        self._frame(data)
+
+    def _frame(self, data: bytes) -> None:
+        listener = self._listener
+        if listener is None:
+            return
+        keep_meta = self.frames.keep_meta
+        if keep_meta and (began := time.monotonic()) < self._skip_until and b'"finish_reason":null' in data:
+            return  # frames are cumulative, so the next one covers this one
+        try:
+            frame = self.frames.read(data)
+        except BadFrame as error:
+            self._end(True, f"bad frame: {error}")
+            return
+        if keep_meta and (took := time.monotonic() - began) > SLOW_PARSE:
+            self._skip_until = began + min(MAX_SKIP, 10 * took)
+        listener.on_frame(frame)
+
+    def _end(self, connected: bool, why: str, *, bug: bool = False, reset: bool = False) -> None:
+        self._report_end(connected, why, bug=bug, reset=reset)
+        self.abort()
+
+    def _report_end(self, connected: bool, why: str, *, bug: bool = False, reset: bool = False) -> None:
+        listener, self._listener = self._listener, None
+        if listener is not None:
+            body = bytes(self._buffer) if self._status != 200 else b""
+            listener.on_end(
+                ConnectionEnd(connected and (self._status != 0), self._status, self._done, why, body, bug, reset)
+            )

@@ -1,0 +1,28 @@
+"""When each launch last sent a frame, and detection of process pauses. Every frame passes through here."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+
+class LastSeen:
+    """`last` is keyed by launch. A timer advances `awake_until`; a frame that arrives later calls `on_wake` first."""
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        self.last: dict[str, float] = {}
+        self.awake_until = math.inf
+        self.on_wake: Callable[[], None] = lambda: None
+        self._now = now
+
+    def awake(self) -> float:
+        """Check for a process pause, and return the current time."""
+        now = self._now()
+        if now > self.awake_until:
+            self.on_wake()
+        return now
+
+    def frame(self, launch: str) -> float:
+        """Record a frame, and return the current time."""
+        self.last[launch] = now = self.awake()
+        return now

@@ -1,0 +1,234 @@
+"""Batched polling of engine sockets: read all that are ready, process their frames, then write to clients.
+
+Running each stage for a whole batch keeps its code in the CPU caches, which saves about 20 % per frame (ADR 13). A
+batch never waits, each stream's frames stay in order, and the transport reports how a connection ended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import select
+import socket
+import time
+from collections.abc import Sequence
+from typing import Final, Protocol
+
+import structlog
+
+from infctl_daemon.gateway.upstream.frames import LONG, Frame
+from infctl_daemon.gateway.upstream.last_seen import LastSeen
+
+MIN_BATCH: Final = 32  # sockets per batch, so that other work runs in between
+BATCH_DIVISOR: Final = 8  # or this fraction of all sockets, up to `MAX_BATCH`: a batch costs as much as 2 or 3 frames
+MAX_BATCH: Final = 128
+READ_SIZE: Final = 64 * 1024
+CACHE_BYTES: Final = 128 * 1024  # bytes to handle before reading more, while they are still in the CPU cache
+READABLE: Final[int] = select.EPOLLIN
+read: Final = os.read
+writev: Final = os.writev
+log = structlog.get_logger()
+
+Pieces = Sequence[bytes | memoryview]
+Chunk = tuple["FastPath", int, tuple[bytes | memoryview, ...], int]  # path, client socket, pieces, size
+
+
+class FastPath(Protocol):
+    """Turns an engine's frames directly into bytes for one client (ADR 10)."""
+
+    launch: str
+
+    def take(self, data: bytes, now: float) -> Chunk | None:
+        """Commit the tokens of one HTTP chunk and return what to send, or None if it needs the full parser."""
+
+    def take_last(self, data: bytes, now: float) -> Chunk | None:
+        """Do the same for several chunks, using only the last, cumulative one."""
+
+    def overflow(self, rest: bytes) -> None:
+        """Queue the bytes that the client's socket did not accept."""
+
+    def sync(self) -> None:
+        """Bring the stream, its frame reader and its writer up to date."""
+
+    def close(self) -> None: ...
+
+    def on_error(self, error: Exception) -> None: ...
+
+
+class FrameSource(Protocol):
+    """A connection to an engine whose socket the poller reads."""
+
+    def one_frame(self, data: bytes) -> Frame | None: ...
+
+    def deliver(self, frame: Frame) -> None: ...
+
+    def data_received(self, data: bytes) -> None: ...
+
+    def drained(self, fast_paths: dict[int, FastPath]) -> None: ...
+
+    def abort(self) -> None: ...
+
+
+class Flushable(Protocol):
+    """A response with bytes waiting for its client."""
+
+    def flush(self) -> None: ...
+
+    def on_error(self, error: Exception) -> None: ...
+
+
+def _send(chunks: list[Chunk]) -> None:
+    """Write to client sockets; must run in the loop iteration that produced the chunks."""
+    for fast_path, client, pieces, size in chunks:
+        try:
+            sent = writev(client, pieces)
+        except OSError:
+            sent = 0
+        if sent != size:
+            fast_path.overflow(b"".join(pieces)[sent:])
+
+
+def _write(transport: asyncio.Transport, pieces: Pieces, size: int) -> None:
+    """Write the pieces, joining them if that is cheaper than a vectored write."""
+    if size < LONG:
+        transport.write(b"".join(pieces))
+    else:
+        transport.writelines(pieces)
+
+
+class Poller:
+    """Reads the engine sockets of one event loop in batches."""
+
+    def __init__(self, last_seen: LastSeen | None = None) -> None:
+        self._last_seen = last_seen or LastSeen(time.monotonic)
+        self._fast_paths: dict[int, FastPath] = {}
+        self._epoll: select.epoll | None = None
+        self._sockets: dict[int, tuple[FrameSource, asyncio.Transport]] = {}
+        self._responses: list[Flushable] = []
+        self._writes: list[tuple[asyncio.Transport, Pieces, int]] | None = None
+
+    def register(self, transport: asyncio.Transport, source: FrameSource) -> int:
+        """Take over reading a plain socket. Pass the returned descriptor to `unregister` before the socket closes."""
+        if self._epoll is None:
+            self._epoll = select.epoll()
+            loop = asyncio.get_running_loop()
+            loop.add_reader(self._epoll.fileno(), loop.call_soon, self._poll)  # after other ready callbacks
+        transport.pause_reading()
+        sock = transport.get_extra_info("socket")
+        if sock.family != socket.AF_UNIX:
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)  # or each read would send an ACK
+        number: int = sock.fileno()
+        self._sockets[number] = source, transport
+        self._epoll.register(number, select.EPOLLIN)
+        return number
+
+    def drained(self, source: FrameSource) -> None:
+        """Let a source that was read outside a batch open a fast path."""
+        source.drained(self._fast_paths)
+
+    def unregister(self, number: int) -> None:
+        """Stop reading the socket. Idempotent."""
+        if (fast_path := self._fast_paths.get(number)) is not None:
+            fast_path.close()
+        if self._sockets.pop(number, None) is not None:
+            assert self._epoll is not None
+            self._epoll.unregister(number)
+
+    def flush_soon(self, response: Flushable) -> None:
+        """Flush the response after the current batch of reads, or immediately if no batch is running."""
+        if self._writes is None:
+            response.flush()
+        else:
+            self._responses.append(response)
+
+    def write(self, transport: asyncio.Transport, pieces: Pieces, size: int) -> None:
+        """Write `size` bytes at the end of the batch, or immediately outside one. Closed transports are skipped."""
+        if self._writes is not None:
+            self._writes.append((transport, pieces, size))
+        elif not transport.is_closing():
+            _write(transport, pieces, size)
+
+    def _poll(self) -> None:
+        assert self._epoll is not None
+        ready = self._epoll.poll(0, min(MAX_BATCH, max(MIN_BATCH, len(self._sockets) // BATCH_DIVISOR)))
+        pieces: list[tuple[int, bytes]] = []
+        size = 0
+        for number, events in ready:
+            if size > CACHE_BYTES:
+                self._handle(pieces)
+                pieces, size = [], 0
+            if events == READABLE:
+                try:
+                    if data := read(number, READ_SIZE):
+                        pieces.append((number, data))
+                        size += len(data)
+                        continue
+                except (BlockingIOError, InterruptedError):
+                    continue
+            _, transport = self._sockets[number]
+            self.unregister(number)  # EOF or error: the transport reads the rest and reports it
+            transport.resume_reading()
+        self._handle(pieces)
+
+    def _handle(self, pieces: list[tuple[int, bytes]]) -> None:
+        if rest := self._by_fast_paths(pieces):
+            self._by_parser([self._sockets[number][0] for number, _ in rest], [data for _, data in rest])
+
+    def _by_fast_paths(self, pieces: list[tuple[int, bytes]]) -> list[tuple[int, bytes]]:
+        """Send what the fast paths accept, and return the remaining data."""
+        now = self._last_seen.awake()  # first, because a process pause closes all fast paths
+        fast_paths, last = self._fast_paths, self._last_seen.last
+        chunks: list[Chunk] = []
+        rest: list[tuple[int, bytes]] = []
+        for number, data in pieces:
+            if (fast_path := fast_paths.get(number)) is not None:
+                try:
+                    if (chunk := fast_path.take(data, now)) is None:
+                        chunk = fast_path.take_last(data, now)
+                except Exception as error:
+                    fast_path.on_error(error)
+                    continue
+                if chunk is not None:
+                    last[fast_path.launch] = now
+                    chunks.append(chunk)
+                    continue
+                fast_path.close()
+            rest.append((number, data))
+        _send(chunks)
+        return rest
+
+    def _by_parser(self, sources: list[FrameSource], pieces: list[bytes]) -> None:
+        writes = self._writes = []
+        try:
+            self._read_frames(sources, pieces)
+            for response in self._responses:
+                try:
+                    response.flush()
+                except Exception as error:
+                    response.on_error(error)
+        finally:
+            self._writes = None
+            self._responses.clear()
+        for transport, output, size in writes:
+            if not transport.is_closing():
+                _write(transport, output, size)
+        for source in sources:
+            source.drained(self._fast_paths)
+
+    def _read_frames(self, sources: list[FrameSource], pieces: list[bytes]) -> None:
+        frames: list[Frame | None] = []
+        for number in range(len(sources)):
+            try:
+                frames.append(sources[number].one_frame(pieces[number]))
+            except Exception:
+                frames.append(None)  # it is parsed again below, which reports the error
+        for number in range(len(sources)):
+            source, frame = sources[number], frames[number]
+            try:
+                if frame is not None:
+                    source.deliver(frame)
+                else:
+                    source.data_received(pieces[number])
+            except Exception as error:  # must not affect the other connections
+                log.error("attempt.failed", exc_info=error)
+                source.abort()

@@ -1,0 +1,69 @@
+"""Builds the engine request for an attempt: always a streaming `/generate` with token ids."""
+
+from __future__ import annotations
+
+import hashlib
+from functools import lru_cache
+from typing import Any
+from urllib.parse import urlsplit
+
+import msgspec
+
+from infctl.config.host_address import in_url
+from infctl.domain.ids import room_of
+from infctl.domain.request.replay import Continue
+from infctl.domain.request.trace_context import TraceParent
+from infctl.store.records import EndpointRecord
+
+_encode = msgspec.json.Encoder().encode
+
+
+@lru_cache(1024)
+def address(url: str) -> tuple[str, int]:
+    """Return an endpoint's host and port."""
+    at = urlsplit(url)
+    return at.hostname or "127.0.0.1", at.port or 80
+
+
+def http_request(url: str, api_key: str, body: bytes, trace: TraceParent | None = None) -> bytes:
+    """Return a POST of `body` to `/generate`, with an optional trace context."""
+    host, port = address(url)
+    auth = f"authorization: Bearer {api_key}\r\n" if api_key else ""
+    if trace is not None:
+        auth += f"traceparent: {trace}\r\n" + (f"tracestate: {trace.state}\r\n" if trace.state else "")
+    return (
+        f"POST /generate HTTP/1.1\r\nhost: {in_url(host)}:{port}\r\ncontent-type: application/json\r\n"
+        f"content-length: {len(body)}\r\n{auth}\r\n"
+    ).encode("latin-1") + body
+
+
+def request_body(
+    rid: str, ids: list[int], sampling: dict[str, Any], plan: Continue, extra: dict[str, Any], endpoint_salt: str
+) -> bytes:
+    """Return the JSON body. `sampling` and `extra` come from the client; `plan` depends on the tokens so far."""
+    sampling = {**sampling, "max_new_tokens": plan.max_new, "min_new_tokens": plan.min_new}
+    if plan.logit_bias:
+        sampling["logit_bias"] = {str(token): bias for token, bias in plan.logit_bias}
+    if plan.carried:
+        sampling["custom_params"] = {"infctl_k": plan.carried}
+    body = {**extra, "rid": rid, "input_ids": ids, "sampling_params": sampling, "stream": True}
+    body.pop("cache_salt", None)
+    if salt := cache_salt(endpoint_salt, extra):
+        body["cache_salt"] = salt
+    return _encode(body)
+
+
+def cache_salt(endpoint_salt: str, extra: dict[str, Any]) -> str:
+    """Return the salt that the engine gets. A client's is hashed, so that it cannot forge another endpoint's."""
+    if client_salt := extra.get("cache_salt"):
+        return "client-" + hashlib.sha256(_encode([endpoint_salt, client_salt])).hexdigest()
+    return endpoint_salt
+
+
+def bootstrap_fields(prefill: EndpointRecord, rid: str) -> dict[str, Any]:
+    """Return the fields by which the two halves of a pair find each other; the room is unique to the attempt."""
+    return {
+        "bootstrap_host": urlsplit(prefill.url).hostname,
+        "bootstrap_port": prefill.bootstrap_port,
+        "bootstrap_room": room_of(rid),
+    }

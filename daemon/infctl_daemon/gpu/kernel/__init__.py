@@ -1,0 +1,1 @@
+"""Reads GPU events from the kernel log."""

@@ -1,0 +1,182 @@
+"""Reads kernel messages from journald when /dev/kmsg cannot be opened.
+
+Only entries from the kernel transport count. The source is up only after the first entry, because `journalctl` waits
+silently if there is no journal. The child is stopped with the reader, through its own handle.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import subprocess
+import time
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from infctl_daemon.gpu.kernel.pipeline import LogPipeline
+from infctl_daemon.gpu.kernel.source import SourceEnded, Waker
+
+FIRST = 10.0  # seconds until the first entry
+_LINE = 1 << 20  # longest entry
+_CHUNK = 1 << 16
+_ERRORS = 2048
+_END = 1.0
+
+
+def command(program: str, cursor: str) -> list[str]:
+    """Return the command. It repeats the entry at `cursor`, which proves that this is the same journal."""
+    where = f"--cursor={cursor}" if cursor else "--boot"
+    return [program, "-k", "-o", "json", "--all", "--no-pager", "-f", "-n", "all", where]
+
+
+class JournaldSource:
+    """One run of `journalctl`. Raises OSError when it cannot be started."""
+
+    name = "journal"
+
+    def __init__(self, program: str, waker: Waker, cursor: str, first: float | None = None) -> None:
+        self._waker = waker
+        self._cursor = cursor
+        self._first = FIRST if first is None else first
+        self._deadline = time.monotonic() + self._first
+        self._seen = False
+        self._rest = b""
+        self._dropping = False
+        self._errors = b""
+        self._child = subprocess.Popen(
+            command(program, cursor),
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            bufsize=0,
+            start_new_session=True,
+        )
+
+    @property
+    def pid(self) -> int:
+        return self._child.pid
+
+    def run(self, intake: LogPipeline, up: Callable[[], None]) -> None:
+        assert self._child.stdout is not None and self._child.stderr is not None
+        out, err = self._child.stdout.fileno(), self._child.stderr.fileno()
+        os.set_blocking(out, False)
+        os.set_blocking(err, False)
+        poll = select.poll()
+        for fd in (out, err, self._waker.fd):
+            poll.register(fd, select.POLLIN)
+        intake.opened()
+        try:
+            while True:
+                left = None if self._seen else max(0.0, self._deadline - time.monotonic()) * 1000
+                ready = [fd for fd, _ in poll.poll(left)]
+                if self._waker.woken:
+                    return
+                if not self._seen and time.monotonic() >= self._deadline:
+                    raise SourceEnded(f"journalctl returned no kernel message within {self._first:g} s")
+                if err in ready and not self._read_stderr(err):
+                    poll.unregister(err)
+                if out in ready:
+                    self._read(out, intake, up)
+        except SourceEnded:
+            if not self._seen and self._cursor:
+                intake.forget()  # the cursor's journal is gone or was replaced
+            raise
+        except OSError as error:
+            raise SourceEnded(f"journalctl: {error.strerror or error}") from None
+        finally:
+            self._end()
+
+    def _read_stderr(self, err: int) -> bool:
+        """Keep the tail of stderr. Return False at EOF."""
+        try:
+            said = os.read(err, _CHUNK)
+        except BlockingIOError:
+            return True
+        self._errors = (self._errors + said)[-_ERRORS:]
+        return bool(said)
+
+    def _read(self, out: int, intake: LogPipeline, up: Callable[[], None]) -> None:
+        try:
+            data = os.read(out, _CHUNK)
+        except BlockingIOError:
+            return
+        if not data:
+            raise SourceEnded(self._why())
+        intake.tick()
+        *lines, self._rest = (self._rest + data).split(b"\n")
+        for line in lines:
+            if self._dropping:
+                self._dropping = False
+                intake.lose(1)
+            elif self._entry(line, intake) and not self._seen:
+                self._seen = True
+                up()
+        if len(self._rest) > _LINE:
+            self._rest, self._dropping = b"", True
+        intake.rest()
+
+    def _entry(self, line: bytes, intake: LogPipeline) -> bool:
+        """Handle one line from journalctl. Return True if it is a kernel entry."""
+        try:
+            fields = msgspec.json.decode(line, type=dict[str, Any])
+        except msgspec.MsgspecError:
+            if line.strip():
+                intake.strange(line, "not a journal entry")
+            return False
+        if fields.get("_TRANSPORT") != "kernel":
+            return False
+        cursor = fields.get("__CURSOR")
+        cursor = cursor if isinstance(cursor, str) else ""
+        if cursor and cursor == self._cursor:
+            return True  # delivered by a previous run
+        text = message(fields.get("MESSAGE"))
+        if text is None:
+            intake.lose(1)
+            return True
+        mono, wall = moment(fields.get("__MONOTONIC_TIMESTAMP")), moment(fields.get("__REALTIME_TIMESTAMP"))
+        intake.entry(
+            text,
+            kernel=fields.get("SYSLOG_FACILITY") == "0",
+            at=time.time() if wall is None else wall,
+            replayed=not self._cursor and intake.before(mono, wall),
+            cursor=cursor,
+        )
+        return True
+
+    def _why(self) -> str:
+        try:
+            code: object = self._child.wait(_END)
+        except subprocess.TimeoutExpired:
+            code = "?"
+        said = self._errors.decode(errors="replace").strip().rpartition("\n")[2]
+        return f"journalctl exited with {code}" + (f": {said[:200]}" if said else "")
+
+    def _end(self) -> None:
+        for pipe in (self._child.stdout, self._child.stderr):
+            if pipe is not None:
+                pipe.close()
+        for stop in (self._child.terminate, self._child.kill):
+            stop()
+            try:
+                self._child.wait(_END)
+                return
+            except subprocess.TimeoutExpired:
+                continue
+
+
+def message(value: object) -> str | None:
+    """Decode an entry's MESSAGE, which is a list of bytes if it is not UTF-8. Return None if it is unavailable."""
+    if isinstance(value, str):
+        return value
+    if isinstance(value, list) and all(isinstance(byte, int) and 0 <= byte < 256 for byte in value):
+        return bytes(value).decode(errors="replace")
+    return None
+
+
+def moment(value: object) -> float | None:
+    """Convert a timestamp string in microseconds to seconds."""
+    if isinstance(value, str) and value.isdigit() and len(value) < 20:
+        return int(value) / 1e6
+    return None

@@ -1,0 +1,122 @@
+"""Samples one GPU through NVML, combining the fields that are due with cached ones.
+
+A "lost" or "reset required" result ends the sample. Unsupported fields are retried only every ten minutes. The recovery
+action is read first, because later calls may fail.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any
+
+from infctl.domain.gpu.sample import NOT_SUPPORTED, GpuSample
+from infctl_daemon.gpu.nvml.probes import (
+    FIELDS,
+    LOST,
+    NO_FUNCTION,
+    PROBES,
+    RESET_REQUIRED,
+    UNSUPPORTED,
+    NvmlCallError,
+    Probe,
+    call,
+    field_value,
+    word,
+)
+
+FATAL = (LOST, RESET_REQUIRED)
+RECHECK = 600.0  # seconds until an unsupported field is retried
+
+
+@dataclass(slots=True)
+class GpuReader:
+    """Reads one GPU through a handle from this process's NVML init."""
+
+    nv: Any
+    handle: Any
+    index: int
+    pci: str
+    _values: dict[str, Any] = field(default_factory=dict)
+    _missing: dict[str, str] = field(default_factory=dict)
+    _due: dict[str, float] = field(default_factory=dict)
+
+    @property
+    def uuid(self) -> str:
+        return self._values.get("uuid") or ""
+
+    @property
+    def name(self) -> str:
+        return self._values.get("name") or ""
+
+    def ask_uuid(self) -> str:
+        """Return the UUID, or "". Raises NvmlCallError if the GPU is lost or needs a reset."""
+        try:
+            self._values["uuid"] = str(call(self.nv, lambda: self.nv.nvmlDeviceGetUUID(self.handle)))
+        except NvmlCallError as refused:
+            if refused.code in FATAL:
+                raise
+        return self.uuid
+
+    def sample(self, now: float, *, full: bool = False) -> GpuSample:
+        """Sample the GPU at the monotonic time `now`. With `full`, also read fields that are not due."""
+        try:
+            self._ask_fields(now, full)
+            for probe in PROBES:
+                if self._is_due(probe.fields[0], now, full):
+                    self._ask(probe, now)
+        except NvmlCallError as refused:
+            return GpuSample(self.index, self.pci, self.uuid, self.name, error=refused.code)
+        return GpuSample(self.index, self.pci, **self._values, missing=dict(self._missing))
+
+    def _is_due(self, name: str, now: float, full: bool) -> bool:
+        due = self._due.get(name, 0.0)
+        unsupported = self._missing.get(name) in (NOT_SUPPORTED, word(NO_FUNCTION))
+        return now >= due or (full and not unsupported)
+
+    def _ask(self, probe: Probe, now: float) -> None:
+        try:
+            values = call(self.nv, lambda: probe.ask(self.nv, self.handle))
+        except NvmlCallError as refused:
+            for name in probe.fields:
+                self._refuse(name, refused, now, probe.every)
+            return
+        for name, value in zip(probe.fields, values, strict=True):
+            self._keep(name, value, now, probe.every)
+
+    def _ask_fields(self, now: float, full: bool) -> None:
+        due = [probe for probe in FIELDS if self._is_due(probe.field, now, full)]
+        ids = [one for probe in due for one in probe.ids]
+        try:
+            answers = call(self.nv, lambda: self.nv.nvmlDeviceGetFieldValues(self.handle, ids)) if ids else ()
+        except NvmlCallError as refused:
+            for probe in due:
+                self._refuse(probe.field, refused, now, probe.every)
+            return
+        by_id = dict(zip(ids, answers, strict=True))
+        for probe in due:
+            parts, first = [], None
+            for one in probe.ids:
+                try:
+                    parts.append(field_value(by_id[one]))
+                except NvmlCallError as refused:
+                    first = first or refused
+                    if refused.code in FATAL:
+                        raise
+            if parts:
+                self._keep(probe.field, probe.read(sum(parts)), now, probe.every)
+            elif first:
+                self._refuse(probe.field, first, now, probe.every)
+
+    def _keep(self, name: str, value: Any, now: float, every: float) -> None:
+        self._values[name] = value
+        self._missing.pop(name, None)
+        self._due[name] = now + every
+
+    def _refuse(self, name: str, refused: NvmlCallError, now: float, every: float) -> None:
+        """Mark a field as missing, or re-raise an error that affects the whole GPU."""
+        if refused.code in FATAL:
+            raise refused
+        if name not in ("uuid", "name"):  # a handle's GPU never changes, so keep its identity
+            self._values[name] = None
+        self._missing[name] = word(refused.code) if refused.code else "UNREADABLE"
+        self._due[name] = now + (RECHECK if refused.code in (UNSUPPORTED, NO_FUNCTION) else every)

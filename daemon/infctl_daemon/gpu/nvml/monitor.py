@@ -1,0 +1,273 @@
+"""Supervises the NVML child and delivers its output as events. The event loop never waits for the driver.
+
+Invariants: a missed deadline is reported before the child gets one SIGKILL; beside a child that does not die, at most
+one more is started; restarts back off until a good sample arrives. An error that the child reports counts as a sample;
+silence, invalid output and an unexpected exit do not.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import sys
+import time
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+
+from infctl.domain.gpu.events import DriverSilent, GpuEvent, MonitorChanged, SampleTaken
+from infctl.domain.gpu.sample import NodeSample
+from infctl_daemon.gpu.nvml.process import NvmlProcess, child_env
+from infctl_daemon.gpu.nvml.protocol import (
+    BadLine,
+    EventLine,
+    EventsLine,
+    InitLine,
+    SampleLine,
+    ask_line,
+    decode,
+    quiet_line,
+)
+from infctl_daemon.runtime.log import Logger
+
+MAX_CHILDREN = 2  # including stuck ones
+KILL_WAIT = 3.0  # seconds after SIGKILL until a child counts as stuck
+EXIT_WAIT = 1.0
+BACKOFF_MIN, BACKOFF_MAX = 1.0, 60.0
+MAX_PAUSE = 3600.0
+
+
+class NvmlMonitor:
+    """`tell` is called in the loop. Deadlines and intervals are seconds."""
+
+    def __init__(
+        self,
+        tell: Callable[[GpuEvent], None],
+        log: Logger,
+        *,
+        library: str = "",
+        interval: float = 5.0,
+        init_deadline: float = 30.0,
+        sample_deadline: float = 10.0,
+        python: str = sys.executable,
+        env: Mapping[str, str] | None = None,
+    ) -> None:
+        self._tell, self._log = tell, log
+        self._argv = [python, "-P", "-m", "infctl_daemon.gpu.nvml_child", "--interval", str(interval)]
+        self._argv += ["--library", library] if library else []
+        self._env = child_env(os.environ) | dict(env or {})
+        self._interval, self._init_deadline, self._sample_deadline = interval, init_deadline, sample_deadline
+        self.last: NodeSample | None = None
+        self.restarts = 0
+        self.events_why = ""  # why NVML events are unavailable, or ""
+        self._last_at = -math.inf
+        self._up: bool | None = None
+        self._child: NvmlProcess | None = None
+        self._stuck_children: list[NvmlProcess] = []
+        self._over: asyncio.Future[None] | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._phase = ""
+        self._again = BACKOFF_MIN
+        self._exit_expected = False  # the child has reported the error that it will exit for
+        self._asked = self._answered = 0
+        self._once_more: set[str] | None = None
+        self._paused_until = 0.0
+        self._wake = asyncio.Event()
+        self._idle = asyncio.Event()  # there is no child
+        self._idle.set()
+        self._said: dict[str, str] = {}
+
+    @property
+    def pid(self) -> int:
+        """The child's pid, or 0."""
+        return self._child.ident.pid if self._child else 0
+
+    def age(self, now: float | None = None) -> float:
+        """Return the monotonic seconds since the last sample; infinite before the first."""
+        return (time.monotonic() if now is None else now) - self._last_at
+
+    def ask(self, pcis: Iterable[str] = ()) -> None:
+        """Request a sample now. The named GPUs are read in full, even during a quiet period.
+
+        Never waits. A request made while another is pending is sent after it.
+        """
+        if self._child is None or self._asked > self._answered:
+            self._once_more = (self._once_more or set()) | set(pcis)
+        elif self._child.send(ask_line(pcis)):
+            self._asked += 1
+            if self._phase == "sample":
+                self._arm("sample", self._sample_deadline, sooner=True)
+
+    def quiet(self, pci: str, seconds: float) -> None:
+        """Skip one GPU for `seconds`, because polling it can hang after some faults."""
+        if self._child is not None:
+            self._child.send(quiet_line(pci, seconds))
+
+    def pause(self, seconds: float) -> None:
+        """Stop the child for `seconds` (0 resumes), because an open GPU cannot be reset."""
+        self._paused_until = time.monotonic() + min(seconds, MAX_PAUSE) if seconds > 0 else 0.0
+        self._wake.set()
+        if seconds > 0 and self._child is not None:
+            self._down(f"paused for {seconds:.0f} s")
+            self._finish()
+
+    async def let_go(self, seconds: float) -> None:
+        """Pause, and wait until the child has exited or is found to be stuck."""
+        self.pause(seconds)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(KILL_WAIT + 2 * EXIT_WAIT):
+                await self._idle.wait()
+
+    async def run(self) -> None:
+        """Keep a child running until cancelled."""
+        try:
+            while True:
+                await self._run_child()
+                self.restarts += 1
+                wait, self._again = self._again, min(self._again * 2, BACKOFF_MAX)
+                await asyncio.sleep(wait)
+                await self._wait_for_slot()
+        finally:
+            for child in self._stuck_children:
+                child.forget()
+            self._stuck_children.clear()
+
+    async def _wait_for_slot(self) -> None:
+        """Wait until another child may be started."""
+        while True:
+            self._stuck_children = [child for child in self._stuck_children if not child.gone]
+            left = self._paused_until - time.monotonic()
+            if len(self._stuck_children) < MAX_CHILDREN and left <= 0:
+                return
+            self._wake.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(left if left > 0 else BACKOFF_MAX):
+                    await self._wake.wait()
+
+    async def _run_child(self) -> None:
+        self._over = asyncio.get_running_loop().create_future()
+        self._asked = self._answered = 0
+        self._exit_expected, self.events_why = False, ""
+        try:
+            self._child = NvmlProcess(
+                self._argv, self._env, on_line=self._line, on_end=self._ended, on_protocol_error=self._protocol_error
+            )
+        except OSError as error:
+            self._down(f"the NVML child cannot be started: {error}")
+            return
+        child = self._child
+        self._idle.clear()
+        self._arm("init", self._init_deadline)
+        try:
+            await self._over
+            child.kill()
+            if not await child.ended(KILL_WAIT):
+                self._say("undying", "an NVML child survived SIGKILL", where=child.where())
+                self._stuck_children.append(child)
+        finally:
+            self._disarm()
+            self._child = None
+            child.kill()
+            if not child.gone and child not in self._stuck_children and not await child.ended(EXIT_WAIT):
+                child.forget()
+            child.leave()
+            self._idle.set()
+
+    def _line(self, raw: bytes) -> None:
+        if self._over is None or self._over.done():
+            return
+        try:
+            line = decode(raw)
+        except BadLine as bad:
+            self._protocol_error(str(bad))
+            return
+        match line:
+            case InitLine(error=0):
+                self._arm("sample", self._sample_deadline)
+            case InitLine(error, text):
+                self._answer(NodeSample(time.time(), error=error, error_text=text))
+            case SampleLine(sample, asks):
+                self._sampled(sample, asks)
+            case EventLine(event):
+                self._tell(event)
+            case EventsLine(_, why):
+                self.events_why = why
+                self._say("events", why or "NVML events are available again")
+
+    def _sampled(self, sample: NodeSample, asks: int) -> None:
+        self._answered = min(asks, self._asked)
+        if sample.error == 0:
+            self._again = BACKOFF_MIN
+        until_next = max(self._interval - sample.took_ms / 1e3, 0.0) if self._answered == self._asked else 0.0
+        self._arm("sample", until_next + self._sample_deadline)
+        if self._once_more is not None and self._answered == self._asked:
+            pcis, self._once_more = self._once_more, None
+            self.ask(pcis)
+        self._answer(sample)
+
+    def _answer(self, sample: NodeSample) -> None:
+        self.last, self._last_at = sample, time.monotonic()
+        self._exit_expected = bool(sample.error)
+        self._say("error", f"NVML: {sample.error_text}" if sample.error else "", code=sample.error)
+        self._say("silent", "")
+        self._say("down", "")
+        if self._up is not True:
+            self._up = True
+            self._tell(MonitorChanged(True))
+        self._tell(SampleTaken(sample))
+
+    def _arm(self, phase: str, seconds: float, *, sooner: bool = False) -> None:
+        """Set the deadline for `phase`. With `sooner`, keep an earlier deadline."""
+        loop = asyncio.get_running_loop()
+        if sooner and self._timer is not None and self._timer.when() <= loop.time() + seconds:
+            return
+        self._disarm()
+        self._phase = phase
+        self._timer = loop.call_later(seconds, self._missed, phase)
+
+    def _disarm(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer, self._phase = None, ""
+
+    def _missed(self, phase: str) -> None:
+        self._disarm()
+        if self._child is None:
+            return
+        deadline = self._init_deadline if phase == "init" else self._sample_deadline
+        where = self._child.where()
+        self._up = False
+        self._say("silent", f"the driver is not responding ({phase})", where=where)
+        self._tell(DriverSilent(phase, deadline, where))
+        self._finish()
+
+    def _protocol_error(self, why: str) -> None:
+        if self._over is not None and not self._over.done():
+            self._down(f"invalid output from the NVML child: {why}")
+            self._finish()
+
+    def _ended(self, how: str) -> None:
+        self._wake.set()
+        child, over = self._child, self._over
+        if child is None or over is None or over.done() or not child.gone:
+            return
+        if not self._exit_expected:
+            self._down(f"the NVML child exited: {how}{': ' + child.stderr_tail[-300:] if child.stderr_tail else ''}")
+        self._finish()
+
+    def _finish(self) -> None:
+        self._disarm()
+        if self._over is not None and not self._over.done():
+            self._over.set_result(None)
+
+    def _down(self, why: str) -> None:
+        self._say("down", why)
+        if self._up is not False:
+            self._up = False
+            self._tell(MonitorChanged(False, why))
+
+    def _say(self, topic: str, message: str, **fields: object) -> None:
+        """Log the message if it changed for this topic."""
+        if self._said.get(topic, "") != message:
+            self._said[topic] = message
+            self._log.warning(message or "NVML is responding again", topic=f"nvml-{topic}", **fields)

@@ -1,0 +1,139 @@
+"""Samples all of a host's GPUs through NVML, and manages their handles.
+
+Handles are reopened when the GPU count changes and, with backoff, after a GPU is lost. A GPU that stops responding
+keeps its PCI address and UUID in samples.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from typing import Any
+
+from infctl.domain.gpu.sample import GpuSample, NodeSample
+from infctl.domain.gpu.types import normal_pci
+from infctl_daemon.gpu.nvml.device import GpuReader
+from infctl_daemon.gpu.nvml.probes import LOST, RESET_REQUIRED, NvmlCallError, call, word
+
+MAX_GPUS = 256
+RETRY, RETRY_MAX = 1.0, 60.0  # backoff in seconds for reopening a lost GPU
+MAX_QUIET = 3600.0
+NEEDS_NEW_PROCESS = (1, 9, 12, 13, 18)  # not initialised, no driver, no library, no such call, version mismatch
+_UNKNOWN, _MAX_UNKNOWN = 999, 3  # this many unknown errors in a row suggest a problem in this process
+
+
+@dataclass(slots=True)
+class GpuSlot:
+    """What is known about the GPU at one index, even if it does not respond."""
+
+    index: int
+    pci: str = ""
+    uuid: str = ""
+    name: str = ""
+    error: int = 0
+    reader: GpuReader | None = None
+    retry_at: float = 0.0
+    retry_wait: float = RETRY
+
+    def open(self, nv: Any) -> None:
+        """Get a handle. Raises NvmlCallError."""
+        handle = call(nv, lambda: nv.nvmlDeviceGetHandleByIndex(self.index))
+        self.pci = normal_pci(str(call(nv, lambda: nv.nvmlDeviceGetPciInfo(handle).busId)))
+        self.reader = GpuReader(nv, handle, self.index, self.pci)
+        self.uuid = self.reader.ask_uuid()
+
+    def sample(self, nv: Any, now: float, *, full: bool) -> GpuSample:
+        if self.reader is None:
+            if now < self.retry_at and not full:
+                return self.bare()
+            try:
+                self.open(nv)
+            except NvmlCallError as refused:
+                self._lose(refused.code, now)
+                return self.bare()
+        assert self.reader is not None
+        seen = self.reader.sample(now, full=full)
+        self.uuid, self.name = seen.uuid or self.uuid, seen.name or self.name
+        if self.error == RESET_REQUIRED and not seen.error:
+            self.reader = None  # a handle from before the reset may be stale
+            self.retry_at = now
+        self.error = seen.error
+        if seen.error == LOST:
+            self._lose(LOST, now)
+        elif not seen.error:
+            self.retry_wait = RETRY
+        return self.bare() if seen.error else seen
+
+    def _lose(self, code: int, now: float) -> None:
+        self.reader = None
+        self.error = code or _UNKNOWN
+        self.retry_at = now + self.retry_wait
+        self.retry_wait = min(self.retry_wait * 2, RETRY_MAX)
+
+    def bare(self, missing: dict[str, str] | None = None) -> GpuSample:
+        return GpuSample(self.index, self.pci, self.uuid, self.name, self.error, missing=missing or {})
+
+
+@dataclass(slots=True)
+class HostSampler:
+    """`handles` is replaced, never mutated, because the event thread compares it by identity."""
+
+    nv: Any
+    driver: str = ""
+    library: str = ""
+    slots: list[GpuSlot] = field(default_factory=list)
+    handles: tuple[GpuReader, ...] = ()
+    _quiet: dict[str, float] = field(default_factory=dict)
+    _unknown: int = 0
+
+    def begin(self) -> None:
+        """Read the driver and library versions. One that is unavailable stays ""."""
+        for name, function in (("driver", "nvmlSystemGetDriverVersion"), ("library", "nvmlSystemGetNVMLVersion")):
+            try:
+                setattr(self, name, str(call(self.nv, lambda function=function: getattr(self.nv, function)())))  # type: ignore[misc]
+            except NvmlCallError:
+                continue
+
+    def keep_quiet(self, pci: str, seconds: float) -> None:
+        """Skip the GPU for `seconds`; 0 resumes sampling."""
+        self._quiet.pop(pci, None)
+        if seconds > 0 and len(self._quiet) < MAX_GPUS:
+            self._quiet[pci] = time.monotonic() + min(seconds, MAX_QUIET)
+
+    def sample(self, named: Collection[str] = ()) -> NodeSample:
+        """Sample every GPU. Those in `named` are read in full, even during a quiet period."""
+        at, now = time.time(), time.monotonic()
+        error = self._count(now)
+        gpus = () if error else tuple(self._one(slot, now, named) for slot in self.slots)
+        if not error:
+            self._publish()
+        took = (time.monotonic() - now) * 1e3
+        return NodeSample(at, took, self.driver, self.library, error, f"count: {word(error)}" if error else "", gpus)
+
+    def needs_new_process(self, sample: NodeSample) -> bool:
+        self._unknown = self._unknown + 1 if sample.error == _UNKNOWN else 0
+        return sample.error in NEEDS_NEW_PROCESS or self._unknown >= _MAX_UNKNOWN
+
+    def _count(self, now: float) -> int:
+        """Reset the slots if the GPU count has changed. Return an NVML error code, or 0."""
+        try:
+            count = min(int(call(self.nv, self.nv.nvmlDeviceGetCount)), MAX_GPUS)
+        except NvmlCallError as refused:
+            return refused.code or _UNKNOWN
+        if count != len(self.slots):
+            self.slots = [GpuSlot(index) for index in range(count)]
+        return 0
+
+    def _one(self, slot: GpuSlot, now: float, named: Collection[str]) -> GpuSample:
+        if slot.pci in self._quiet and slot.pci not in named:
+            if now < self._quiet[slot.pci]:
+                return slot.bare({"all": "QUIET"})
+            del self._quiet[slot.pci]
+        return slot.sample(self.nv, now, full=slot.pci in named)
+
+    def _publish(self) -> None:
+        readers = tuple(slot.reader for slot in self.slots if slot.reader is not None)
+        same = len(readers) == len(self.handles) and all(a is b for a, b in zip(readers, self.handles, strict=True))
+        if not same:
+            self.handles = readers

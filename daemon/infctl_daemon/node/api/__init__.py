@@ -1,0 +1,1 @@
+"""The node daemon's read-only HTTP API."""

@@ -1,0 +1,214 @@
+"""Routes of the read-only API. Each is a GET without a body, with a deadline and typed errors."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+from infctl.domain.ids import is_launch_id
+from infctl.store.stamp import text_of
+from infctl_daemon.engine.digests import file_digest
+from infctl_daemon.node.api.errors import ApiError, invalid, json_response, not_found, unauthorized
+from infctl_daemon.node.api.incidents import IncidentRoutes
+from infctl_daemon.node.api.logs import LogRoutes
+from infctl_daemon.node.api.node_status import NodeReporter
+from infctl_daemon.node.launch.exit_record import digest as digest_of
+from infctl_daemon.runtime.bearer import BearerTokens, bearer, same
+from infctl_daemon.runtime.exposition import metrics_response
+from infctl_daemon.runtime.log import Logger
+
+DEADLINE = 10.0
+MAX_KV_POLLS = 64  # that may wait at once; they must leave connections for the other routes
+LAUNCH = "/v1/groups/{group}/launches/{launch}"
+
+
+class ReadApiRoutes:
+    """`seen` is called with each connection that sends a request."""
+
+    def __init__(self, facts: NodeReporter, token: BearerTokens, log: Logger, seen: Callable[[Any], None]) -> None:
+        self._facts = facts
+        self._token = token
+        self._log = log
+        self._logs = LogRoutes(facts)
+        self._incidents = IncidentRoutes(facts)
+        self._seen = seen
+        self._kv_polls = 0
+
+    def gateway_app(self) -> web.Application:
+        """Build an application with only the routes that take a launch's engine key."""
+        app = web.Application(middlewares=[self._guarded], client_max_size=1024)
+        app.router.add_get(f"{LAUNCH}/serving", self.serving)
+        app.router.add_get(f"{LAUNCH}/kv", self.kv)
+        app.router.add_get("/v1/tokenizers/{digest}", self.tokenizer)
+        app.on_response_prepare.append(self._signed)
+        return app
+
+    def app(self) -> web.Application:
+        """Build an application with every route."""
+        app = self.gateway_app()
+        for path, handler in (("/health", self.health), ("/ready", self.ready)):  # these need no token
+            app.router.add_get(path, handler)
+        for path, closed in (
+            ("/v1/status", self.status), ("/v1/groups/{group}/launches", self.launches), ("/metrics", self.metrics)
+        ):  # fmt: skip
+            app.router.add_get(path, self._with_token(closed))
+        one, saved = "/v1/incidents/{incident}", self._incidents
+        told_of = (("/v1/incidents", saved.listed), (one, saved.one), (f"{one}/bundle", saved.bundle))
+        for path, told in (("/v1/gpus", self.gpus), *told_of):
+            app.router.add_get(path, self._with_token(told))
+        app.router.add_get(f"{LAUNCH}/log", self._with_token(self.log))
+        return app
+
+    async def _signed(self, request: web.Request, response: web.StreamResponse) -> None:
+        """Name this node in the response, in case a client reached the wrong host's loopback."""
+        response.headers["x-infctl-node"] = self._facts.node
+
+    def _with_token(self, handler: Handler) -> Handler:
+        async def checked(request: web.Request) -> web.StreamResponse:
+            if why := self._token.refusal(request.headers):
+                raise unauthorized(why)
+            return await handler(request)
+
+        return checked
+
+    @web.middleware
+    async def _guarded(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        self._seen(request.protocol)
+        try:
+            if request.can_read_body:
+                raise ApiError(413, "invalid_request", "this API takes no body")
+            # log and bundle handlers stream their responses and have their own deadlines
+            async with asyncio.timeout(None if request.path.endswith(("/log", "/bundle")) else DEADLINE):
+                return await handler(request)
+        except ApiError as error:
+            return error.response()
+        except web.HTTPException as error:
+            kind = ApiError(error.status, "invalid_request", error.reason, code=_code(error.status))
+            response = kind.response()
+            if error.status == 405:
+                response.headers["allow"] = "GET, HEAD"
+            return response
+        except TimeoutError:
+            return ApiError(503, "unavailable", f"request timed out after {DEADLINE:g} s").response()
+        except ConnectionError:
+            raise
+        except Exception:
+            self._log.exception("the read API failed", path=request.path)
+            return ApiError(500, "internal", "internal error; see the daemon's log").response()
+
+    async def health(self, request: web.Request) -> web.Response:
+        """Return 200 while the event loop is running."""
+        return json_response({"status": "ok"})
+
+    async def ready(self, request: web.Request) -> web.Response:
+        """Return 200 once the store has been read, as long as GPU monitoring works. A later store outage is ignored."""
+        missing = [] if self._facts.listed() else ["the store has not been read yet"]
+        if self._facts.gpus is not None and (trouble := self._facts.gpus.trouble):
+            missing.append(trouble)
+        if missing:
+            return json_response({"status": "waiting", "missing": missing}, 503)
+        return json_response({"status": "ok"})
+
+    async def status(self, request: web.Request) -> web.Response:
+        return json_response(self._facts.status())
+
+    async def metrics(self, request: web.Request) -> web.Response:
+        return await metrics_response(request, self._facts.numbers())
+
+    async def gpus(self, request: web.Request) -> web.Response:
+        """Return the latest sample and the workers on each GPU. `gpus` is empty without a sample."""
+        watch = self._facts.gpus
+        sample = watch.sample if watch is not None else None
+        if watch is None or sample is None:
+            return json_response({"node": self._facts.node, "driver": "", "sampled_at": "", "age_s": None, "gpus": []})
+        workers: dict[str, list[dict[str, Any]]] = {}
+        for use in watch.uses():
+            told = {"group": use.group, "launch": use.launch, "rank": use.rank, "pid": use.pid}
+            workers.setdefault(use.pci, []).append(told)
+        return json_response(
+            {
+                "node": self._facts.node,
+                "driver": sample.driver,
+                "sampled_at": text_of(sample.at * 1000.0),
+                "age_s": round(watch.sample_age, 3),
+                "error": sample.error,
+                "error_text": sample.error_text,
+                "gpus": [{**dataclasses.asdict(gpu), "workers": workers.get(gpu.pci, [])} for gpu in sample.gpus],
+            }
+        )
+
+    async def launches(self, request: web.Request) -> web.Response:
+        group = request.match_info["group"]
+        return json_response({"group": group, "launches": await self._facts.launches(group)})
+
+    async def log(self, request: web.Request) -> web.StreamResponse:
+        group, launch = self._launch_of(request)
+        if launch not in {known["launch"] for known in await self._facts.launches(group)}:
+            raise not_found(f"launch {launch} not found; only the last ten of a group are kept")
+        return await self._logs.answer(request, group, launch)
+
+    async def serving(self, request: web.Request) -> web.Response:
+        """Report whether a launch is serving here. Requires that launch's engine key."""
+        return json_response(await self._facts.serving(*await self._with_key(request)))
+
+    async def kv(self, request: web.Request) -> web.Response:
+        """Send a launch's block hashes, waiting for a change if there is none. Requires that launch's engine key."""
+        _, launch = await self._with_key(request)
+        feed = next((one.kv_feed for one in self._facts.current() if one.name == launch and not one.ending), None)
+        if feed is None:
+            raise not_found(f"launch {launch} has ended, or publishes no KV events to this daemon")
+        try:
+            after = int(request.query.get("after", "0"))
+        except ValueError:
+            raise invalid("after must be a sequence number", "after") from None
+        wait = self._kv_polls < MAX_KV_POLLS
+        self._kv_polls += 1
+        try:
+            response = json_response(await feed.read(request.query.get("feed", ""), after, wait=wait))
+        finally:
+            self._kv_polls -= 1
+        if not wait:
+            response.force_close()
+        return response
+
+    async def _with_key(self, request: web.Request) -> tuple[str, str]:
+        """Return the request's group and launch, if it has that launch's key. Raises ApiError."""
+        group, launch = self._launch_of(request)
+        digest = await self._facts.key_digest(group, launch)
+        if not digest:
+            raise not_found(f"launch {launch} not found on this node")
+        if not same(bearer(request.headers), digest):
+            raise unauthorized("invalid key for this launch")
+        return group, launch
+
+    async def tokenizer(self, request: web.Request) -> web.StreamResponse:
+        """Send the tokenizer.json of the launch whose engine key is presented."""
+        key = bearer(request.headers)
+        launch = next((one for one in self._facts.current() if same(key, digest_of(one.api_key))), None)
+        if launch is None:
+            raise unauthorized("the key matches no launch on this node")
+        model, wanted = launch.model, request.match_info["digest"]
+        if model is None or model.tokenizer_digest != wanted:
+            raise not_found(f"launch {launch.name} uses a different tokenizer")
+        with contextlib.suppress(OSError):
+            if await self._facts.in_thread(file_digest, Path(model.tokenizer)) == wanted:
+                return web.FileResponse(model.tokenizer, headers={"content-type": "application/json"})
+        raise not_found(f"{model.tokenizer} was changed or removed after the launch started")
+
+    @staticmethod
+    def _launch_of(request: web.Request) -> tuple[str, str]:
+        group, launch = request.match_info["group"], request.match_info["launch"]
+        if not is_launch_id(launch, group):
+            raise not_found(f"{launch[:80]!r} is not a launch of group {group[:80]!r}")
+        return group, launch
+
+
+def _code(status: int) -> str:
+    return {404: "not_found", 405: "method_not_allowed"}.get(status, "invalid_request")

@@ -1,0 +1,148 @@
+"""The HTTP server of the daemon's read-only API.
+
+A port that is in use is logged and retried; supervision continues. Connections are limited to `MAX_CONNECTIONS`, and
+silent ones are closed.
+
+If the API is on loopback and the engines are not, a second listener at the engines' address serves the routes for
+gateways. Those take an engine key, so that listener uses the engines' certificate, if any.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+from collections.abc import Callable
+
+from aiohttp import web
+
+from infctl.config.host_address import LOOPBACK, in_url, is_loopback
+from infctl.config.security.read_api import ReadApi
+from infctl.ports.tls import TlsFiles
+from infctl_daemon.node.api.node_status import NodeReporter
+from infctl_daemon.node.api.routes import ReadApiRoutes
+from infctl_daemon.runtime.bearer import BearerTokens
+from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
+from infctl_daemon.runtime.log import Logger
+from infctl_daemon.runtime.server_tls import ServerTls
+
+MAX_CONNECTIONS = 256
+REQUEST_TIMEOUT = 10.0  # seconds for a new connection to send a request
+KEEP_ALIVE = 15.0
+RETRY = 5.0
+
+
+class _Listener:
+    """One listening socket. `url` is "" until it listens."""
+
+    def __init__(self, app: Callable[[ConnectionLimiter], web.Application], tls: ServerTls | None) -> None:
+        self._tls = tls
+        self._door = ConnectionLimiter(MAX_CONNECTIONS, REQUEST_TIMEOUT, tls)
+        self._runner = web.AppRunner(
+            app(self._door),
+            access_log=None,
+            handler_cancellation=True,
+            shutdown_timeout=0.5,
+            keepalive_timeout=KEEP_ALIVE,
+            lingering_time=1.0,
+        )
+        self._server: asyncio.Server | None = None
+        self.port = 0
+        self.url = ""
+
+    async def open(self, host: str, port: int, advertise: str = "") -> None:
+        """Raises OSError."""
+        if self._runner.server is None:
+            await self._runner.setup()
+        self._server = await asyncio.get_running_loop().create_server(
+            self._door.opened(self._runner.server),
+            host,
+            port,
+            ssl=self._tls.context if self._tls else None,
+            ssl_handshake_timeout=5.0 if self._tls else None,
+            ssl_shutdown_timeout=1.0 if self._tls else None,
+        )
+        host, self.port = self._server.sockets[0].getsockname()[:2]
+        self.url = f"{'https' if self._tls else 'http'}://{advertise or f'{in_url(host)}:{self.port}'}"
+
+    async def close(self) -> None:
+        if self._server is not None:
+            self._server.close()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(2.0):
+                await self._runner.cleanup()
+
+
+class ReadApiServer:
+    """Calls `reached(url, url for gateways)` whenever a listener opens."""
+
+    def __init__(
+        self,
+        api: ReadApi,
+        facts: NodeReporter,
+        log: Logger,
+        reached: Callable[[str, str], None],
+        engines_at: str = LOOPBACK,
+        engine_tls: TlsFiles | None = None,
+    ) -> None:
+        """Raises ConfigError."""
+        self._api = api
+        self._facts = facts
+        self._log = log
+        self._reached = reached
+        self._engines_at = engines_at
+        token = BearerTokens(api.token_file, log)
+        tls = ServerTls(api.tls, log, "the read API") if api.tls else None
+        self._main = self._gateways = _Listener(
+            lambda door: ReadApiRoutes(facts, token, log, door.request_received).app(), tls
+        )
+        if api.loopback and not api.advertise and not is_loopback(engines_at):
+            own = TlsFiles(cert=engine_tls.cert, key=engine_tls.key) if engine_tls else None
+            tls = ServerTls(own, log, "the read API for gateways") if own else None
+            self._gateways = _Listener(
+                lambda door: ReadApiRoutes(facts, token, log, door.request_received).gateway_app(), tls
+            )
+
+    async def open(self) -> bool:
+        """Try to open the listeners that are not open yet. Log a failure and return False."""
+        api, main, gateways = self._api, self._main, self._gateways
+        host = "127.0.0.1" if api.host == "localhost" else api.host
+        try:
+            if not main.url:
+                await main.open(host, api.port, api.advertise)
+                self._log.info("read API listening", url=main.url)
+                if api.tls is None and not api.loopback:
+                    hint = "tokens and engine output are sent unencrypted; set readApi.tls"
+                    self._log.warning("the read API serves plain HTTP to other hosts", url=main.url, hint=hint)
+                self._reached(main.url, main.url)
+            if not gateways.url:
+                host = self._engines_at
+                await gateways.open(host, main.port)
+                self._log.info("gateway routes listening", url=gateways.url)
+                self._reached(main.url, gateways.url)
+        except OSError as error:
+            taken = error.errno == errno.EADDRINUSE
+            self._log.error(
+                "the read API cannot listen; supervision continues, retrying",
+                listen=f"{host}:{main.port or api.port}",
+                why=str(error),
+                reason="PortTaken" if taken else "ReadApiUnavailable",
+                hint="choose another readApi.listen; port 0 picks a free one",
+            )
+            return False
+        return True
+
+    async def run(self) -> None:
+        """Retry until all listeners are open, then wait until cancelled. Failures are only logged."""
+        while not self._gateways.url:
+            await asyncio.sleep(RETRY)
+            try:
+                await self.open()
+            except Exception:
+                self._log.exception("the read API failed to start")
+        await asyncio.Event().wait()
+
+    async def close(self) -> None:
+        for listener in {self._main, self._gateways}:
+            await listener.close()
+        self._facts.close()

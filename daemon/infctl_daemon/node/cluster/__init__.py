@@ -1,0 +1,1 @@
+"""The node daemon's reads and writes of etcd."""

@@ -1,0 +1,68 @@
+"""Tracks which gateways exist by polling their key names and leases.
+
+Each gateway rewrites its load every two seconds, so a watch would flood every node of a large cluster. A record is read
+only when its lease changes, which happens on every restart. A store outage changes nothing (R5).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from infctl.domain.errors import StoreError
+from infctl.domain.model import Limits
+from infctl.ports.store import Store
+from infctl_daemon.node.cluster.watcher import Put
+from infctl_daemon.runtime.log import Logger
+
+MAX_INTERVAL, MIN_INTERVAL = 5.0, 0.1
+RETRY = 0.5
+
+
+def every(limits: Limits) -> float:
+    """Return the poll interval, short enough to notice a lost gateway well before its stream records expire."""
+    return min(MAX_INTERVAL, max(MIN_INTERVAL, (limits.resume_window - limits.lease_ttl) / 10))
+
+
+class GatewayPoller:
+    """Calls `changed(key, value or None, revision)` when a gateway under `prefix` appears, restarts or disappears."""
+
+    def __init__(self, store: Store, prefix: str, log: Logger, changed: Put, pause: float = MAX_INTERVAL) -> None:
+        self._store = store
+        self._prefix = prefix
+        self._log = log
+        self._changed = changed
+        self._pause = pause
+        self._leases: dict[str, int] = {}
+
+    async def run(self, listed: Callable[[], None]) -> None:
+        """Poll until cancelled. Call `listed` after the first successful poll."""
+        first = True
+        while True:
+            try:
+                await self.look()
+            except StoreError:
+                await asyncio.sleep(RETRY if first else self._pause)
+                continue
+            if first:
+                listed()
+            first = False
+            await asyncio.sleep(self._pause)
+
+    async def look(self) -> None:
+        """Raises StoreError."""
+        found = await self._store.range(self._prefix, keys_only=True)
+        here = {kv.key: kv.lease for kv in found.kvs}
+        for key in self._leases.keys() - here.keys():
+            del self._leases[key]
+            self._tell(key, None, found.revision)
+        for key, lease in here.items():
+            if self._leases.get(key) != lease and (kv := await self._store.get(key)) is not None:
+                self._leases[key] = kv.lease
+                self._tell(key, kv.value, kv.mod_revision)
+
+    def _tell(self, key: str, value: bytes | None, revision: int) -> None:
+        try:
+            self._changed(key, value, revision)
+        except Exception:
+            self._log.exception("a change could not be handled", key=key)

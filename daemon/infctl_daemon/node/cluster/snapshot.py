@@ -1,0 +1,38 @@
+"""This node's latest snapshot of the cluster state in the store."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from infctl.store.gpu_records import GpuRecord, Policy
+from infctl.store.intent_records import Hold
+from infctl.store.records import GroupSpec, NodeLease, PoolSpec, RankPart, Suspicion
+
+
+@dataclass(slots=True)
+class ClusterSnapshot:
+    """`specs` holds this node's groups with their revisions; `holds` and `owners` cover all groups.
+
+    `nodes` are the hosts with a lease, `gpus` the other hosts' GPUs, and `parts` the rank keys by launch and host. A
+    missing entry means nothing until `listed` is set (R5).
+    """
+
+    specs: dict[str, tuple[GroupSpec, int]] = field(default_factory=dict)
+    pools: dict[str, PoolSpec] = field(default_factory=dict)
+    suspicions: dict[tuple[str, str], dict[str, Suspicion]] = field(default_factory=dict)
+    owners: dict[str, str] = field(default_factory=dict)
+    holds: dict[str, Hold] = field(default_factory=dict)
+    nodes: dict[str, NodeLease] = field(default_factory=dict)
+    cordons: set[str] = field(default_factory=set)
+    gpus: dict[str, list[GpuRecord]] = field(default_factory=dict)
+    policy: Policy = field(default_factory=Policy)
+    parts: dict[str, dict[str, RankPart]] = field(default_factory=dict)
+    listed: bool = False
+
+    def set_part(self, launch: str, node: str, part: RankPart | None) -> None:
+        if part is not None:
+            self.parts.setdefault(launch, {})[node] = part
+        elif launch in self.parts:
+            self.parts[launch].pop(node, None)
+            if not self.parts[launch]:
+                del self.parts[launch]

@@ -1,0 +1,363 @@
+"""The etcd transactions that register, publish and end a launch.
+
+Invariants:
+* the generation only rises, by compare-and-swap, and is never deleted (R1);
+* an endpoint is written only while its launch is registered, has not ended and has no fault notice, and while the
+  endpoint's lease holds the node's lease key;
+* a failed compare is a rejection only if the read-back shows another writer or a fault (R5); otherwise it raises
+  `StoreUnavailable` and the caller retries;
+* a fault is one idempotent transaction. The first notice of a launch stays, except that a known cause replaces an
+  unexplained one, and an exit replaces one that only followed it.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import msgspec
+
+from infctl.domain.causes import explains, traits
+from infctl.domain.errors import LeaseLost, StoreFull, StoreUnavailable
+from infctl.domain.ids import launch_id
+from infctl.ports.store import Compare, Delete, Get, KeyValue, Op, Put, Relation, Store, Target, TxnResult
+from infctl.store.codec import Record, decode, decode_stored, encode
+from infctl.store.fault_notice import ended, event_of, withdrawn
+from infctl.store.keys import Keys
+from infctl.store.records import (
+    EndpointRecord,
+    EventRecord,
+    FaultNotice,
+    Generation,
+    GroupSpec,
+    LaunchPlan,
+    LaunchRecord,
+    Secret,
+)
+from infctl.store.stamp import now_text
+from infctl_daemon.node.cluster.leases import SpareLease
+
+TXN_TIMEOUT = 5.0
+_TRIES = 4
+
+
+@dataclass(frozen=True, slots=True)
+class Registration:
+    """The last known generation key. `mod_revision` guards the next write; `before` is the previous generation."""
+
+    launch: str
+    generation: int
+    mod_revision: int
+    before: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class ClaimRejected:
+    """A definite rejection; retrying will not help."""
+
+    why: str
+
+
+def _first(result: TxnResult, index: int) -> KeyValue | None:
+    return result.gets[index][0] if index < len(result.gets) and result.gets[index] else None
+
+
+def _counted(last: Generation | None, spec: GroupSpec) -> Generation:
+    """Count one more launch of the group. The count starts again for a new group of the same name."""
+    if last is None or spec.created_at not in ("", last.created_at):
+        return Generation(generation=0, launch="", created_at=spec.created_at or now_text())
+    return msgspec.structs.replace(last, created_at=last.created_at or last.at, restarts=last.restarts + 1)
+
+
+class _Launched(Record, frozen=True, kw_only=True):
+    """The field that an endpoint and its secret share."""
+
+    launch: str
+
+
+class GroupTransactions:
+    """The owner's writes for the groups of one node."""
+
+    def __init__(
+        self,
+        store: Store,
+        keys: Keys,
+        node: str,
+        spare: SpareLease,
+        entropy: Callable[[int], bytes] = os.urandom,
+    ) -> None:
+        self._store = store
+        self._keys = keys
+        self._node = node
+        self._spare = spare
+        self._entropy = entropy
+        self._known: dict[str, Registration] = {}
+        self._launches: dict[str, LaunchRecord] = {}
+
+    def _held(self, lease: int) -> Compare:
+        return Compare.held_by(self._keys.node_lease(self._node), lease)
+
+    def _unended(self, group: str, launch: str) -> Compare:
+        """Compare that the launch has not ended. Ending it writes the second version of its record."""
+        return Compare(self._keys.group_launch(group, launch), Target.VERSION, Relation.EQUAL, 1)
+
+    def _record(self, before: Generation, launch: str, generation: int) -> bytes:
+        changed = {"generation": generation, "launch": launch, "owner": self._node, "at": now_text(), "fenced": False}
+        return encode(msgspec.structs.replace(before, **changed))
+
+    async def claim_launch(self, spec: GroupSpec, above: int, lease: int) -> Registration | ClaimRejected:
+        """Register a new launch under the next generation and delete older launch records. Raises StoreError."""
+        group, keys = spec.name, self._keys
+        key = keys.group_generation(group)
+        before = await self._store.txn([], [Get(key), Get(f"{keys.group(group)}launches/", prefix=True)])
+        kv = _first(before, 0)
+        last = decode(Generation, kv.value) if kv else None
+        current = last.generation if last else 0
+        generation = 1 + max(current, above)
+        launch = launch_id(group, self._entropy(5))
+        record = LaunchRecord(launch=launch, group=group, node=self._node, tp=spec.tp, started_at=now_text())
+        ops: list[Op] = [Delete(old.key) for old in (before.gets[1] if len(before.gets) > 1 else ())]
+        # an endpoint from a previous run may still be attached to that run's lease
+        ops += [Delete(keys.endpoint(group)), Delete(keys.secret(group))]
+        registered = self._record(_counted(last, spec), launch, generation)
+        ops += [Put(key, registered), Put(keys.group_launch(group, launch), encode(record))]
+        compares = [Compare.unchanged(key, kv.mod_revision if kv else 0), self._held(lease)]
+        done = await self._store.txn(compares, ops, [Get(key)], timeout=TXN_TIMEOUT)
+        if done.succeeded:
+            self._known[group] = Registration(launch, generation, done.revision, current)
+            self._launches[group] = record
+            return self._known[group]
+        now = _first(done, 0)
+        if now is not None and (kv is None or now.mod_revision != kv.mod_revision):
+            other = decode(Generation, now.value)
+            return ClaimRejected(f"generation {other.generation} was taken by {other.owner} for {other.launch}")
+        raise StoreUnavailable("this daemon does not currently hold the node's lease key")
+
+    async def claim_generation(self, group: str, launch: str, above: int, lease: int) -> Registration | ClaimRejected:
+        """Claim the next generation for the running launch (R7). Raises StoreError."""
+        key = self._keys.group_generation(group)
+        kv = await self._store.get(key)
+        current = decode(Generation, kv.value) if kv else None
+        if kv is None or current is None or current.launch != launch:
+            return ClaimRejected(f"the registered launch is {current.launch if current else 'none'}")
+        generation = 1 + max(current.generation, above)
+        done = await self._store.txn(
+            [Compare.unchanged(key, kv.mod_revision), *self._alive(group, launch), self._held(lease)],
+            [Put(key, self._record(current, launch, generation))],
+            self._look(group, launch),
+            timeout=TXN_TIMEOUT,
+        )
+        if done.succeeded:
+            self._known[group] = Registration(launch, generation, done.revision)
+            return self._known[group]
+        return self._why_not(done, launch, current.generation)
+
+    def _alive(self, group: str, launch: str) -> list[Compare]:
+        return [self._unended(group, launch), Compare.absent(self._keys.fault(group, launch))]
+
+    def _look(self, group: str, launch: str) -> list[Op]:
+        keys = self._keys
+        return [
+            Get(keys.group_generation(group)),
+            Get(keys.group_launch(group, launch)),
+            Get(keys.fault(group, launch)),
+        ]
+
+    def _why_not(self, done: TxnResult, launch: str, generation: int) -> ClaimRejected:
+        """Return the rejection that the read-back proves, or raise StoreUnavailable."""
+        registered, record, fault = (_first(done, i) for i in range(3))
+        if fault is not None:
+            return ClaimRejected("there is a fault notice for this launch")
+        if record is None or record.version != 1:
+            return ClaimRejected("the launch has ended or its record was deleted")
+        now = decode(Generation, registered.value) if registered else None
+        if now is None or now.launch != launch:
+            return ClaimRejected(f"the registered launch is {now.launch if now else 'none'}")
+        if now.generation > generation:
+            # still our launch; the caller must retry with the current generation
+            raise StoreUnavailable(f"generation {now.generation} of {launch} was claimed concurrently")
+        raise StoreUnavailable("this daemon does not currently hold the node's lease key")
+
+    async def recall(self, group: str, launch: str) -> Registration | None:
+        """Load the registration that a previous run made for this launch. Raises StoreError.
+
+        Returns None if it is already known or does not exist. If another launch is registered, `publish` rejects.
+        """
+        if (known := self._known.get(group)) is not None and known.launch == launch:
+            return None
+        generation_key, record_key = self._keys.group_generation(group), self._keys.group_launch(group, launch)
+        found = await self._store.txn([], [Get(generation_key), Get(record_key)], timeout=TXN_TIMEOUT)
+        kv, begun = _first(found, 0), _first(found, 1)
+        registered = decode(Generation, kv.value) if kv else None
+        if kv is None or registered is None or registered.launch != launch:
+            return None
+        if begun is not None:
+            self._launches[group] = decode(LaunchRecord, begun.value)
+        self._known[group] = Registration(launch, registered.generation, kv.mod_revision)
+        return self._known[group]
+
+    async def publish(self, endpoint: EndpointRecord, secret: Secret, lease: int) -> ClaimRejected | None:
+        """Write the endpoint and its key under the node's lease. Raises StoreError."""
+        group, launch, keys = endpoint.group, endpoint.launch, self._keys
+        known = self._known.get(group)
+        if known is None or known.launch != launch:
+            return ClaimRejected("this daemon did not claim the launch")
+        if known.generation != endpoint.generation:
+            raise StoreUnavailable(f"generation {known.generation} of {launch} was claimed concurrently")
+        done = await self._store.txn(
+            [
+                Compare.unchanged(keys.group_generation(group), known.mod_revision),
+                *self._alive(group, launch),
+                self._held(lease),
+            ],
+            [Put(keys.endpoint(group), encode(endpoint), lease), Put(keys.secret(group), encode(secret), lease)],
+            self._look(group, launch),
+            timeout=TXN_TIMEOUT,
+        )
+        return None if done.succeeded else self._why_not(done, launch, endpoint.generation)
+
+    async def restate(self, group: str, launch: str, state: str, hand_over_at: str = "") -> int:
+        """Change only the endpoint's state. Return its revision, or 0 if the launch has no endpoint. Raises StoreError.
+
+        `hand_over_at` is when gateways should migrate its streams. It is set once, and cleared by a change of state.
+        """
+        key = self._keys.endpoint(group)
+        kv = await self._store.get(key)
+        if kv is None:
+            return 0
+        stored = decode_stored(EndpointRecord, kv.value, kv.mod_revision)
+        if stored.record.launch != launch:
+            return 0
+        if stored.record.state == state and (not hand_over_at or stored.record.hand_over_at):
+            return kv.mod_revision
+        value = stored.encode(msgspec.structs.replace(stored.record, state=state, hand_over_at=hand_over_at))
+        done = await self._store.txn(
+            [Compare.unchanged(key, kv.mod_revision)], [Put(key, value, keep_lease=True)], timeout=TXN_TIMEOUT
+        )
+        if not done.succeeded:
+            raise StoreUnavailable("the endpoint was modified concurrently")
+        return done.revision
+
+    async def write_fault(self, notice: FaultNotice) -> bool:
+        """End a launch: delete its endpoint and key, and write the notice unless one exists. Raises StoreError.
+
+        Returns False if another launch is registered. If the store is full, only the deletes are done.
+        """
+        group, launch, keys = notice.group, notice.launch, self._keys
+        known = self._known.get(group)
+        for _ in range(_TRIES):
+            if known is None or known.launch != launch or not self._begun(group, launch):
+                found = await self._store.txn([], self._look(group, launch), timeout=TXN_TIMEOUT)
+                kv, begun, told = (_first(found, i) for i in range(3))
+                registered = decode(Generation, kv.value) if kv else None
+                if kv is None or registered is None or registered.launch != launch:
+                    return False
+                if told is not None:
+                    await self._explain(told, begun, notice)
+                    return True
+                if begun is not None:
+                    self._launches[group] = record = decode(LaunchRecord, begun.value)
+                    if record.ended_at:
+                        return True  # it ended so long ago that its notice has expired
+                known = Registration(launch, registered.generation, kv.mod_revision)
+                notice = msgspec.structs.replace(notice, generation=known.generation)
+            ops = withdrawn(keys, group)
+            try:
+                ops += await self._notice_ops(notice)
+                first = [
+                    Compare.unchanged(keys.group_generation(group), known.mod_revision),
+                    Compare.absent(keys.fault(group, launch)),
+                ]
+                done = await self._store.txn(first, ops, timeout=TXN_TIMEOUT)
+            except StoreFull:
+                return await self._withdraw_when_full(group, launch)
+            except LeaseLost:
+                continue  # the spare lease had expired; the next one is fresh
+            if done.succeeded:
+                return True
+            known = None  # the generation was raised or the fault was reported: read again
+        raise StoreUnavailable("too many concurrent changes to the generation")
+
+    async def _explain(self, told: KeyValue, begun: KeyValue | None, notice: FaultNotice) -> None:
+        """Replace the first notice's cause if `notice` explains it: a secondary failure can be reported first."""
+        first, keys = decode(FaultNotice, told.value), self._keys
+        earlier = traits(first.reason).unexplained and 0 < first.precedence < notice.precedence
+        if not (earlier or explains(notice.reason, first.reason)) or begun is None:
+            return
+        evidence = f"{notice.evidence}; first reported by {first.by}: {first.reason}: {first.evidence}"
+        known = explains(notice.reason, first.reason) and notice.fault_id != first.fault_id
+        cause = notice.caused_by or (notice.fault_id if known else "")
+        better = msgspec.structs.replace(notice, fault_id=first.fault_id, generation=first.generation, at=first.at,
+                                         at_ms=first.at_ms, evidence=evidence, caused_by=cause)  # fmt: skip
+        event = EventRecord(
+            at=now_text(),
+            kind="fault.explained",
+            subject=f"group/{notice.group}",
+            actor=notice.by,
+            reason=notice.reason,
+            fault_id=first.fault_id,
+            message=notice.evidence,
+            fields={"launch": notice.launch, "caused_by": cause},
+        )
+        record = msgspec.structs.replace(decode(LaunchRecord, begun.value), ended_why=notice.reason)
+        key, launch_key = keys.fault(notice.group, notice.launch), keys.group_launch(notice.group, notice.launch)
+        done = await self._store.txn(
+            [Compare.unchanged(key, told.mod_revision), Compare.unchanged(launch_key, begun.mod_revision)],
+            [
+                Put(key, encode(better), keep_lease=True),
+                Put(launch_key, encode(record)),
+                Put(keys.event(f"{event_of(first)}-why"), encode(event), await self._spare.take()),
+            ],
+            timeout=TXN_TIMEOUT,
+        )
+        if not done.succeeded:
+            raise StoreUnavailable("another host changed the fault notice concurrently")
+
+    def _begun(self, group: str, launch: str) -> bool:
+        """Check whether the launch's record is cached; ending the launch preserves its fields."""
+        return group in self._launches and self._launches[group].launch == launch
+
+    async def _withdraw_when_full(self, group: str, launch: str) -> bool:
+        """Delete the endpoint from a full database.
+
+        Over its quota, etcd rejects every transaction except a lone delete. Only the owner writes these keys, so a read
+        before the delete is guard enough.
+        """
+        for key in (self._keys.endpoint(group), self._keys.secret(group)):
+            kv = await self._store.get(key)
+            if kv is not None and decode(_Launched, kv.value).launch == launch:
+                await self._store.txn((), (Delete(key),), timeout=TXN_TIMEOUT)
+        return True
+
+    async def _notice_ops(self, notice: FaultNotice) -> list[Op]:
+        begun = self._launches.get(notice.group)
+        if begun is None or begun.launch != notice.launch:
+            begun = LaunchRecord(launch=notice.launch, group=notice.group, node=self._node)
+        return ended(self._keys, notice, begun, await self._spare.take())
+
+
+async def write_plan(store: Store, keys: Keys, plan: LaunchPlan) -> ClaimRejected | None:
+    """Write the plan of a multi-host launch that is registered and has not ended. Idempotent. Raises StoreError."""
+    group, launch = plan.group, plan.launch
+    key, generation, fault = keys.launch_plan(group, launch), keys.group_generation(group), keys.fault(group, launch)
+    record = keys.group_launch(group, launch)
+    unended = Compare(record, Target.VERSION, Relation.EQUAL, 1)  # ending it writes the second version
+    for _ in range(_TRIES):
+        kv = await store.get(generation)
+        registered = decode(Generation, kv.value) if kv else None
+        if kv is None or registered is None or registered.launch != launch:
+            return ClaimRejected(f"the registered launch is {registered.launch if registered else 'none'}")
+        done = await store.txn(
+            [Compare.unchanged(generation, kv.mod_revision), unended, Compare.absent(fault), Compare.absent(key)],
+            [Put(key, encode(plan))],
+            [Get(key), Get(fault), Get(record)],
+            timeout=TXN_TIMEOUT,
+        )
+        if done.succeeded or done.gets[0]:
+            return None
+        if done.gets[1]:
+            return ClaimRejected("there is a fault notice for this launch")
+        if not done.gets[2] or done.gets[2][0].version != 1:
+            return ClaimRejected("the launch has ended or its record was deleted")
+    raise StoreUnavailable("too many concurrent changes to the generation")

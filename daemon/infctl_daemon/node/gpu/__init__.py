@@ -1,0 +1,1 @@
+"""Turns GPU findings into actions on launches."""

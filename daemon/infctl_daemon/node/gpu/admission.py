@@ -1,0 +1,140 @@
+"""Decides whether a group may start on this host's GPUs, and starts the GPU checks that findings require.
+
+Invariants: nothing starts on a GPU that is held, unknown or being checked; a pending check runs as soon as the GPU is
+idle, whether or not a group is waiting; with checks disabled, none stays pending.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import replace
+
+from infctl.domain.gpu import devices
+from infctl.domain.gpu import events as ev
+from infctl.domain.gpu.findings.state import Findings
+from infctl.domain.gpu.start_check import CANARY, StartRules, chosen, lifted_by, occupied, refuse, unmonitored
+from infctl.domain.gpu.status import PERIODS, fresh, views
+from infctl.store.records import GroupSpec
+from infctl_daemon.engine.argv import uses_gpus
+from infctl_daemon.node.context import NodeContext
+from infctl_daemon.node.gpu.assignments import GpuAssignment
+from infctl_daemon.node.gpu.canaries import GpuCanaries
+from infctl_daemon.node.gpu.sources import GpuSources
+from infctl_daemon.node.groups.member_loop import MemberLoop
+
+OLD = 0.9  # seconds after which a sample may list a process that has exited
+FIRST_SAMPLE = 40.0  # seconds that even a daemon that does not require NVML waits for it
+
+
+class GpuAdmission:
+    """`state` and `uses` return the current state; `tell` receives check results; `check` enables the checks."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        sources: GpuSources,
+        parts: Mapping[str, MemberLoop],
+        state: Callable[[], Findings],
+        uses: Callable[[], tuple[GpuAssignment, ...]],
+        tell: Callable[[ev.CanaryEnded], None],
+        canaries: GpuCanaries,
+        *,
+        check: bool,
+        rules: StartRules,
+    ) -> None:
+        self._context = context
+        self._sources = sources
+        self._parts = parts
+        self._state = state
+        self._uses = uses
+        self._tell = tell
+        self._canaries = canaries
+        self._check = check
+        self._rules = rules
+        self._began = time.monotonic()
+
+    def refuse(self, spec: GroupSpec) -> str:
+        """Return why the group cannot start now, or "". Starts any checks that it needs."""
+        here = next((i for i, host in enumerate(spec.placement) if host.node == self._context.node), 0)
+        if not uses_gpus(spec, here):
+            return ""
+        state, now, sample = self._state(), time.time(), self._sources.last
+        wanted, uses = self._named(spec), self._uses()
+        # use the age of the whole sample, so that one lost GPU does not block the others
+        young = self._sources.age <= PERIODS * self._sources.period and not state.silent and state.monitor_up
+        # a pending check is started below and is no reason to refuse
+        seen = tuple(replace(view, needs_canary=0) for view in views(state, now))
+        ours = frozenset(use.pid for use in uses if use.pid)
+        rules, ranks = self._rules, spec.ranks_per_host
+        if sample is None and time.monotonic() - self._began < FIRST_SAMPLE:
+            rules = replace(rules, require_nvml=True)
+        gpus = self._gpus(spec)
+        pcis = tuple(gpus)
+        if why := refuse(seen, sample, wanted, ranks=ranks, ours=ours, several=ranks > 1, fresh=young, rules=rules):
+            self._refresh(pcis)
+            return f"waiting for node/{self._context.node}: {why}"
+        if not self._check or sample is None or unmonitored(sample, rules, fresh=young):
+            return ""
+        if not self._canaries.busy(pcis):
+            if any(use.pci in pcis and use.started for use in uses):
+                return ""  # never run a check beside a worker
+            owed = {pci: level for pci, level in state.needs_canary.items() if pci in pcis}
+            if owed and not spec.python:  # no interpreter to run the check with
+                self._tell(ev.CanaryEnded(max(owed.values()), tuple(owed), tried=False))
+            level = self._canaries.due(spec, pcis, owed)
+            if not level:
+                return ""
+            self._canaries.begin(spec, gpus, level, incident=bool(owed))
+        indexes = ", ".join(str(gpu.index) for gpu in sample.gpus if gpu.pci in pcis)
+        return lifted_by(f"waiting for a check of GPU {indexes}", CANARY)
+
+    def look(self) -> None:
+        """Start the requested checks on idle GPUs."""
+        state, sample, now = self._state(), self._sources.last, time.time()
+        if not state.canary_asked or sample is None or sample.error:
+            return
+        self._refresh(state.canary_asked)
+        used = {use.pci for use in self._uses()}
+        used |= {one.gpu.pci for one in devices.every(sample.gpus) if one.gpu.left_alone or occupied(one, self._rules)}
+        for pci, level in state.canary_asked.items():
+            if not self._check:
+                self._tell(ev.CanaryEnded(level, (pci,), tried=False))
+                continue
+            spec, device = self._group_for(pci), devices.named(sample.gpus, pci)
+            if spec is None or device is None:
+                continue
+            peers = self._gpus(spec)
+            gpus = peers if level > 2 and pci in peers else {pci: peers.get(pci, device.name)}
+            if all(one not in used and fresh(state, one, now) for one in gpus):
+                self._canaries.begin(spec, gpus, level, incident=True)
+
+    def _refresh(self, pcis: Collection[str]) -> None:
+        """Resample these GPUs (default: all) if they were skipped and are no longer held.
+
+        If none is held, also refresh an old sample, which may list a process that has exited.
+        """
+        sample, open_ = self._sources.last, self._state().open.values()
+        held = {one.pci for one in open_ if one.fault_class.holds or not one.settled}
+        gpus = {gpu.pci: gpu for gpu in sample.gpus if not pcis or gpu.pci in pcis} if sample is not None else {}
+        if alone := tuple(pci for pci, gpu in gpus.items() if gpu.left_alone and pci not in held):
+            self._sources.look_again(alone)
+        elif not held & {"", *gpus} and self._sources.age > OLD:
+            self._sources.ask(())
+
+    def _named(self, spec: GroupSpec) -> tuple[str, ...]:
+        return next((tuple(host.gpus) for host in spec.placement if host.node == self._context.node), ())
+
+    def _gpus(self, spec: GroupSpec) -> dict[str, str]:
+        """Return the names of the devices that the group will use here, by PCI address."""
+        sample = self._sources.last
+        used = chosen(sample, self._named(spec), spec.ranks_per_host, self._rules) if sample is not None else []
+        return {device.gpu.pci: device.name for device in used}
+
+    def _group_for(self, pci: str) -> GroupSpec | None:
+        """Return a group whose interpreter can check this GPU, preferably one that is assigned to it."""
+        specs = [spec for spec, _ in self._context.world.specs.values()]
+        specs += [part.work.launch.spec for part in self._parts.values() if part.work.launch is not None]
+        here = [spec for spec in specs if spec.python and any(h.node == self._context.node for h in spec.placement)]
+        assigned = [spec for spec in here if pci in self._gpus(spec)]
+        return next(iter(assigned + [spec for spec in here if not self._named(spec)]), None)

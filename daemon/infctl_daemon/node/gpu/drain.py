@@ -1,0 +1,51 @@
+"""Lets a launch on a faulty GPU finish its streams before it is stopped.
+
+The launch already gets no new requests. It is stopped when the engine is idle, or at the drain deadline (R4). A launch
+that ends meanwhile, or that an operator drains, is left alone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from infctl.domain.causes import Cause
+from infctl.domain.errors import NotReady
+from infctl.domain.group import events as gev
+from infctl.domain.group.machine import ALIVE, Phase
+from infctl.store.records import GroupSpec
+from infctl_daemon.node.context import NodeContext
+from infctl_daemon.node.groups.group_loop import GroupLoop
+
+POLL_INTERVAL = 1.0
+SETTLE = 2.0  # seconds for requests that were in flight when routing stopped to reach the engine
+EMPTY = 2  # consecutive idle polls: a scheduler's count is only as recent as its last batch
+
+
+async def finish(context: NodeContext, loop: GroupLoop, launch: str, why: str, finding: str) -> None:
+    """Wait until the launch is idle or the deadline passes, then post its end."""
+    spec = _spec(loop, launch)
+    if spec is None:
+        return
+    clock = asyncio.get_running_loop().time
+    began, empty = clock(), 0
+    until = began + spec.drain.sigterm
+    served = loop.state.phase in (Phase.READY, Phase.PUBLISHING)
+    context.events.say("gpu.drain", f"group/{loop.name}", message=why, fault_id=finding, launch=launch)
+    while served and clock() < until and loop.state.launch == launch and loop.state.phase in ALIVE:
+        await asyncio.sleep(POLL_INTERVAL)
+        current = loop.executor.launch
+        if current is None or current.name != launch or current.engine is None:
+            break
+        try:
+            running, _ = await current.engine.in_flight()
+        except NotReady:
+            running = 1  # an engine that does not respond is not known to be idle
+        empty = empty + 1 if running == 0 and clock() >= began + SETTLE else 0
+        if empty >= EMPTY:
+            break
+    loop.post(gev.DeviceFailed(launch, Cause.DEVICE, why, spec.drain.kill_grace, finding))
+
+
+def _spec(loop: GroupLoop, launch: str) -> GroupSpec | None:
+    current = loop.executor.launch
+    return current.spec if current is not None and current.name == launch else None

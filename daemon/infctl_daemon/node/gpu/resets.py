@@ -1,0 +1,151 @@
+"""Resets GPUs that need it, one at a time, if the cluster policy allows it and all preconditions hold.
+
+Invariants: during a reset nothing starts on the GPU and NVML is paused, because an open GPU cannot be reset; a failed
+or ineffective reset is left to the operator; each attempt is recorded on disk before it is made.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+
+from infctl.domain.gpu.events import GpuReset
+from infctl.domain.gpu.reset_check import ResetConditions, refuse, wanted
+from infctl.domain.gpu.sample import GpuSample
+from infctl.domain.gpu.status import GpuView
+from infctl_daemon.gpu import reset
+from infctl_daemon.gpu.pci import nvswitches
+from infctl_daemon.node.context import NodeContext
+from infctl_daemon.node.gpu.assignments import GpuAssignment
+from infctl_daemon.node.gpu.sources import GpuSources
+from infctl_daemon.proc.state_file import write_durably
+
+DAY = 86400.0
+LEAVE = 15.0  # seconds
+SETTLE = 2.0  # seconds for a stopped process to leave the driver's list
+
+
+class _ResetHistory(msgspec.Struct, frozen=True):
+    """Reset times (Unix seconds) by PCI address, and the findings whose reset failed."""
+
+    at: dict[str, list[float]] = msgspec.field(default_factory=dict)
+    failed: list[str] = msgspec.field(default_factory=list)
+
+
+class GpuResetter:
+    """`tell` receives completed resets; `say(kind, pci, message, finding)` emits an event."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        sources: GpuSources,
+        uses: Callable[[], tuple[GpuAssignment, ...]],
+        tell: Callable[[GpuReset], None],
+        say: Callable[[str, str, str, str], None],
+    ) -> None:
+        self._context = context
+        self._sources = sources
+        self._uses = uses
+        self._tell = tell
+        self._say = say
+        self._file = context.state_dir / "gpu" / "resets.json"
+        self._tried = _read(self._file)
+        self._task: asyncio.Task[None] | None = None
+        self._said: dict[str, str] = {}
+        self._virtual = reset.is_virtual()
+
+    def look(self, views: tuple[GpuView, ...]) -> None:
+        """Start a reset if one is needed and allowed."""
+        if not self._context.world.policy.gpu_reset.enabled or (self._task is not None and not self._task.done()):
+            return
+        for view in views:
+            finding = wanted(view)
+            if not finding or finding in self._tried.failed:
+                continue
+            why = self._why_not(view)
+            if not why:
+                self._task = asyncio.get_running_loop().create_task(self._reset(view, finding), name="gpu reset")
+                return
+            self._log_postponed(view.pci, why)
+
+    def _log_postponed(self, pci: str, why: str) -> None:
+        """Log why a reset is postponed, once per reason."""
+        if self._said.get(pci) != why:
+            self._said[pci] = why
+            self._context.log.info("GPU reset postponed", gpu=pci, why=why)
+
+    def _seen(self, pci: str) -> GpuSample | None:
+        """Return the GPU's latest sample."""
+        sample = self._sources.last
+        return next((one for one in sample.gpus if one.pci == pci), None) if sample is not None else None
+
+    def _why_not(self, view: GpuView) -> str:
+        policy, uses = self._context.world.policy.gpu_reset, self._uses()
+        now = time.time()
+        return refuse(
+            self._seen(view.pci) if self._sources.age < SETTLE + self._sources.period else None,
+            ResetConditions(
+                enabled=policy.enabled,
+                per_day=policy.per_day,
+                done=sum(now - at < DAY for at in self._tried.at.get(view.pci, [])),
+                used=sorted({use.group for use in uses if use.pci == view.pci}),
+                idle=not uses,
+                virtual=self._virtual,
+                switches=bool(nvswitches()),
+                tool=bool(reset.tool()),
+            ),
+        )
+
+    async def _reset(self, view: GpuView, finding: str) -> None:
+        name, now = view.uuid or view.pci, time.time()
+        seen = self._seen(view.pci)
+        persistent = seen is not None and seen.persistence is True
+        times = [*(at for at in self._tried.at.get(view.pci, []) if now - at < DAY), now]
+        try:
+            await self._keep(_ResetHistory({**self._tried.at, view.pci: times}, self._tried.failed))
+        except OSError as error:
+            self._log_postponed(view.pci, f"cannot record the attempt: {error}")
+            return
+        self._said.pop(view.pci, None)
+        self._say("gpu.reset", view.pci, f"resetting {name}, as the policy allows", finding)
+        try:
+            await self._sources.let_go(reset.LONGEST)
+            why = await reset.reset(name, persistent=persistent)
+        finally:
+            self._sources.resume()
+        if why:
+            self._say("gpu.reset-failed", view.pci, f"{why}: reboot the node", finding)
+            self._context.log.error("a GPU could not be reset", gpu=name, why=why)
+            await self._failed(finding)
+            return
+        self._tell(GpuReset(view.pci, "by this daemon, as the policy allows"))
+
+    async def _failed(self, finding: str) -> None:
+        """Record the failure, so that the reset is never retried."""
+        self._tried = _ResetHistory(self._tried.at, [*self._tried.failed[-63:], finding])
+        try:
+            await self._keep(self._tried)
+        except OSError as error:
+            self._context.log.error("cannot record a failed GPU reset", why=str(error))
+
+    async def _keep(self, tried: _ResetHistory) -> None:
+        await asyncio.to_thread(write_durably, self._file, msgspec.json.encode(tried))
+        self._tried = tried
+
+    async def close(self) -> None:
+        """Give a running reset time to finish; interrupting it leaves the GPU in an undefined state."""
+        if self._task is not None and not self._task.done():
+            await asyncio.wait([self._task], timeout=LEAVE)
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
+
+
+def _read(file: Path) -> _ResetHistory:
+    try:
+        return msgspec.json.decode(file.read_bytes(), type=_ResetHistory)
+    except (OSError, msgspec.MsgspecError):
+        return _ResetHistory()

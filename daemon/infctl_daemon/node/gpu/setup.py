@@ -1,0 +1,105 @@
+"""Creates the GPU watch from the daemon's settings."""
+
+from __future__ import annotations
+
+import functools
+import os
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from infctl_daemon.gpu.pci import nvidia_gpus, other_accelerators
+from infctl_daemon.node.context import NodeContext
+from infctl_daemon.node.groups.group_loop import GroupLoop
+from infctl_daemon.node.groups.members import MemberRegistry
+
+if TYPE_CHECKING:
+    from infctl.config.sections.gpu import GpuPart
+    from infctl_daemon.node.gpu.watch import GpuWatch
+
+
+@dataclass(frozen=True, slots=True)
+class GpuSettings:
+    """The `gpu` section of node.yaml, in seconds. `simulated` is a number of fake GPUs to watch instead."""
+
+    watch: str = "auto"
+    kernel_log: str = "/dev/kmsg"
+    library: str = ""
+    period: float = 5.0
+    canary: bool = True
+    simulated: int = 0
+    canary_seconds: float = 60.0
+    foreign_memory_mib: int = 1024
+    unowned_memory_mib: int = 2048
+    require_nvml: bool = True
+    require_fabric: bool = True
+
+    @classmethod
+    def of(cls, part: GpuPart) -> GpuSettings:
+        given = part.model_dump()
+        given["canary"] = part.canary != "off"
+        return cls(library=given.pop("nvml_library"), period=given.pop("sample_seconds"), **given)
+
+
+@functools.cache
+def _others() -> int:
+    return len(other_accelerators())
+
+
+def conditions(settings: GpuSettings, watch: GpuWatch | None) -> list[dict[str, str]]:
+    """Return the node's GpuHealth condition if its groups may use accelerators that nothing monitors."""
+    if watch is not None and not watch.blind:
+        return []
+    if settings.watch == "off":
+        reason, why = "Disabled", "gpu.watch is off"
+    elif _others():
+        reason, why = "NotNvidia", f"NVML does not see this host's {_others()} non-NVIDIA accelerators"
+    elif watch is not None:
+        reason, why = "NoNvml", "NVML shows no GPU and gpu.requireNvml is false"
+    else:
+        return []
+    return [{"type": "GpuHealth", "status": "False", "reason": reason, "message": f"{why}; serving without GPU health"}]
+
+
+def make(
+    settings: GpuSettings,
+    context: NodeContext,
+    loops: Mapping[str, GroupLoop],
+    members: MemberRegistry,
+    changed: Callable[[], None],
+) -> GpuWatch | None:
+    """Create the watch and register it in the context. Return None if there is nothing to watch."""
+    there = settings.watch == "on" or (settings.watch == "auto" and bool(nvidia_gpus()))
+    if not there and not settings.simulated:
+        for condition in conditions(settings, None):
+            context.log.info(condition["message"])
+        return None
+    # imported lazily: these are a fifth of the daemon's imports
+    from infctl.domain.gpu.start_check import MIB, StartRules
+    from infctl_daemon.node.gpu.incidents import IncidentRecorder
+    from infctl_daemon.node.gpu.sources import GpuSources
+    from infctl_daemon.node.gpu.watch import GpuWatch
+
+    sources = GpuSources(
+        context.state_dir / "gpu", context.log,
+        kernel_log=settings.kernel_log, library=settings.library, period=settings.period,
+        simulated=settings.simulated,
+    )  # fmt: skip
+    incidents = IncidentRecorder(context, sources, loops, members.loops)
+    rules = StartRules(
+        settings.foreign_memory_mib * MIB,
+        settings.unowned_memory_mib * MIB,
+        settings.require_nvml,
+        settings.require_fabric,
+        None if settings.simulated else os.environ.get("CUDA_VISIBLE_DEVICES"),
+        bool(_others()),
+    )
+    watch = GpuWatch(
+        context, sources, loops, members.loops, changed, incidents.opened,
+        canaries=settings.canary and not settings.simulated, canary_seconds=settings.canary_seconds, rules=rules,
+    )  # fmt: skip
+    incidents.uses, incidents.records = watch.uses, lambda: watch.records()[0]
+    watch.on_close = incidents.close
+    context.gpus = watch
+    members.watch_gpus(watch)
+    return watch

@@ -1,0 +1,408 @@
+"""Feeds kernel log and NVML events to the GPU findings state machine and executes its effects.
+
+Invariants: each event is one non-blocking step; a finding's id is the fault id of all its consequences; a GPU in an
+unknown state blocks new launches but never stops running ones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+
+from infctl.config.xid_catalogue import load
+from infctl.domain.gpu import devices
+from infctl.domain.gpu import events as ev
+from infctl.domain.gpu.findings import machine
+from infctl.domain.gpu.findings.app_rules import ended_for
+from infctl.domain.gpu.findings.model import Finding
+from infctl.domain.gpu.sample import NodeSample
+from infctl.domain.gpu.start_check import DEFAULTS, StartRules, unmonitored
+from infctl.domain.gpu.status import views
+from infctl.domain.gpu.types import FaultClass, gpu_name
+from infctl.domain.gpu.xid.decode import Rule
+from infctl.store.gpu_records import FindingRecord, GpuRecord
+from infctl.store.records import GroupSpec
+from infctl_daemon.node.context import NodeContext
+from infctl_daemon.node.gpu import findings_store
+from infctl_daemon.node.gpu.actions import GpuActions
+from infctl_daemon.node.gpu.admission import GpuAdmission
+from infctl_daemon.node.gpu.assignments import GpuAssignment, GpuAssignments, mapped, pcis_of
+from infctl_daemon.node.gpu.canaries import SECONDS, GpuCanaries
+from infctl_daemon.node.gpu.resets import GpuResetter
+from infctl_daemon.node.gpu.sources import GpuSources
+from infctl_daemon.node.groups.group_loop import GroupLoop
+from infctl_daemon.node.groups.local_view import of_group, of_part
+from infctl_daemon.node.groups.member_loop import MemberLoop
+from infctl_daemon.proc import procfs
+
+SOON, COUNTED = 0.05, 2.0  # seconds until a change is saved and published; COUNTED if only counts changed
+DRILLED = "(a drill"
+XID_79_LINE = (
+    "NVRM: Xid (PCI:{pci}): 79, pid='<unknown>', name=<unknown>, GPU has fallen off the bus. {mark} of {actor})"
+)
+XID_WINDOW = 10.0  # seconds within which a process exit is attributed to an Xid that named it
+
+
+class GpuWatch:
+    """Calls `changed` when the node's status may have changed, and `opened` with each new finding."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        sources: GpuSources,
+        loops: Mapping[str, GroupLoop],
+        parts: Mapping[str, MemberLoop],
+        changed: Callable[[], None],
+        opened: Callable[[Finding], None],
+        *,
+        canaries: bool = True,
+        canary_seconds: float = SECONDS,
+        rules: StartRules = DEFAULTS,
+    ) -> None:
+        self._context = context
+        self._sources = sources
+        self._loops = loops
+        self._parts = parts
+        self._changed = changed
+        self._opened = opened
+        self._used = GpuAssignments(rules.visible)
+        self._rules = rules
+        self._known: set[tuple[str, str]] = set()  # (launch, GPU) pairs already checked against pending findings
+        folder = context.state_dir / "gpu"
+        kept = findings_store.read(folder, context.log)
+        self._book = findings_store.FindingsStore(folder, context.log)
+        self._since = findings_store.StateTimes()
+        boot = procfs.boot_id()
+        self.state = machine.restore(
+            kept.findings, boot, context.node,
+            period=sources.period, serial=kept.serial, needs_canary=kept.needs_canary,
+        )  # fmt: skip
+        self.state = replace(self.state, gpus=findings_store.known(kept, boot))
+        passed = dict(kept.passed) if kept.boot_id == boot else {}
+        self.canaries = GpuCanaries(self.feed, context, passed, canary_seconds)
+        self._admission = GpuAdmission(
+            context, sources, parts, lambda: self.state, self.uses, self.feed, self.canaries,
+            check=canaries, rules=rules,
+        )  # fmt: skip
+        self.orders = GpuActions(context, loops, parts, self.uses)
+        self.resets = GpuResetter(
+            context, sources, self.uses, self.feed,
+            lambda kind, pci, message, finding: self._say(kind, pci, message, finding),
+        )  # fmt: skip
+        self._catalogue = load()
+        self._wake: asyncio.TimerHandle | None = None
+        self._telling: asyncio.TimerHandle | None = None
+        self.on_close: Callable[[], Awaitable[None]] | None = None
+        self._named: dict[int, tuple[int, float]] = {}  # pid → Xid that named it, and when
+
+    # queries and commands
+    def uses(self) -> tuple[GpuAssignment, ...]:
+        here = [of_group(loop) for loop in self._loops.values()] + [of_part(part) for part in self._parts.values()]
+        return self._used.of(here, self._map())
+
+    def _map(self) -> NodeSample | None:
+        """Return the latest sample, completed with GPUs known from earlier ones."""
+        return mapped(self._sources.last, self.state.gpus.values())
+
+    def records(self) -> tuple[list[GpuRecord], list[FindingRecord]]:
+        gpus, findings = findings_store.records(self.state, self._groups(), self._since, time.time())
+        visible = devices.by_default(sample.gpus, self._rules.visible) if (sample := self._map()) else []
+        ranks = {one.gpu.pci: rank for rank, one in enumerate(visible)}
+        return [msgspec.structs.replace(gpu, default_rank=ranks.get(gpu.pci, -1)) for gpu in gpus], findings
+
+    def _groups(self) -> dict[str, list[str]]:
+        """Return the groups that use or are assigned each GPU, by PCI address."""
+        found: dict[str, set[str]] = {}
+        for use in self.uses():
+            found.setdefault(use.pci, set()).add(use.group)
+        for group, (spec, _) in self._context.world.specs.items():
+            here = next((host for host in spec.placement if host.node == self._context.node), None)
+            for pci in pcis_of(here.gpus if here else (), self._map()):
+                found.setdefault(pci, set()).add(group)
+        return {pci: sorted(groups) for pci, groups in found.items()}
+
+    @property
+    def driver(self) -> str:
+        return self._sources.last.driver if self._sources.last is not None else ""
+
+    @property
+    def trouble(self) -> str:
+        """Why GPU faults would go unnoticed, or ""."""
+        return self._sources.unhealthy
+
+    @property
+    def blind(self) -> bool:
+        """Whether groups start although NVML shows no GPU."""
+        return self._sources.last is not None and unmonitored(self._sources.last, self._rules)
+
+    @property
+    def sample(self) -> NodeSample | None:
+        return self._sources.last
+
+    @property
+    def sample_age(self) -> float:
+        return self._sources.age
+
+    def xid_of(self, pid: int) -> int | None:
+        xid, at = self._named.get(pid, (None, 0.0))
+        return xid if time.monotonic() - at <= XID_WINDOW else None
+
+    async def refuse(self, spec: GroupSpec) -> str:
+        return self._admission.refuse(spec)
+
+    def clear(self, pci: str, finding: str, actor: str, reason: str) -> str:
+        """Close one finding, or all findings of a GPU, for an operator. Return an error message, or ""."""
+        there = self.state.open.values()
+        ours = [one for one in there if one.id == finding or (not finding and one.pci == pci)]
+        if not ours and not (self.state.needs_canary.get(pci) and not finding):
+            return f"{self.subject(pci)} has no open finding" + (f" {finding}" if finding else "")
+        self.feed(ev.FindingCleared(pci, finding, actor, reason))
+        return ""
+
+    def strike(self, pci: str, actor: str) -> str:
+        """Inject an Xid 79 kernel line for a drill. Return an error message, or ""."""
+        if pci not in self.state.gpus:
+            return f"GPU {pci} not found on this node"
+        if any(one.pci in ("", pci) for one in self.state.open.values()):
+            return f"{self.subject(pci)} already has an open finding, which a drill would hide"
+        self._sources.say(XID_79_LINE.format(pci=pci, mark=DRILLED, actor=actor))
+        return ""
+
+    def mend(self, pci: str) -> None:
+        """Close the findings that the drill opened, but no real ones."""
+        for one in tuple(self.state.open.values()):
+            if one.pci == pci and DRILLED in one.evidence and DRILLED in (one.latest or one.evidence):
+                self.feed(ev.FindingCleared(pci, one.id, "infctl drill", "the drill is over"))
+
+    def remote_suspicion_changed(self, group: str, launch: str) -> None:
+        self.orders.hosts_changed(group, launch)
+
+    def policy_changed(self) -> None:
+        """Apply the cluster's Xid rules over the catalogue. A rule with an unknown class is logged and ignored."""
+        rules = []
+        for rule in self._context.world.policy.xids:
+            try:
+                rules.append(Rule(rule.number, FaultClass(rule.fault_class), rule.reason, rule.switch))
+            except ValueError:
+                self._context.log.error(
+                    "ignoring a policy rule with an unknown class", number=rule.number, word=rule.fault_class
+                )
+        self._catalogue = load().with_rules(tuple(rules))
+
+    # the state machine
+    async def run(self) -> None:
+        """Watch the GPUs until cancelled."""
+        self.policy_changed()
+        now = asyncio.get_running_loop().time()
+        self.state, effects = machine.begin(self.state, now, time.time())
+        self._execute(effects)
+        try:
+            await self._sources.run(self.feed_all, self.feed)
+        finally:
+            for timer in (self._wake, self._telling):
+                if timer is not None:
+                    timer.cancel()
+            self._keep()
+            await self.orders.close()
+            await self.resets.close()
+            await self.canaries.close()
+            if self.on_close is not None:
+                await self.on_close()
+            await self._book.close()
+            self._context.log.debug("GPU watch ended")
+
+    def feed_all(self, events: list[ev.GpuEvent]) -> None:
+        for event in events:
+            self.feed(event)
+
+    def feed(self, event: ev.GpuEvent) -> None:
+        """Handle one event. Never raises, so that the event sources keep running."""
+        try:
+            self._handle(event)
+        except Exception:
+            self._context.log.exception("could not handle a GPU event", what=type(event).__name__)
+
+    def _handle(self, event: ev.GpuEvent) -> None:
+        if isinstance(event, (ev.LineSeen, ev.SampleTaken, ev.DeviceEvent)):
+            self._update_workers()
+        if isinstance(event, ev.LineSeen) and event.line.pid is not None and not event.replayed:
+            xid = ended_for(self.state, event.line, self._catalogue.of_line(event.line))
+            if xid is not None:
+                self._name(event.line.pid, xid)
+        self._step(event)
+        if isinstance(event, ev.SampleTaken):
+            self._apply_pending()
+            self.orders.look(self.state.open.values())
+            self._admission.look()
+            seen = views(self.state, time.time())
+            self.resets.look(tuple(one for one in seen if not self.canaries.busy((one.pci,))))
+
+    def _apply_pending(self) -> None:
+        """Stop routing to a launch that appears on a GPU with a pending verdict."""
+        seats = {(use.launch, use.pci) for use in self.uses()}
+        newly = {pci for _, pci in seats - self._known}
+        self._known = seats
+        for one in self.state.open.values() if newly else ():
+            waiting = self.state.pending.get(one.id)
+            if waiting is not None and waiting.stopped:
+                for pci in sorted(newly if not one.pci else newly & {one.pci}):
+                    self.orders.stop_routing(ev.StopRouting(pci, one.id, one.evidence))
+
+    def _name(self, pid: int, xid: int) -> None:
+        now = time.monotonic()
+        self._named = {known: (x, at) for known, (x, at) in self._named.items() if now - at <= XID_WINDOW}
+        if len(self._named) < 1024:
+            self._named[pid] = (xid, now)
+
+    def _update_workers(self) -> None:
+        workers = tuple(sorted({(use.pci, use.pid, use.group) for use in self.uses()}))
+        if workers != self.state.workers:
+            self._step(ev.WorkersChanged(workers))
+
+    def _step(self, event: ev.GpuEvent) -> None:
+        before = self.state
+        now = asyncio.get_running_loop().time()
+        try:
+            self.state, effects = machine.step(before, event, now, self._catalogue.of_line)
+        except Exception:
+            self._context.log.exception("a step of the GPU state machine failed", what=type(event).__name__)
+            return
+        self._execute(effects)
+        if isinstance(event, ev.SampleTaken) or findings_store.shape(before) != findings_store.shape(self.state):
+            self._publish_in(SOON)
+        elif self.state.open is not before.open:
+            self._publish_in(COUNTED)
+
+    def _publish_in(self, delay: float) -> None:
+        """Save and publish the state within `delay` seconds, coalescing changes."""
+        loop = asyncio.get_running_loop()
+        if self._telling is not None and self._telling.when() <= loop.time() + delay:
+            return
+        if self._telling is not None:
+            self._telling.cancel()
+        self._telling = loop.call_later(delay, self._tell)
+
+    def _tell(self) -> None:
+        self._telling = None
+        self._keep()
+        self._changed()
+
+    def _keep(self) -> None:
+        state = self.state
+        self._book.keep(
+            findings_store.StoredFindings(
+                boot_id=state.boot_id,
+                serial=state.serial,
+                findings=tuple(state.open.values()),
+                needs_canary=dict(state.needs_canary),
+                passed=dict(self.canaries.passed),
+                gpus=findings_store.known_of(state),
+            )
+        )
+
+    def _execute(self, effects: tuple[ev.GpuEffect, ...]) -> None:
+        for effect in effects:
+            try:
+                self._do(effect)
+            except Exception:  # the next effect may be a kill
+                self._context.log.exception("a GPU effect failed", what=repr(effect))
+
+    def _do(self, effect: ev.GpuEffect) -> None:
+        match effect:
+            case ev.StopRouting(pci, finding, why):
+                ranks = self._ranks(pci)
+                groups = self.orders.stop_routing(effect)
+                self._say("gpu.routing-stopped", pci, f"{why}{_used_by(ranks)}", finding, groups=groups)
+            case ev.Judge(pci, finding, fault_class, why):
+                ranks = self._ranks(pci)
+                groups = self._judge(replace(effect, why=self._with_evidence(finding, why)))
+                message = f"{fault_class}: {why}{_used_by(ranks)}"
+                self._say("gpu.judged", pci, message, finding, groups=groups, ranks=ranks)
+            case ev.Opened(finding, quiet):
+                self._told(finding, "gpu.finding", quiet=quiet)
+            case ev.Worsened(finding, before):
+                self._told(finding, "gpu.finding-worse", f" (was {before})")
+            case ev.Closed(finding, why):
+                self._close(finding, why)
+            case ev.Ask(pcis):
+                self._sources.ask(pcis)
+            case ev.Wake(delay):
+                if self._wake is not None:
+                    self._wake.cancel()
+                self._wake = asyncio.get_running_loop().call_later(delay, self.feed, ev.Ticked())
+            case ev.RunCanary(pci, _):
+                self.canaries.forget(pci)  # the check runs once the GPU is idle, or before the next launch
+            case ev.Warn(kind, pci, message):
+                self._context.log.warning(message, kind=kind, gpu=pci)
+                self._say(f"gpu.{kind}", pci, message)
+
+    def _judge(self, order: ev.Judge) -> list[str]:
+        """Apply a verdict. If another finding is what holds the GPU, attribute the verdict to that one."""
+        own = self.state.open.get(order.finding)
+        if not order.fault_class.holds or (own is not None and own.fault_class.holds):
+            return self.orders.judge(order)
+        worst = max(
+            (f for f in self.state.open.values() if f.pci in ("", order.pci) and f.settled and f.fault_class.holds),
+            key=lambda f: f.fault_class.weight,
+            default=None,
+        )
+        groups = self.orders.judge(order if worst is None else replace(order, finding=worst.id))
+        if worst is not None:
+            self.orders.cleared(order.finding)
+        return groups
+
+    def _ranks(self, pci: str) -> list[str]:
+        """Describe the ranks on the GPU; empty for a node-wide finding."""
+        found = [use for use in self.uses() if pci and use.pci == pci]
+        return [f"rank {use.rank} of group/{use.group}" + (f" (pid {use.pid})" if use.pid else "") for use in found]
+
+    def _with_evidence(self, finding: str, why: str) -> str:
+        """Add the finding's evidence to a verdict's message."""
+        one = self._finding(finding)
+        evidence = (one.latest or one.evidence)[:160] if one is not None else ""
+        return why if one is None or evidence in why else f"{one.key} ({evidence}): {why}"
+
+    def _finding(self, finding: str) -> Finding | None:
+        closed = (one for one in self.state.closed if one.id == finding)
+        return self.state.open.get(finding) or next(closed, None)
+
+    def _told(self, finding: str, kind: str, more: str = "", *, quiet: bool = False) -> None:
+        one = self._finding(finding)
+        if one is None:
+            return
+        message = f"{one.key}, {one.fault_class}{more}: {one.evidence}"
+        if quiet:
+            self._context.log.info("finding from before this run", gpu=one.pci, message=message, fault_id=finding)
+            return
+        self._context.log.error(kind, gpu=one.pci, message=message, fault_id=finding)
+        self._say(kind, one.pci, message, finding, key=one.key, count=one.count)
+        self._opened(one)
+
+    def _close(self, finding: str, why: str) -> None:
+        self.orders.cleared(finding)
+        if (one := self._finding(finding)) is not None:
+            self._context.log.info("gpu.finding-closed", gpu=one.pci, message=f"{one.key}: {why}", fault_id=finding)
+            self._say("gpu.finding-closed", one.pci, f"{one.key}: {why}", finding)
+
+    def subject(self, pci: str) -> str:
+        """Return the event subject for a GPU, or for the node if `pci` is ""."""
+        if not pci:
+            return f"node/{self._context.node}"
+        sample = self.state.gpus.get(pci)
+        return f"gpu/{gpu_name(self._context.node, sample.uuid if sample else '', pci)}"
+
+    def _say(self, kind: str, pci: str, message: str, finding: str = "", **fields: Any) -> None:
+        index = self.state.gpus[pci].index if pci in self.state.gpus else -1
+        self._context.events.say(
+            kind, self.subject(pci), message=message[:1024], fault_id=finding,
+            node=self._context.node, pci=pci, index=index, **fields,
+        )  # fmt: skip
+
+
+def _used_by(ranks: list[str]) -> str:
+    return f"; used by {', '.join(ranks)}" if ranks else ""

@@ -1,0 +1,399 @@
+"""Executes one group's effects, each as a task with a deadline, and posts the results as events.
+
+Invariants: only effects from the group's `step` are executed; a kill and a fault notice from one step run concurrently;
+every failure becomes an event, and a store failure always becomes `StoreFailed` (R5).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+from infctl.domain.causes import Cause, Evidence, classify
+from infctl.domain.errors import InfctlError, NotReady, Rejected, StartFailed, StoreError
+from infctl.domain.group import events as ev
+from infctl.domain.group.events import GroupEffect, GroupEvent
+from infctl.domain.group.health import HealthCondition
+from infctl.store.codec import BadRecord
+from infctl.store.records import FaultNotice
+from infctl_daemon.engine import roles
+from infctl_daemon.engine.capabilities import CapabilityCheck
+from infctl_daemon.engine.warmup import Warmup
+from infctl_daemon.node.context import NodeContext
+from infctl_daemon.node.launch import download, exit_record, hosts, lifecycle
+from infctl_daemon.node.launch.adopt import AdoptionFailed, adopt
+from infctl_daemon.node.launch.engine_info import learn_settings
+from infctl_daemon.node.launch.exits import exit_of
+from infctl_daemon.node.launch.health import HealthWatch
+from infctl_daemon.node.launch.registrar import Registrar, fault_fields
+from infctl_daemon.node.launch.state import Launch, digest
+from infctl_daemon.proc.tree import WatchedProcess
+from infctl_daemon.runtime import crash
+from infctl_daemon.runtime.log import Logger
+
+STUCK = "stuck"
+READY_POLL = 0.2
+SETTINGS_TIMEOUT = 60.0
+WARMUP_MARGIN = 3.0  # warm-up and probes give up this many seconds before the load deadline would end the launch
+_STORE_EFFECTS = (ev.ClaimLaunch, ev.ClaimGeneration, ev.PublishEndpoint, ev.WriteFault)
+
+
+class GroupExecutor:
+    """`post` puts an event into the group's queue."""
+
+    def __init__(self, context: NodeContext, group: str, post: Callable[[GroupEvent], None]) -> None:
+        self._context = context
+        self._group = group
+        self._post = post
+        self._tasks: dict[asyncio.Task[None], tuple[str, str, int]] = {}
+        self._timers: dict[str, asyncio.TimerHandle] = {}
+        self._registrar = Registrar(context, group)
+        self._side: set[asyncio.Task[None]] = set()
+        self._health: HealthWatch | None = None
+        self._warmup = Warmup()
+        self._capabilities = CapabilityCheck()
+        self.launch: Launch | None = None
+        self.on_health: Callable[[], None] = lambda: None
+        self.stuck = ""  # evidence about processes that survived SIGKILL
+        self.waits = ""  # what a launch that is not ready yet is doing or waiting for
+        self.on_stuck: Callable[[], None] = lambda: None
+        self.draining = False  # overrides the endpoint's health state
+        self.fit = "ready"  # the endpoint's health state
+
+    def start(self, effect: GroupEffect) -> None:
+        """Start one effect. Never waits or raises."""
+        context = self._context
+        match effect:
+            case ev.SetTimer(name, launch, delay):
+                if name in self._timers:
+                    self._timers[name].cancel()
+                loop = asyncio.get_running_loop()
+                self._timers[name] = loop.call_later(delay, self._post, ev.TimerFired(name, launch))
+            case ev.Announce(kind, launch, message, fault):
+                notice = self._registrar.notices.of(launch)
+                context.events.say(
+                    kind,
+                    f"group/{self._group}",
+                    reason=notice.reason if notice else "",
+                    fault_id=fault or (notice.fault_id if notice else ""),
+                    message=message,
+                    launch=launch,
+                    generation=self.launch.generation if self.launch and self.launch.name == launch else 0,
+                )
+                self._log(launch).info(kind, message=message, **(fault_fields(notice) if notice else {}))
+            case ev.ClaimLaunch(above):
+                self._spawn(effect, self._claim_launch(above))
+            case ev.ClaimGeneration(launch, above):
+                self._spawn(effect, self._claim_generation(launch, above))
+            case ev.SpawnLaunch(launch):
+                self._spawn(effect, self._spawn_launch(launch))
+            case ev.AwaitLoad(launch):
+                self._spawn(effect, self._await_load(launch))
+            case ev.RunCanary(launch):
+                self._spawn(effect, self._run_canary(launch))
+            case ev.PublishEndpoint(launch, generation, state):
+                self._spawn(effect, self._publish(launch, generation, state))
+            case ev.WriteFault(launch, reason, evidence, fault):
+                notice = self._registrar.notice(launch, self.launch, reason, evidence, fault)
+                self._spawn(effect, self._write_fault(notice))
+            case ev.KillLaunch(launch, why):
+                self._end_watches()
+                if self.launch and self.launch.name == launch and self.launch.tree:
+                    self.launch.tree.kill()  # now, without waiting for the task to be scheduled
+                self._spawn(effect, self._end(launch, 0.0, why))
+            case ev.StopLaunch(launch, deadline):
+                self._mark_safe()
+                self._end_watches()
+                self._spawn(effect, self._end(launch, deadline))
+
+    def _log(self, launch: str) -> Logger:
+        current = self.launch if self.launch and self.launch.name == launch else None
+        return self._context.log_of(self._group, launch, current.generation if current else 0)
+
+    def _spawn(self, effect: GroupEffect, work: Coroutine[Any, Any, None]) -> None:
+        name = type(effect).__name__
+        key = (name, getattr(effect, "launch", ""), getattr(effect, "generation", 0))
+        if isinstance(effect, _STORE_EFFECTS) and key in self._tasks.values():
+            work.close()  # already running; its result triggers the next attempt
+            return
+        task = asyncio.get_running_loop().create_task(self._guard(effect, work), name=f"{self._group}:{name}")
+        self._tasks[task] = key
+        task.add_done_callback(lambda done: self._tasks.pop(done, None))
+
+    async def _guard(self, effect: GroupEffect, work: Coroutine[Any, Any, None]) -> None:
+        """Turn any exception from an effect into an event."""
+        name, launch = type(effect).__name__, getattr(effect, "launch", "")
+        failure: InfctlError | Exception
+        try:
+            await work
+            return
+        except (StoreError, BadRecord, TimeoutError) as error:
+            failure = error
+        except Exception as error:
+            self._log(launch).exception("an effect failed", effect=name)
+            failure = error
+        # release the effect's key first, so that the retry is not dropped as a duplicate
+        self._tasks = {t: n for t, n in self._tasks.items() if t is not asyncio.current_task()}
+        if isinstance(effect, (*_STORE_EFFECTS, ev.RunCanary)):
+            self._log(launch).debug("no response from etcd", effect=name, why=str(failure))
+            self._post(ev.StoreFailed(name, launch))
+        elif isinstance(effect, (ev.SpawnLaunch, ev.AwaitLoad)):
+            self._post(ev.SpawnFailed(launch, str(failure), _start_cause(failure)))
+        elif isinstance(effect, (ev.KillLaunch, ev.StopLaunch)):
+            asyncio.get_running_loop().call_later(1.0, self.start, ev.KillLaunch(launch, "retried"))
+
+    async def _claim_launch(self, above: int) -> None:
+        event, launch = await self._registrar.claim_launch(above)
+        self._wait(event.why if isinstance(event, ev.ClaimDeferred) else "")
+        if launch is not None:
+            self.launch = launch
+        self._free(event)
+
+    def _free(self, event: GroupEvent) -> None:
+        """Release the running effect's key, then post its result."""
+        self._tasks = {t: n for t, n in self._tasks.items() if t is not asyncio.current_task()}
+        self._post(event)
+
+    async def _claim_generation(self, name: str, above: int) -> None:
+        current = self.launch if self.launch and self.launch.name == name else None
+        self._free(await self._registrar.claim_generation(name, current, above))
+
+    def _current(self, name: str) -> Launch:
+        if self.launch is None or self.launch.name != name:
+            raise StartFailed(f"launch {name} not found on this node")
+        return self.launch
+
+    async def _spawn_launch(self, name: str) -> None:
+        launch = self._current(name)
+        self._wait(hosts.lock_wait_message(self._context, launch))
+        timer = ev.SetTimer("load", name, launch.spec.restart.load_deadline)
+        try:
+            pid = await download.start(
+                self._context, launch, lambda one: self._exited(launch, one), lambda: self.start(timer), self._wait
+            )
+        except StartFailed as error:
+            self._post(ev.SpawnFailed(name, error.message, _start_cause(error)))
+            return
+        self._wait("")
+        self._follow(launch)
+        self._gather(launch, "loading")
+        self._post(ev.Spawned(name, pid))
+
+    def _gather(self, launch: Launch, state: str) -> None:
+        """Report this host's state, and write the plan that the other hosts start from."""
+        hosts.say(self._context, launch, state)
+        if launch.plan is not None and state != hosts.LOADED:
+            self._background(self._plan(launch))
+
+    async def _plan(self, launch: Launch) -> None:
+        if why := await hosts.keep_planned(self._context, launch):
+            self._post(ev.ClaimRefused(launch.name, why))
+
+    def _wait(self, why: str) -> None:
+        if self.waits != why:
+            self.waits = why
+            self.on_health()
+
+    def _follow(self, launch: Launch) -> None:
+        for work in lifecycle.watches(self._context, launch):
+            self._background(work)
+
+    async def remember(self) -> GroupEvent | None:
+        """Adopt the previous run's launch, if any, and return the group's first event."""
+        state = self._context.state.read(self._group)
+        try:
+            launch = await adopt(self._context, self._group, self._exited)
+        except AdoptionFailed as lost:
+            return ev.LaunchFound(state.launch, state.generation, lost.reason, lost.evidence)
+        if launch is None:
+            return None
+        self.launch = launch
+        self._follow(launch)
+        self._gather(launch, hosts.LOADED if launch.checked else "loading")
+        if launch.checked:
+            self._watch_health(launch)
+        return ev.LaunchAdopted(launch.name, launch.generation, launch.checked, launch.lease, digest(launch.spec))
+
+    def _exited(self, launch: Launch, one: WatchedProcess) -> None:
+        """Handle the exit of one process."""
+        if (seen := exit_of(self._context, launch, one)) is not None:
+            self._post(ev.ProcessExited(launch.name, seen.pid, seen.title, seen.status, seen.cause))
+
+    def _background(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run a background task until the launch ends."""
+        task = asyncio.get_running_loop().create_task(work)
+        self._side.add(task)
+        task.add_done_callback(self._side.discard)
+
+    def _end_watches(self) -> None:
+        self._health = None
+        for task in self._side:
+            task.cancel()
+
+    async def _await_load(self, name: str) -> None:
+        """Wait until the engine serves the right weights with every rank, then warm it up. The load timer ends it."""
+        launch = self._current(name)
+        assert launch.engine is not None and launch.tree is not None and launch.model is not None
+        while not launch.ending:
+            others = hosts.waiting(self._context, launch)
+            self._wait(f"waiting for other hosts: {others}" if others else "")
+            if await launch.engine.ready():
+                try:
+                    version = await launch.engine.weight_version()
+                except (NotReady, Rejected):
+                    version = ""
+                if version and version != launch.model.revision:
+                    why = f"serves weights {version!r}, not {launch.model.revision!r}"
+                    self._post(ev.SpawnFailed(name, why, Cause.WEIGHTS_WRONG))
+                    return
+                await launch.tree.scan(deep=True)
+                seen = roles.ranks(launch.titles)
+                if version and seen >= launch.spec.ranks_per_host:
+                    hosts.say(self._context, launch, hosts.LOADED)
+                    if not hosts.waiting(self._context, launch) and await learn_settings(launch, SETTINGS_TIMEOUT):
+                        if not launch.token_limit:
+                            self._warn(launch, "launch.warning", "the engine reports no token limit; using config.json")
+                        launch.tree.loading = False
+                        await lifecycle.record(self._context, launch)
+                        skipped = await self._warm_up(launch)
+                        await self._prove_capabilities(launch, skipped)
+                        self._wait("")
+                        self._post(ev.EngineLoaded(name, launch.spec.ranks))
+                        return
+            await asyncio.sleep(READY_POLL)
+
+    async def _warm_up(self, launch: Launch) -> list[str]:
+        """Warm the engine up, and return the names of the steps that it skips as unsafe."""
+        if not launch.spec.health.warmup or launch.ending:
+            return []
+        assert launch.engine is not None
+        if skipped := [step.name for step in self._warmup.plan(launch.spec)]:
+            names = ", ".join(skipped)
+            self._warn(launch, "warmup.skipped", f"an earlier launch failed during warm-up; skipping {names}")
+        if why := await self._warmup.run(launch.engine, launch.spec, self._time_left(), self._wait):
+            self._warn(launch, "warmup.incomplete", f"{self.waits or 'warm-up'} did not finish: {why}")
+        return skipped
+
+    async def _prove_capabilities(self, launch: Launch, skipped: list[str]) -> None:
+        if launch.plugin_problem or launch.ending:
+            return
+        assert launch.engine is not None
+        found = await self._capabilities.run(launch.engine, launch.spec, self._time_left(), skipped)
+        launch.capabilities, launch.plugin_problem = found
+        if launch.plugin_problem and not launch.ending:
+            self._log(launch.name).warning("some requests cannot be continued here", why=launch.plugin_problem)
+
+    def _time_left(self) -> float:
+        return self._timers["load"].when() - asyncio.get_running_loop().time() - WARMUP_MARGIN
+
+    def _mark_safe(self) -> None:
+        self._warmup.mark_safe()
+        self._capabilities.mark_safe()
+
+    def _warn(self, launch: Launch, kind: str, message: str) -> None:
+        self._log(launch.name).warning(kind, message=message)
+        self._context.events.say(kind, f"group/{self._group}", message=message, launch=launch.name)
+
+    async def _run_canary(self, name: str) -> None:
+        launch = self._current(name)
+        assert launch.canary is not None
+        context = self._context
+        wrong = None
+        while not launch.ending:
+            try:
+                wrong = await launch.canary.check(context.store, context.keys, launch.spec.restart.canary_deadline)
+                break
+            except NotReady:
+                await asyncio.sleep(0.5)  # the canary timer ends this
+        if launch.ending:
+            return
+        self._mark_safe()
+        if wrong is not None:
+            self._post(ev.CanaryFailed(name, wrong.why))
+            return
+        launch.checked = True
+        await lifecycle.record(context, launch)
+        crash.point("checked")
+        self._post(ev.CanaryPassed(name))
+        self._watch_health(launch)
+
+    def _watch_health(self, launch: Launch) -> None:
+        """Start health checks for a launch that is now serving."""
+        hosts.say(self._context, launch, hosts.LOADED)
+        self._health = HealthWatch(self._context, launch, self._post, lambda: self.on_health())
+        self._background(self._health.run())
+
+    def suspected(self, name: str) -> None:
+        """Handle a gateway adding or withdrawing a suspicion about this launch."""
+        if self._health is not None and self.launch is not None and self.launch.name == name:
+            self._health.suspected()
+
+    def hosts_changed(self, name: str) -> None:
+        """Handle a change in this launch's rank keys."""
+        if self._health is not None and self.launch is not None and self.launch.name == name:
+            self._health.hosts_seen()
+
+    def findings(self, name: str) -> tuple[HealthCondition, ...] | None:
+        """Return the health findings of a serving launch."""
+        serving = self._health is not None and self.launch is not None and self.launch.name == name
+        return self._health.findings if serving and self._health is not None else None
+
+    def kill_at(self, name: str) -> str:
+        """Return when the launch will be ended for a stall (RFC 3339), or "" if it is not stalled."""
+        serving = self.launch is not None and self.launch.name == name
+        return self._health.kill_at if serving and self._health is not None else ""
+
+    @property
+    def _withdrawn(self) -> bool:
+        """Whether the group is draining, including a drain from a previous run that has not resumed yet."""
+        hold = self._context.world.holds.get(self._group)
+        return self.draining or (hold is not None and hold.state == "draining")
+
+    async def _publish(self, name: str, generation: int, state: str) -> None:
+        launch = self._current(name)
+        self.fit = state
+        self._free(await self._registrar.publish(launch, generation, state, lambda: self._withdrawn))
+
+    async def _write_fault(self, notice: FaultNotice) -> None:
+        await self._registrar.write_fault(notice)
+        self._free(ev.FaultWritten(notice.launch))
+
+    async def _end(self, name: str, graceful: float, why: str = "") -> None:
+        remains = None
+        if self.launch is not None and self.launch.name == name:
+            await lifecycle.end(self._context, self.launch, lambda text: self._stuck(name, text), graceful)
+        else:
+            remains = await lifecycle.end_recorded(self._context, self._group, lambda text: self._stuck(name, text))
+        await exit_record.keep(
+            self._context, self._group, name, self.launch, self._registrar.notices.of(name), why, remains
+        )
+        self.stuck = self.waits = ""
+        hosts.withdraw(self._context, self._group, name)
+        self._post(ev.LaunchGone(name))
+
+    def _stuck(self, launch: str, evidence: str) -> None:
+        """Report processes that survived SIGKILL. The launch is not gone until they exit."""
+        self.stuck = evidence
+        self._log(launch).error("processes survived SIGKILL", reason=STUCK, evidence=evidence)
+        self._context.events.say("group.stuck", f"group/{self._group}", reason=STUCK, message=evidence, launch=launch)
+        self.on_stuck()
+
+    def hurry(self) -> None:
+        """Turn a graceful stop into an immediate one."""
+        if self.launch is not None:
+            self.launch.hurry.set()
+
+    async def close(self) -> None:
+        """Cancel all tasks and timers. Engine processes keep running."""
+        for timer in self._timers.values():
+            timer.cancel()
+        tasks = [*self._tasks, *self._side]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def _start_cause(failure: Exception) -> Cause:
+    reason = failure.reason if isinstance(failure, InfctlError) else ""
+    return classify(Evidence(start_failed=True, start_reason=reason))

@@ -1,0 +1,231 @@
+"""One group's actor: feeds queued events to the group state machine and hands the effects to the executor.
+
+Each step is recorded before its effects start, so replaying the recording must give the same effects (R10).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+
+from infctl.domain.causes import Cause, traits
+from infctl.domain.group import events as ev
+from infctl.domain.group.events import GroupEvent
+from infctl.domain.group.machine import Group, Phase, step
+from infctl.domain.group.restart import RestartPolicy, what_clears
+from infctl.store.codec import encode
+from infctl.store.records import FaultNotice, GroupSpec, GroupStatus
+from infctl.store.stamp import now_text
+from infctl_daemon.node.context import NodeContext
+from infctl_daemon.node.groups.conditions import ConditionTracker
+from infctl_daemon.node.groups.executor import STUCK, GroupExecutor
+from infctl_daemon.runtime.log import Logger
+
+SLOW_STEP = 0.05
+
+
+def policy(spec: GroupSpec) -> RestartPolicy:
+    r = spec.restart
+    return RestartPolicy(
+        first_delay=r.first_delay,
+        max_delay=r.max_delay,
+        attempts=r.attempts,
+        interval=r.interval,
+        load_deadline=r.load_deadline,
+        canary_deadline=r.canary_deadline,
+        kill_deadline=spec.drain.kill_grace,
+    )
+
+
+def recorded_policy(spec: dict[str, Any] | None) -> RestartPolicy:
+    """Return the restart policy of the specification in the state file."""
+    try:
+        return policy(msgspec.convert(spec, GroupSpec))
+    except msgspec.ValidationError:
+        return RestartPolicy()
+
+
+def _why(state: Group) -> tuple[str, str, str]:
+    """Return the reason, message and hint that explain why the group is not ready or gets no new requests."""
+    if state.phase in (Phase.ENDING, Phase.BACKOFF):
+        return state.end_reason, state.end_evidence, traits(state.end_reason).hint
+    if state.phase is Phase.FAILED:
+        helps = "; ".join(filter(None, (traits(state.end_reason).hint, what_clears(state.name))))
+        return state.end_reason, f"{state.end_evidence}; {state.gave_up}", helps
+    if state.phase is Phase.READY and state.device:
+        return str(Cause.DEVICE), state.device, traits(Cause.DEVICE).hint
+    if state.phase is Phase.READY and state.doubt:
+        return state.doubt, state.doubt_why, ""
+    return "", "", ""
+
+
+class GroupLoop:
+    """Created when a specification names this node, or when the state file has a launch of the group."""
+
+    def __init__(self, context: NodeContext, name: str, restart: RestartPolicy) -> None:
+        self._context = context
+        self.name = name
+        self.state = Group(name, restart, generation=context.state.read(name).generation)
+        self.executor = GroupExecutor(context, name, self.post)
+        self.executor.on_health = self.publish_status
+        self._conditions = ConditionTracker()
+        self.executor.on_stuck = self.publish_status
+        self._queue: asyncio.Queue[GroupEvent] = asyncio.Queue()
+        self.restarts = 0  # since this daemon started
+        self._notice: FaultNotice | None = None  # the latest one, if someone else wrote it
+        self._remembered = asyncio.Event()
+        self.held = ""  # why the latest specification is not applied
+        self.since = now_text()  # when the current phase began
+        self._changed = asyncio.Event()
+        self.listeners: set[Callable[[], None]] = set()
+        self._task: asyncio.Task[None] | None = None
+
+    def begin(self) -> None:
+        self._context.recorder.initial("group", self.name, self.state)
+        self._task = asyncio.get_running_loop().create_task(self._run(), name=f"group:{self.name}")
+
+    def adopt_policy(self, restart: RestartPolicy) -> None:
+        """Change the restart policy. It is part of the machine's state, so the recording restarts."""
+        if restart != self.state.policy:
+            self.state = replace(self.state, policy=restart)
+            self._context.recorder.initial("group", self.name, self.state)
+
+    def post(self, event: GroupEvent) -> None:
+        """Queue an event; never waits."""
+        self._queue.put_nowait(event)
+
+    async def _run(self) -> None:
+        remembered = await self.executor.remember()
+        if remembered is not None:
+            self._take(remembered)
+        self._remembered.set()
+        while True:
+            self._take(await self._queue.get())
+            self._queue.task_done()
+
+    def _take(self, event: GroupEvent) -> None:
+        try:
+            self._step(event)
+        except Exception:
+            self._log.exception("a step failed", what=repr(event))
+
+    async def caught_up(self) -> None:
+        """Wait until adoption has finished and all queued events have been handled."""
+        await self._remembered.wait()
+        await self._queue.join()
+
+    def _step(self, event: GroupEvent) -> None:
+        now = time.monotonic()
+        before = self.state
+        self.state, effects = step(before, event, now)
+        self._context.recorder.step("group", self.name, now, event, effects)
+        for effect in effects:
+            self.executor.start(effect)
+        if isinstance(event, ev.LaunchClaimed) and self.state is not before:
+            self.restarts += bool(before.launch)
+        if self.state.phase is not before.phase:
+            self.since = now_text()
+        if self.state is not before:
+            self._context.tally.stepped(before, event, self.state, now)
+            self._log.debug("step", what=type(event).__name__, phase=self.state.phase)
+            self.publish_status()
+            self._changed.set()
+            self._tell()
+        if (took := time.monotonic() - now) > SLOW_STEP:
+            self._log.warning("a step was slow", took_ms=round(took * 1000, 1))
+
+    def _tell(self) -> None:
+        for tell in tuple(self.listeners):
+            tell()
+
+    def hosts_changed(self, launch: str) -> None:
+        """Handle a change in this launch's rank keys."""
+        self.executor.hosts_changed(launch)
+        self._tell()
+
+    @property
+    def _log(self) -> Logger:
+        return self._context.log_of(self.name, self.state.launch, self.state.generation)
+
+    def fault_seen(self, notice: FaultNotice) -> None:
+        """Handle a new or corrected fault notice. The status repeats one from another host, which knows the cause."""
+        self.post(ev.FaultSeen(notice.launch, notice.reason))
+        self._notice = notice if notice.by != f"node/{self._context.node}" else None
+        self.publish_status()
+
+    def hold(self, why: str) -> None:
+        """Show in the status why the latest specification is not applied."""
+        self.held = why
+        self.publish_status()
+
+    def publish_status(self) -> None:
+        """Write the group's status if it changed. Once a new owner's daemon is up, leave that to it."""
+        world = self._context.world
+        owner = world.owners.get(self.name, self._context.node)
+        if not world.listed or (owner != self._context.node and owner in world.nodes):
+            return
+        state, launch = self.state, self.executor.launch
+        tree = launch.tree if launch and launch.name == state.launch else None
+        processes = len(tree.living) if tree else 0
+        if (notice := self._notice) is not None and notice.launch == state.launch:
+            state = replace(state, end_reason=notice.reason, end_evidence=notice.evidence)
+        reason, said, hint = _why(state)
+        if stuck := self.executor.stuck:
+            reason = STUCK
+        known = world.specs.get(self.name)
+        status = GroupStatus(
+            group=self.name,
+            node=self._context.node,
+            phase=str(state.phase),
+            generation=state.generation,
+            launch=state.launch,
+            pid=tree.main.pid if tree and tree.living else 0,
+            processes=processes,
+            restarts=self.restarts,
+            reason=reason,
+            message=stuck or self.held or said or self.executor.waits,
+            hint=hint,
+            conditions=self._conditions.now(state, processes, self.executor.findings(state.launch)),
+            kill_at=self.executor.kill_at(state.launch),
+            spec_revision=known[1] if known else 0,
+        )
+        stamped = msgspec.structs.replace(status, updated_at=now_text())
+        self._context.status.set(self._context.keys.group_status(self.name), encode(stamped), compare=encode(status))
+
+    @property
+    def begun(self) -> bool:
+        """Whether a launch is running, starting or about to be restarted."""
+        return self.state.phase not in (Phase.IDLE, Phase.FAILED) or self._context.state.read(self.name).unfinished
+
+    @property
+    def processes_left(self) -> bool:
+        launch = self.executor.launch
+        return bool(launch and launch.tree and launch.tree.living) or not self.state.gone
+
+    async def wait_idle(self, timeout: float, *, gone_is_enough: bool = False) -> bool:
+        """Wait until the group is idle or, with `gone_is_enough`, has no processes. Return False on timeout."""
+        loop = asyncio.get_running_loop()
+        until = loop.time() + timeout
+        while True:
+            idle = self.state.phase in (Phase.IDLE, Phase.FAILED) and self._queue.empty()
+            if idle or (gone_is_enough and not self.processes_left):
+                return True
+            if loop.time() >= until:
+                return False
+            self._changed.clear()
+            try:
+                await asyncio.wait_for(self._changed.wait(), min(0.5, max(0.01, until - loop.time())))
+            except TimeoutError:
+                continue
+
+    async def close(self) -> None:
+        """Stop the actor. Engine processes keep running."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
+        await self.executor.close()

@@ -1,0 +1,269 @@
+"""Executes one member's effects, each as a task, and posts the results as events.
+
+Invariants: only effects from the member's `step` are executed; a kill and a fault notice from one step run
+concurrently; every failure becomes an event, and a store failure always becomes `StoreFailed` (R5).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+from infctl.domain.causes import Cause, Evidence, classify
+from infctl.domain.errors import InfctlError, NotReady, StartFailed, StoreError
+from infctl.domain.group import member_events as ev
+from infctl.domain.group.member_events import MemberEffect, MemberEvent
+from infctl.store.codec import BadRecord
+from infctl.store.records import FaultNotice, GroupSpec, LaunchPlan, PoolSpec
+from infctl_daemon.engine import roles
+from infctl_daemon.engine.client import EngineClient
+from infctl_daemon.node.cluster.fault_notices import FaultNotices
+from infctl_daemon.node.context import NodeContext
+from infctl_daemon.node.launch import download, exit_record, hosts, lifecycle
+from infctl_daemon.node.launch.adopt import AdoptionFailed, adopt
+from infctl_daemon.node.launch.exits import exit_of
+from infctl_daemon.node.launch.registrar import STORE_DEADLINE
+from infctl_daemon.node.launch.state import Launch
+from infctl_daemon.node.launch.stopped_ranks import wait_for_stopped_rank
+from infctl_daemon.proc.tree import WatchedProcess
+from infctl_daemon.runtime import crash
+
+LOAD_POLL = 0.2
+GPU_POLL = 0.5
+PROBE_TIMEOUT = 1.0
+ORDER = 5.0  # margin over the owner's kill grace, after which the owner kills the launch and notifies us
+
+
+def leave_after(spec: GroupSpec) -> float:
+    """Return how many seconds a member waits for node-rank 0 to exit first."""
+    return spec.drain.kill_grace + ORDER
+
+
+class MemberExecutor:
+    """`post` puts an event into the member's queue; `plan_of` returns a launch's latest plan."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        group: str,
+        post: Callable[[MemberEvent], None],
+        plan_of: Callable[[str], LaunchPlan | None],
+    ) -> None:
+        self._context = context
+        self._group = group
+        self._post = post
+        self._plan_of = plan_of
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._side: set[asyncio.Task[None]] = set()
+        self._timers: dict[str, asyncio.TimerHandle] = {}
+        self._notices = FaultNotices(context.node, group)
+        self.launch: Launch | None = None
+        self.stuck = ""
+
+    def start(self, effect: MemberEffect) -> None:
+        """Start one effect. Never waits or raises."""
+        context = self._context
+        match effect:
+            case ev.SetTimer(name, launch, delay):
+                if name in self._timers:
+                    self._timers[name].cancel()
+                loop = asyncio.get_running_loop()
+                self._timers[name] = loop.call_later(delay, self._post, ev.TimerFired(name, launch))
+            case ev.Announce(kind, launch, message):
+                context.events.say(
+                    kind, f"group/{self._group}", message=f"node/{context.node}: {message}", launch=launch
+                )
+                context.log_of(self._group, launch).info(kind, message=message)
+            case ev.SayPart(launch, state) if state:
+                if self.launch is not None and self.launch.name == launch:
+                    hosts.say(context, self.launch, state, self.stuck)
+            case ev.SayPart(launch, _):
+                hosts.withdraw(context, self._group, launch)
+            case ev.SpawnPart(launch):
+                self._spawn(effect, self._spawn_part(launch))
+            case ev.AwaitPart(launch):
+                self._spawn(effect, self._await_part(launch))
+            case ev.ProbeLeader(launch):
+                self._spawn(effect, self._probe(launch))
+            case ev.WriteFault(launch, reason, evidence, fault):
+                # the transaction fills in the generation
+                order = self.launch.precedence if self.launch and self.launch.name == launch else 0
+                notice = self._notices.make(launch, 0, reason, f"node/{context.node}: {evidence}", fault, order)
+                self._spawn(effect, self._write_fault(notice))
+            case ev.KillPart(launch, reason):
+                for task in self._side:
+                    task.cancel()
+                if self.launch and self.launch.name == launch and self.launch.tree:
+                    self.launch.tree.kill()  # now, without waiting for the task to be scheduled
+                self._spawn(effect, self._end(launch, reason))
+
+    def _spawn(self, effect: MemberEffect, work: Coroutine[Any, Any, None]) -> None:
+        name = f"{self._group}:{type(effect).__name__}"
+        task = asyncio.get_running_loop().create_task(self._guard(effect, work), name=name)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _guard(self, effect: MemberEffect, work: Coroutine[Any, Any, None]) -> None:
+        """Turn any exception from an effect into an event."""
+        launch = effect.launch
+        failure: InfctlError | Exception
+        try:
+            await work
+            return
+        except (StoreError, BadRecord, TimeoutError) as error:
+            failure = error
+        except Exception as error:
+            self._context.log_of(self._group, launch).exception("an effect failed", effect=type(effect).__name__)
+            failure = error
+        match effect:
+            case ev.WriteFault():
+                self._post(ev.StoreFailed(launch))
+            case ev.SpawnPart() | ev.AwaitPart():
+                self._post(ev.PartRefused(launch, str(failure)))
+            case ev.ProbeLeader():
+                self._post(ev.LeaderProbed(launch, True))  # a failure on our side is no evidence against the owner
+            case ev.KillPart(_, reason):
+                asyncio.get_running_loop().call_later(1.0, self.start, ev.KillPart(launch, reason))
+
+    async def _spawn_part(self, name: str) -> None:
+        context, plan = self._context, self._plan_of(name)
+        if plan is None:
+            self._post(ev.PartRefused(name, "its plan is gone", Cause.SUPERSEDED))
+            return
+        rank, pool = node_rank(plan, context.node), PoolSpec(name=plan.spec.pool, model=plan.served_model)
+        launch = Launch(name, plan.spec, pool, 0, node_rank=rank, plan=plan)
+        self.launch = launch  # before the first await, so that a kill finds it and prevents the start
+        try:
+            begun = context.state.read(self._group).begun(name, lease=context.lease(), node_rank=rank)
+            await asyncio.to_thread(context.state.write, begun)
+        except BaseException:
+            launch.starting.set()
+            raise
+        if why := hosts.lock_wait_message(context, launch):
+            hosts.say(context, launch, "waiting", why)
+        while not launch.ending and (why := await self._refused(launch)):
+            hosts.say(context, launch, "waiting", why)
+            await asyncio.sleep(GPU_POLL)
+        timer = ev.SetTimer("load", name, plan.spec.restart.load_deadline)
+        try:
+            pid = await download.start(
+                context, launch, lambda one: self._exited(launch, one), lambda: self.start(timer)
+            )
+        except StartFailed as error:
+            cause = classify(Evidence(start_failed=True, start_reason=error.reason))
+            self._post(ev.PartRefused(name, error.message, cause))
+            return
+        self._follow(launch)
+        self._post(ev.PartSpawned(name, pid))
+
+    async def _refused(self, launch: Launch) -> str:
+        """Return why this host's GPUs cannot take the member now, or ""."""
+        try:
+            return await self._context.gpus.refuse(launch.spec)
+        except BaseException:
+            launch.starting.set()
+            raise
+
+    def _follow(self, launch: Launch) -> None:
+        for work in (*lifecycle.watches(self._context, launch), self._end_if_stopped(launch)):
+            task = asyncio.get_running_loop().create_task(work)
+            self._side.add(task)
+            task.add_done_callback(self._side.discard)
+
+    async def _end_if_stopped(self, launch: Launch) -> None:
+        evidence = await wait_for_stopped_rank(launch, self._context.limits.loads_poll)
+        self._post(ev.PartRefused(launch.name, evidence, Cause.HANG))
+
+    def _exited(self, launch: Launch, one: WatchedProcess) -> None:
+        """Handle the exit of one process."""
+        if (seen := exit_of(self._context, launch, one)) is not None:
+            self._post(ev.ProcessExited(launch.name, seen.pid, seen.title, seen.status, seen.cause))
+
+    async def remember(self) -> MemberEvent | None:
+        """Adopt the previous run's member, if any, and return the first event."""
+        state = self._context.state.read(self._group)
+        try:
+            launch = await adopt(self._context, self._group, self._exited)
+        except AdoptionFailed as lost:
+            return ev.PartFound(state.launch, lost.reason, lost.evidence)
+        if launch is None:
+            return None
+        self.launch = launch
+        self._follow(launch)
+        return ev.PartAdopted(launch.name, launch.checked, launch.spec.restart.load_deadline, leave_after(launch.spec))
+
+    async def _await_part(self, name: str) -> None:
+        """Wait until the local ranks exist and the engine's HTTP server responds, which means they have loaded."""
+        launch = self.launch
+        assert launch is not None and launch.name == name and launch.engine is not None and launch.tree is not None
+        while not launch.ending:
+            if await launch.engine.part_loaded(PROBE_TIMEOUT):
+                await launch.tree.scan(deep=True)
+                seen = roles.ranks(launch.titles)
+                if seen >= launch.spec.ranks_per_host:
+                    launch.tree.loading = False
+                    launch.checked = True
+                    await lifecycle.record(self._context, launch)
+                    crash.point("part-loaded")
+                    self._post(ev.PartLoaded(name, seen))
+                    return
+            await asyncio.sleep(LOAD_POLL)
+
+    async def _probe(self, name: str) -> None:
+        plan = self._plan_of(name) or (self.launch.plan if self.launch else None)
+        if plan is None:
+            self._post(ev.LeaderProbed(name, True))
+            return
+        try:
+            await EngineClient(self._context.http, None, plan.url, "").answers(PROBE_TIMEOUT)
+        except NotReady as error:
+            self._post(ev.LeaderProbed(name, False, error.message))
+        else:
+            self._post(ev.LeaderProbed(name, True))
+
+    async def _write_fault(self, notice: FaultNotice) -> None:
+        async with asyncio.timeout(STORE_DEADLINE):
+            await self._context.claims.write_fault(notice)
+        crash.point("part-fault")
+        self._post(ev.FaultWritten(notice.launch))
+
+    async def _end(self, name: str, reason: str) -> None:
+        remains = None
+        if self.launch is not None and self.launch.name == name:
+            await lifecycle.end(self._context, self.launch, lambda text: self._stuck(name, text))
+        else:
+            remains = await lifecycle.end_recorded(self._context, self._group, lambda text: self._stuck(name, text))
+        notice = self._notices.of(name)
+        await exit_record.keep(self._context, self._group, name, self.launch, notice, reason, remains)
+        self.stuck = ""
+        self._post(ev.PartGone(name))
+
+    def _stuck(self, name: str, evidence: str) -> None:
+        """Report processes that survived SIGKILL. The next member does not start until they exit."""
+        self.stuck = evidence
+        context = self._context
+        context.log_of(self._group, name).error("processes survived SIGKILL", reason="stuck", evidence=evidence)
+        context.events.say(
+            "group.stuck",
+            f"group/{self._group}",
+            reason="stuck",
+            message=f"node/{context.node}: {evidence}",
+            launch=name,
+        )
+        if self.launch is not None and self.launch.name == name:
+            hosts.say(context, self.launch, "stuck", evidence)
+
+    async def close(self) -> None:
+        """Cancel all tasks and timers. Engine processes keep running."""
+        for timer in self._timers.values():
+            timer.cancel()
+        tasks = [*self._tasks, *self._side]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def node_rank(plan: LaunchPlan, node: str) -> int:
+    """Return the index of `node` in the plan's placement, or 0 (the owner's index) if it is not there."""
+    return next((i for i, host in enumerate(plan.spec.placement) if host.node == node), 0)

@@ -1,0 +1,1 @@
+"""Carries out operator intents: drains, restarts and drill faults."""

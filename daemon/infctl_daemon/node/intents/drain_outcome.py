@@ -1,0 +1,74 @@
+"""Determines from stream records what a stop did to running streams: migrated, finished or cut."""
+
+from __future__ import annotations
+
+import asyncio
+
+from infctl.domain.errors import StoreError
+from infctl.ports.store import Get, Store
+from infctl.store.codec import BadRecord, decode
+from infctl.store.keys import Keys
+from infctl.store.records import StreamRecord
+
+ON_WORKER = frozenset({"ADMITTED", "PREFILLING", "TRANSFERRING", "DECODING"})
+SETTLE = 5.0  # seconds a stream may take to find another worker before it counts as cut
+POLL_INTERVAL = 0.25
+BATCH = 100
+
+
+async def streams_on(store: Store, keys: Keys, launch: str) -> list[str]:
+    """Return the streams recorded as running on the launch. Raises StoreError."""
+    found = []
+    for kv in (await store.range(keys.streams)).kvs:
+        try:
+            record = decode(StreamRecord, kv.value)
+        except BadRecord:
+            continue
+        if record.launch == launch and record.state in ON_WORKER:
+            found.append(record.stream)
+    return found
+
+
+async def count(store: Store, keys: Keys, launch: str, streams: list[str], *, stays: bool = False) -> tuple[int, int]:
+    """Wait until every stream's outcome is known, and return (moved, cut). The rest finished or were cancelled.
+
+    With `stays` the launch keeps running, so streams still on it are neither cut nor waited for.
+    """
+    loop = asyncio.get_running_loop()
+    until = loop.time() + SETTLE
+    moved, open_ = 0, list(streams)
+    cut = 0
+    while open_:
+        left: list[str] = []
+        try:
+            for start in range(0, len(open_), BATCH):
+                part = open_[start : start + BATCH]
+                done = await store.txn([], [Get(keys.stream(s)) for s in part])
+                for stream, kvs in zip(part, done.gets, strict=True):
+                    fate = _outcome(kvs[0].value if kvs else None, launch)
+                    moved += fate == "moved"
+                    cut += fate == "cut"
+                    if fate == "open":
+                        left.append(stream)
+        except StoreError:
+            left = open_
+        open_ = [] if stays else left
+        if open_ and loop.time() >= until:
+            return moved, cut + len(open_)
+        if open_:
+            await asyncio.sleep(POLL_INTERVAL)
+    return moved, 0 if stays else cut
+
+
+def _outcome(value: bytes | None, launch: str) -> str:
+    try:
+        record = decode(StreamRecord, value) if value is not None else None
+    except BadRecord:
+        record = None
+    if record is not None and record.launch not in ("", launch) and record.state != "CANCELLED":
+        return "moved"  # whatever happened to it there
+    if record is None or record.state in ("COMPLETED", "CANCELLED"):
+        return "over"
+    if record.state == "FAILED":
+        return "cut"
+    return "open"

@@ -1,0 +1,300 @@
+"""Executes one group's drain, as decided by the drain state machine.
+
+Invariants: only effects from `step` are executed; every failure becomes an event; a disruption permit is always
+released, even if the drain has finished by then.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
+from typing import Any
+
+from infctl.domain.causes import Cause
+from infctl.domain.errors import NotReady, StoreError
+from infctl.domain.group import events as gev
+from infctl.domain.group.machine import ALIVE, Phase
+from infctl.domain.operations import drain as machine
+from infctl.domain.operations import drain_events as ev
+from infctl.domain.operations.drain import Drain, DrainSchedule, Result, Stage
+from infctl.domain.operations.drain_progress import progress
+from infctl.store.codec import BadRecord
+from infctl.store.intent_records import DrainProgress
+from infctl.store.stamp import now_ms, now_text, text_of
+from infctl_daemon.node.context import NodeContext
+from infctl_daemon.node.groups.group_loop import GroupLoop
+from infctl_daemon.node.intents import drain_outcome
+from infctl_daemon.node.intents.disruption_budget import DisruptionBudget
+from infctl_daemon.node.intents.drain_view import ClusterDrainView
+from infctl_daemon.node.launch import hosts
+
+# in these phases the launch has no endpoint yet
+_NEVER_SERVED = frozenset({Phase.SPAWNING, Phase.LOADING, Phase.CANARY})
+LIST_STREAMS = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class DrainRequest:
+    """A drain of one group. `began` is on the loop's clock; `resumed`: a previous run started it."""
+
+    intent: str
+    began: float
+    instants: DrainSchedule
+    restart: bool = False
+    at_once: bool = False
+    below_min: bool = False
+    resumed: bool = False
+
+
+class GroupDrain:
+    """Calls `changed` after every step, and `let_go` when the group may start again."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        loop: GroupLoop,
+        order: DrainRequest,
+        view: ClusterDrainView,
+        permissions: DisruptionBudget,
+        changed: Callable[[], None],
+        let_go: Callable[[str], None],
+    ) -> None:
+        self._context = context
+        self._loop = loop
+        self._order = order
+        self._view = view
+        self._budget = permissions
+        self._changed = changed
+        self._let_go = let_go
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._timers: dict[str, asyncio.TimerHandle] = {}
+        self.over = asyncio.Event()
+        self._streams: list[str] = []
+        known = context.world.specs.get(loop.name)
+        self._pool = known[0].pool if known else ""
+        bound = known[0].restart.load_deadline + known[0].restart.canary_deadline if known else 960.0
+        self.state = Drain(
+            loop.name, order.began, order.instants, restart=order.restart, at_once=order.at_once, relaunch=bound
+        )
+        self.moved = 0
+        self.cut = 0
+
+    async def run(self) -> Drain:
+        """Run the drain and return its final state. Cancellation leaves everything as it is."""
+        name, tally = self.state.group, self._context.tally
+        tally.draining += 1
+        self._view.enter()
+        self._view.on_gateways.add(self._gateways)
+        self._view.on_rules.add(self._rules)
+        try:
+            await self._loop.caught_up()
+            group = self._loop.state
+            running = group.launch if group.phase in ALIVE or group.phase is Phase.ENDING else ""
+            serving = self._order.resumed or group.phase not in _NEVER_SERVED
+            self._context.recorder.initial("drain", name, self.state)
+            self._loop.listeners.add(self._group_changed)
+            self.feed(ev.Began(running, serving, group.phase is Phase.ENDING))
+            self._gateways()
+            streams = self.state.streams
+            await self.over.wait()
+            if self._streams:
+                stays = self.state.gave_up or self.state.result is Result.UNDRAINED
+                self.moved, self.cut = await drain_outcome.count(
+                    self._context.store, self._context.keys, self.state.launch, self._streams, stays=stays
+                )
+            took = asyncio.get_running_loop().time() - self._order.began
+            tally.drained(str(self.state.result), took, streams, self.moved, self.cut)
+            return self.state
+        finally:
+            tally.draining -= 1
+            self._loop.listeners.discard(self._group_changed)
+            self._view.on_gateways.discard(self._gateways)
+            self._view.on_rules.discard(self._rules)
+            self._view.leave()
+            for timer in self._timers.values():
+                timer.cancel()
+            if not self.over.is_set():
+                for task in self._tasks:
+                    task.cancel()
+
+    def feed(self, event: ev.DrainEvent) -> None:
+        """Step the state machine and start its effects."""
+        now = asyncio.get_running_loop().time()
+        self.state, effects = machine.step(self.state, event, now)
+        self._context.recorder.step("drain", self.state.group, now, event, effects)
+        for effect in effects:
+            self._execute(effect)
+        self._changed()
+
+    def undrain(self, by: str) -> None:
+        self.feed(ev.UndrainAsked(by))
+
+    @property
+    def hosts_left(self) -> list[str]:
+        """The other hosts where processes of the stopped launch are still exiting."""
+        return hosts.left(self._context, self.state.launch) if self.state.stage is Stage.STOPPING else []
+
+    # inputs
+    def _gateways(self) -> None:
+        if not self._view.synced or not self.state.launch:
+            return
+        offset = asyncio.get_running_loop().time() - now_ms() / 1000.0
+        found = []
+        for name, record in sorted(self._view.gateways.items()):
+            load = record.launches.get(self.state.launch)
+            revision = record.endpoints_revision or record.snapshot_revision
+            if load is None or not load.streams:
+                found.append(ev.GatewayLoad(name, revision))
+            else:
+                oldest = load.oldest_at_ms / 1000.0 + offset
+                found.append(ev.GatewayLoad(name, revision, load.streams, load.tokens, oldest))
+        if tuple(found) != self.state.gateways:
+            self.feed(ev.GatewaysTold(tuple(found)))
+
+    def _rules(self) -> None:
+        self.feed(ev.RulesChanged())
+
+    def _group_changed(self) -> None:
+        group = self._loop.state
+        if self.state.stage is Stage.RELAUNCHING:
+            if group.phase is Phase.READY:
+                self.feed(ev.GroupReady(group.launch))
+            elif group.phase is Phase.FAILED:
+                self.feed(ev.GroupFailed(group.end_evidence or group.end_reason))
+        elif group.launch != self.state.launch or (group.phase not in ALIVE and group.phase is not Phase.ENDING):
+            if self.hosts_left:
+                return  # wait until the other hosts stop their members or lose their leases
+            self.feed(ev.LaunchEnded(f"{group.end_reason}: {group.end_evidence}"))
+
+    # effects
+    def _execute(self, effect: ev.DrainEffect) -> None:
+        executor = self._loop.executor
+        match effect:
+            case ev.HoldGroup():
+                self._loop.post(gev.GroupHeld(str(Cause.OPERATOR if self._order.restart else Cause.DRAINED)))
+            case ev.AskPermission():
+                self._spawn("AskPermission", self._ask())
+            case ev.GiveBackPermission():
+                self._spawn("", self._budget.release_permit(self.state.group, self._pool, self._order.intent))
+            case ev.Withdraw(launch):
+                executor.draining = True
+                self._spawn("Withdraw", self._withdraw(launch))
+            case ev.Return(launch):
+                executor.draining = False
+                self._spawn("Return", self._return(launch))
+            case ev.CountEngine():
+                self._spawn("", self._count())
+            case ev.HandOver(launch):
+                self._spawn("HandOver", self._hand_over(launch))
+            case ev.StopLaunch(launch, grace):
+                self._spawn("", self._stop(launch, grace))
+            case ev.Relaunch():
+                executor.draining = False
+                self._let_go(self.state.group)
+            case ev.SetTimer(name, delay):
+                if name in self._timers:
+                    self._timers[name].cancel()
+                loop = asyncio.get_running_loop()
+                self._timers[name] = loop.call_later(delay, self.feed, ev.TimerFired(name))
+            case ev.Finish():
+                executor.draining = False
+                self.over.set()
+
+    def _spawn(self, what: str, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.get_running_loop().create_task(self._guard(what, work), name=f"drain {self.state.group}")
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _guard(self, what: str, work: Coroutine[Any, Any, None]) -> None:
+        try:
+            await work
+        except (StoreError, BadRecord) as error:
+            self._context.log.debug("no response from etcd", group=self.state.group, effect=what, why=error.message)
+            self.feed(ev.StoreFailed(what))
+        except Exception:
+            self._context.log.exception("a drain effect failed", group=self.state.group, effect=what)
+            self.feed(ev.StoreFailed(what))
+
+    async def _ask(self) -> None:
+        pool = self._context.world.pools.get(self._pool)
+        if pool is None:
+            self.feed(ev.Permitted())  # a deleted pool has no disruption budget
+            return
+        wait = await self._budget.ask(self.state.group, pool, self._order.intent, below_min=self._order.below_min)
+        self.feed(ev.Permitted() if wait is None else ev.Blocked(wait.rule, wait.why))
+
+    async def _withdraw(self, launch: str) -> None:
+        revision = await self._context.claims.restate(self.state.group, launch, "draining")
+        # gateways may still route to a launch without an endpoint, so retry until it is back
+        self.feed(ev.Withdrawn(revision) if revision else ev.StoreFailed("Withdraw"))
+
+    async def _hand_over(self, launch: str) -> None:
+        """Tell gateways, through the endpoint, to migrate the streams, and note the streams to report their outcome."""
+        streams = await drain_outcome.streams_on(self._context.store, self._context.keys, launch)
+        if self.state.stage not in machine.BEFORE_STOP:
+            return
+        if not await self._context.claims.restate(self.state.group, launch, "draining", now_text()):
+            self.feed(ev.StoreFailed("HandOver"))
+            return
+        self._streams = sorted({*self._streams, *streams})
+        self._context.log.info("migrating streams", launch=launch, streams=len(streams))
+
+    async def _return(self, launch: str) -> None:
+        await self._context.claims.restate(self.state.group, launch, self._loop.executor.fit)
+        self.feed(ev.Returned())
+
+    async def _count(self) -> None:
+        launch = self._loop.executor.launch
+        engine = launch.engine if launch is not None and launch.name == self.state.launch else None
+        try:
+            if engine is None:
+                raise NotReady("no engine")
+            requests, stamps = await engine.in_flight()
+        except NotReady:
+            self.feed(ev.EngineCounted(None))
+            return
+        self.feed(ev.EngineCounted(requests, stamps))
+
+    async def _stop(self, launch: str, grace: float) -> None:
+        """Stop the launch. List its streams first, because they migrate once the notice is written."""
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        if self.state.cut or self._order.at_once:
+            try:
+                async with asyncio.timeout(LIST_STREAMS):
+                    still = await drain_outcome.streams_on(self._context.store, self._context.keys, launch)
+                    self._streams = sorted({*self._streams, *still})
+            except (StoreError, TimeoutError) as error:
+                self._context.log.warning("streams could not be listed before a stop", launch=launch, why=str(error))
+                self.cut = self.state.cut
+        left = 0.0 if not grace else max(0.1, grace - (loop.time() - began))
+        reason = str(Cause.OPERATOR if self._order.restart else Cause.DRAINED)
+        self._loop.post(gev.LaunchDrained(launch, reason, left))
+
+
+def progress_of(drain: GroupDrain, context: NodeContext) -> DrainProgress:
+    """Return the drain's progress, with wall-clock times."""
+    now = progress(drain.state)
+    offset_ms = now_ms() - asyncio.get_running_loop().time() * 1000.0
+
+    def wall_ms(at: float) -> float:
+        # rounded to 100 ms, so that a timestamp is stable between reports
+        return round((at * 1000.0 + offset_ms) / 100.0) * 100.0
+
+    hosts = drain.hosts_left
+    waits_for = now.waits_for + (f", also on {', '.join(f'node/{node}' for node in hosts)}" if hosts else "")
+    return DrainProgress(
+        group=drain.state.group,
+        stage=str(now.stage),
+        streams=now.streams,
+        tokens=now.tokens,
+        oldest_at_ms=wall_ms(now.oldest_at) if now.oldest_at else 0.0,
+        waits_for=waits_for,
+        next=now.next,
+        next_at=text_of(wall_ms(now.next_at)) if now.next_at else "",
+        outcome=str(drain.state.result or ""),
+        message=drain.state.why,
+        moved=drain.moved,
+        cut=drain.cut,
+    )

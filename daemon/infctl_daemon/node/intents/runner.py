@@ -1,0 +1,250 @@
+"""Picks up operator intents for this node and its groups, runs them and reports their status.
+
+Invariants: an intent that is too old or names another generation is only marked expired; of a shared intent, each
+executor does its own share once; a restarted daemon resumes a started drain; a drained group is held by a durable key
+until it is undrained, so no restart brings it back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TypeVar
+
+from infctl.domain.errors import StoreError, UsageError
+from infctl.domain.ids import parse_address
+from infctl.domain.operations.intents import (
+    CLOSED,
+    FOR_DAEMONS,
+    FOR_GATEWAYS,
+    Begin,
+    Expire,
+    IntentKind,
+    Leave,
+    Resume,
+    State,
+    judge,
+)
+from infctl.ports.store import Compare, Delete, Op
+from infctl.store.codec import decode
+from infctl.store.intent_records import Intent, IntentStatus
+from infctl.store.intent_timer import start_deadline_ms
+from infctl.store.stamp import now_ms
+from infctl_daemon.node.cluster.leases import RotatingLease
+from infctl_daemon.node.context import NodeContext
+from infctl_daemon.node.groups.group_loop import GroupLoop
+from infctl_daemon.node.intents.disruption_budget import DisruptionBudget
+from infctl_daemon.node.intents.drill_faults import DrillFaults
+from infctl_daemon.node.intents.handlers import IntentHandlers, IntentRefused, deadline_of
+from infctl_daemon.node.intents.status import RETRY_FIRST, RETRY_MAX, IntentEntry
+
+KEPT = 6 * 3600.0
+_KINDS = {"node": "node", "group": "group", "gpu": "gpu"}
+T = TypeVar("T")
+
+
+async def _retried(call: Callable[[], Awaitable[T]]) -> T:
+    """Call until etcd responds; the daemon's shutdown cancels it."""
+    delay = RETRY_FIRST
+    while True:
+        try:
+            return await call()
+        except StoreError:
+            await asyncio.sleep(delay)
+            delay = min(RETRY_MAX, 2 * delay)
+
+
+class IntentRunner:
+    """`loop_of` returns the loop of a group that this node owns; `let_go` applies its specification again."""
+
+    def __init__(
+        self, context: NodeContext, loop_of: Callable[[str], GroupLoop | None], let_go: Callable[[str], None]
+    ) -> None:
+        self._context = context
+        self._loop_of = loop_of
+        self._budget = DisruptionBudget(context.store, context.keys, context.node)
+        self._lease = RotatingLease(context.store, ttl=KEPT, rotation=KEPT / 6)
+        self._open: dict[str, tuple[Intent, bytes]] = {}
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._work = IntentHandlers(context, loop_of, let_go, self._budget, self._tasks)
+        self._drills = DrillFaults(context, self._work, loop_of)
+        self._closed: set[str] = set()
+        self._begun = False
+
+    # watch events
+    def changed(self, parts: tuple[str, ...], value: bytes | None) -> None:
+        """Handle a write or delete of `intents/<parts>`. Raises BadRecord."""
+        match parts:
+            case (name,) if value is None:
+                self._open.pop(name, None)
+                self._closed.discard(name)
+            case (name,) if value is not None and name not in self._closed:
+                if (intent := decode(Intent, value)).kind not in FOR_GATEWAYS:
+                    self._open[name] = (intent, value)
+                    self.look()
+            case (name, "status", executor) if value is not None and self._ends(name, executor, value):
+                self._closed.add(name)
+                self._open.pop(name, None)
+
+    def _ends(self, name: str, executor: str, value: bytes) -> bool:
+        """Check whether this status ends the intent for this node. Raises BadRecord."""
+        if decode(IntentStatus, value).state not in CLOSED:
+            return False
+        shared = name in self._open and self._open[name][0].executors
+        return executor == self._context.node or not shared
+
+    def begin(self) -> None:
+        """Start the open intents, once the store has been listed."""
+        self._begun = True
+        sweep = asyncio.get_running_loop().create_task(self._sweep(set(self._open)), name="intents: old disruptions")
+        self._tasks[""] = sweep
+        for group in set(self._context.world.holds) - set(self._context.world.specs):
+            self.group_gone(group)
+        self.look()
+
+    def group_gone(self, group: str) -> None:
+        """Delete the hold of a deleted group, so that a new group of that name can start."""
+        name = f"hold of {group}"
+        if self._begun and name not in self._tasks:
+            task = asyncio.get_running_loop().create_task(self._delete_hold(group), name=name)
+            self._tasks[name] = task
+            task.add_done_callback(partial(self._done, name))
+
+    async def _delete_hold(self, group: str) -> None:
+        """Delete the hold if the group has no specification. The compare makes this safe on any node."""
+        keys, store = self._context.keys, self._context.store
+        await _retried(lambda: store.txn([Compare.absent(keys.group_spec(group))], [Delete(keys.group_hold(group))]))
+
+    async def _sweep(self, open_: set[str]) -> None:
+        """Release disruption permits from a previous run that no open intent needs."""
+        await _retried(partial(self._budget.release_stale, open_))
+
+    def look(self) -> None:
+        """Start every open intent for this node. Also called when the node gains a group."""
+        if not self._begun:
+            return
+        for name, (intent, value) in list(self._open.items()):
+            if name in self._tasks or intent.kind not in FOR_DAEMONS or not self._is_ours(intent):
+                continue
+            entry = IntentEntry(self._context.store, self._context.keys, self._context.node, intent, value, self._lease)
+            task = asyncio.get_running_loop().create_task(self._execute(entry), name=f"intent {name}")
+            self._tasks[name] = task
+            task.add_done_callback(partial(self._done, name))
+
+    def _done(self, name: str, task: asyncio.Task[None]) -> None:
+        self._open.pop(name, None)
+        self._tasks.pop(name, None)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._context.log.error("an intent could not be carried out", intent=name, exc_info=error)
+
+    def _is_ours(self, intent: Intent) -> bool:
+        kind, name = self._target(intent)
+        if kind == "node":
+            return self._context.node in (name, *intent.executors)
+        if kind == "gpu":
+            return self._context.node in intent.executors
+        return name in self._context.world.specs
+
+    @staticmethod
+    def _target(intent: Intent) -> tuple[str, str]:
+        try:
+            return parse_address(intent.target, _KINDS)
+        except UsageError:
+            return "", ""
+
+    async def close(self) -> None:
+        """Cancel running intents; the next daemon resumes them."""
+        self._begun = False
+        tasks = list(self._tasks.values())
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._work.view.close()
+
+    # one intent
+    async def _execute(self, entry: IntentEntry) -> None:
+        kind, name = self._target(entry.intent)
+        key = self._context.keys.group_generation(name) if kind == "group" else ""
+        if not await _retried(partial(entry.look, key)):
+            return
+        status, intent = entry.status, entry.intent
+        verdict = judge(
+            generation=intent.generation,
+            not_after_ms=await _retried(partial(start_deadline_ms, self._context.store, intent)),
+            now_ms=now_ms(),
+            current=entry.generation,
+            state=status.state if status else "",
+            deadline_ms=status.began_ms + deadline_of(intent) * 1000.0 if status else 0.0,
+        )
+        log = self._context.log
+        if isinstance(verdict, Expire) and status is not None and await self._nothing_runs(kind, name):
+            verdict = Resume()  # nothing is left to stop; only the final status is written
+        match verdict:
+            case Leave():
+                return
+            case Expire(why):
+                log.warning("intent expired", intent=intent.intent, kind=intent.kind, target=intent.target, why=why)
+                await self._expire(entry, why)
+                return
+            case Begin() | Resume():
+                log.info("intent started", intent=intent.intent, kind=intent.kind, target=intent.target)
+        try:
+            if isinstance(verdict, Begin) and (later := await _retried(partial(self._later_undrain, intent))):
+                await self._work.close(entry, State.DONE, "undrained", f"by {later.actor}, before the drain started")
+                return
+            match intent.kind, kind:
+                case IntentKind.DRAIN, "group":
+                    await self._work.drain(entry, [name], f"group/{name}", isinstance(verdict, Resume))
+                case IntentKind.DRAIN, "node":
+                    groups = self._work.groups_on(name)
+                    await self._work.drain(entry, groups, f"node/{name}", isinstance(verdict, Resume))
+                case IntentKind.RESTART, "group":
+                    await self._work.restart(entry, name, isinstance(verdict, Resume))
+                case IntentKind.CLEAR, "gpu":
+                    await self._work.clear(entry)
+                case IntentKind.DRILL, _:
+                    await self._drills.make(entry, isinstance(verdict, Resume))
+                case IntentKind.UNDRAIN, "group":
+                    await self._work.undrain_group(entry, name)
+                case IntentKind.UNDRAIN, "node":
+                    await self._work.undrain_node(entry, name)
+                case _:
+                    raise IntentRefused(f"a node daemon cannot run {intent.kind} on a {kind}")
+        except IntentRefused as no:
+            await self._work.close(entry, State.FAILED, "refused", str(no))
+        except Exception as error:
+            log.exception("an intent failed", intent=intent.intent)
+            await self._work.close(entry, State.FAILED, "failed", f"internal error: {error!r}", self._lifted(intent))
+        finally:
+            if entry.closed:
+                self._closed.add(intent.intent)
+
+    async def _nothing_runs(self, kind: str, name: str) -> bool:
+        loops = [self._loop_of(g) for g in ([name] if kind == "group" else self._work.groups_on(name))]
+        for loop in loops:
+            if loop is not None:
+                await loop.caught_up()
+        return not any(loop is not None and loop.processes_left for loop in loops)
+
+    async def _expire(self, entry: IntentEntry, why: str) -> None:
+        await self._work.close(entry, State.EXPIRED, "expired", why, self._lifted(entry.intent))
+
+    def _lifted(self, intent: Intent) -> list[Op]:
+        """Return deletes for the intent's holds, so that an abandoned drain does not hold its groups forever."""
+        holds = self._context.world.holds.items()
+        ours = [g for g, hold in holds if hold.intent == intent.intent and self._work.may_lift_hold(g, intent)]
+        return [Delete(self._context.keys.group_hold(g)) for g in ours]
+
+    async def _later_undrain(self, drain: Intent) -> Intent | None:
+        """Find a later undrain of the same target; both may have been queued while the daemon was down."""
+
+        async def written_at(intent: Intent) -> int:
+            kv = await self._context.store.get(self._context.keys.intent(intent.intent))
+            return kv.create_revision if kv else 0
+
+        for one, _ in list(self._open.values()):
+            undoes = (drain.kind, one.kind, one.target) == (IntentKind.DRAIN, IntentKind.UNDRAIN, drain.target)
+            if undoes and await written_at(one) > await written_at(drain):
+                return one
+        return None

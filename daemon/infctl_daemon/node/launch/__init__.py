@@ -1,0 +1,1 @@
+"""The life cycle of one launch on this host."""

@@ -1,0 +1,146 @@
+"""Adopts a launch from the daemon's previous run, using only the state file and the running processes.
+
+A launch is adopted only if its key file exists and its main and serving processes are the recorded ones (pid, start
+time, boot). Its registration in the store is checked later, when the launch is published.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import msgspec
+import yaml
+
+from infctl.domain.causes import Cause
+from infctl.domain.errors import StartFailed
+from infctl.store.records import GroupSpec, LaunchPlan, PoolSpec
+from infctl_daemon.engine import roles
+from infctl_daemon.engine.identity import ModelIdentity
+from infctl_daemon.node.context import NodeContext
+from infctl_daemon.node.launch.kv_feed import KvFeed
+from infctl_daemon.node.launch.lifecycle import found, record, tree_of
+from infctl_daemon.node.launch.prepare import attach_engine, key_path
+from infctl_daemon.node.launch.state import Launch
+from infctl_daemon.proc import procfs
+from infctl_daemon.proc.container import Container
+from infctl_daemon.proc.state_file import GroupState
+from infctl_daemon.proc.tree import ProcessTree, WatchedProcess
+
+T = TypeVar("T")
+
+TRIES = 3
+BETWEEN = 0.5
+AWAY = "while the daemon was down"
+
+
+class AdoptionFailed(Exception):
+    """The launch cannot be adopted."""
+
+    def __init__(self, reason: str, evidence: str) -> None:
+        super().__init__(evidence)
+        self.reason = reason
+        self.evidence = evidence
+
+
+async def adopt(context: NodeContext, group: str, on_exit: Callable[[Launch, WatchedProcess], None]) -> Launch | None:
+    """Return the adopted launch, now watched, or None if the last one has ended. Raises only AdoptionFailed."""
+    for _ in range(TRIES):
+        try:
+            return await _adopt(context, group, on_exit)
+        except AdoptionFailed:
+            raise
+        except Exception:
+            context.log_of(group).exception("could not adopt a launch")
+            await asyncio.sleep(BETWEEN)
+    raise AdoptionFailed(Cause.DAEMON_RESTARTED, "the launch could not be adopted; see the daemon's log")
+
+
+async def _adopt(context: NodeContext, group: str, on_exit: Callable[[Launch, WatchedProcess], None]) -> Launch | None:
+    state = context.state.read(group)
+    if not state.unfinished:
+        return None
+    container = await found(context, state) if state.container else None
+    check_living(state, await _exit_text(container, state))
+    launch = _rebuilt(context, state)
+    launch.container = container
+    tree = await _watched(context, launch, state, on_exit)
+    launch.tree = tree
+    launch.starting.set()
+    if state.port:
+        context.ports[group] = state.port
+        context.reserved.take(state.port, state.address)
+    await record(context, launch)
+    return launch
+
+
+def check_living(state: GroupState, how: str = "") -> None:
+    """Raise AdoptionFailed unless all of the launch's processes are alive. `how` is the main one's exit status."""
+    if state.boot_id and state.boot_id != procfs.boot_id():
+        raise AdoptionFailed(Cause.HOST_REBOOTED, "the host was rebooted")
+    if not state.processes:
+        raise AdoptionFailed(Cause.DAEMON_RESTARTED, "the launch had been claimed, but no process was recorded")
+    _all_alive(state, how)
+
+
+async def _exit_text(container: Container | None, state: GroupState) -> str:
+    """Return the main process's exit status if it is still known; systemd retains it."""
+    if container is None or not state.processes or procfs.is_alive(state.processes[0].ident):
+        return ""
+    try:
+        return (await container.status()).text
+    except StartFailed:
+        return ""
+
+
+def _all_alive(state: GroupState, how: str = "") -> None:
+    """Raise AdoptionFailed, naming every serving process that has exited."""
+    serve = (p for p in state.processes if p is state.processes[0] or roles.serves(p.title, p.parent))
+    ended = [f"{p.title or 'main process'} (pid {p.pid})" for p in serve if not procfs.is_alive(p.ident)]
+    if ended:
+        raise AdoptionFailed(Cause.CRASH, f"{', '.join(ended)} exited {AWAY}" + f": {how}" * bool(how))
+
+
+def _rebuilt(context: NodeContext, state: GroupState) -> Launch:
+    spec, pool = _converted(state.spec, GroupSpec), _converted(state.pool, PoolSpec)
+    model = _converted(state.model, ModelIdentity)
+    path = key_path(context, state.launch)
+    try:
+        key = yaml.safe_load(path.read_text(encoding="utf-8"))["api-key"]
+    except (OSError, ValueError, KeyError, TypeError, yaml.YAMLError):
+        key = None
+    if spec is None or pool is None or model is None or not isinstance(key, str):
+        raise AdoptionFailed(Cause.DAEMON_RESTARTED, f"{path} or the launch's state record is missing")
+    launch = Launch(state.launch, spec, pool, state.generation, lease=state.lease, api_key=key, model=model)
+    launch.node_rank, launch.plan = state.node_rank, _converted(state.plan, LaunchPlan)
+    launch.address, launch.port, launch.encrypted = state.address, state.port, state.encrypted
+    launch.bootstrap_port = state.bootstrap_port
+    launch.started, launch.key_path = state.started, path
+    launch.kv_feed = KvFeed(launch.name, spec.dp) if state.kv_events else None
+    launch.capabilities, launch.plugin_problem = state.capabilities, state.plugin_problem
+    launch.checked = state.stage == "checked"
+    canary = attach_engine(context, launch, model)
+    canary.resume(tuple(state.answer), context.store, context.keys)
+    launch.token_limit, canary.engine.cache_salt = state.token_limit, state.cache_salt
+    return launch
+
+
+def _converted(value: dict[str, Any] | None, kind: type[T]) -> T | None:
+    try:
+        return msgspec.convert(value, kind) if value is not None else None
+    except msgspec.ValidationError:
+        return None
+
+
+async def _watched(
+    context: NodeContext, launch: Launch, state: GroupState, on_exit: Callable[[Launch, WatchedProcess], None]
+) -> ProcessTree:
+    tree = tree_of(context, launch, state.processes[0].ident, lambda one: on_exit(launch, one))
+    tree.loading = not launch.checked
+    tree.shm |= set(state.shm)
+    for one in state.processes:
+        tree.add(one.ident, one.title, one.parent)
+    await tree.scan(deep=True)
+    _all_alive(state)  # catches a process that died between the first check and the watch
+    return tree

@@ -1,0 +1,102 @@
+"""Starts a launch, downloading its model first where `modelPath` is a Hugging Face id.
+
+A download counts against the load deadline only while it makes no progress. The hosts of a group start their engines
+when all of them have the model, so that no rank times out waiting for a host that is still downloading.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from infctl.domain.engine.flags import value_of
+from infctl.domain.engine.hub import Repo, repo_of
+from infctl.domain.errors import StartFailed
+from infctl_daemon.node.context import NodeContext
+from infctl_daemon.node.launch import hosts, hub, lifecycle
+from infctl_daemon.node.launch.prepare import check_engine
+from infctl_daemon.node.launch.state import Launch
+from infctl_daemon.proc.tree import WatchedProcess
+
+POLL = 0.2
+
+
+async def start(
+    context: NodeContext,
+    launch: Launch,
+    on_exit: Callable[[WatchedProcess], None],
+    extend_deadline: Callable[[], None],
+    show: Callable[[str], None] = lambda _: None,
+) -> int:
+    """Start the launch and return its main pid. `extend_deadline` restarts the load timer; `show` sets the status
+    message. Raises StartFailed, also when the launch was ended meanwhile."""
+    repo = repo_of(launch.spec.model_path, launch.spec.engine_args)
+    if repo is None:
+        return await lifecycle.start(context, launch, on_exit)
+    download = _Download(context, launch, extend_deadline, show)
+    try:
+        await download.run(repo)
+    except BaseException:
+        launch.starting.set()
+        raise
+    return await lifecycle.start(context, launch, on_exit, download.await_hosts)
+
+
+@dataclass(slots=True)
+class _Download:
+    context: NodeContext
+    launch: Launch
+    extend_deadline: Callable[[], None]
+    show: Callable[[str], None]
+    _most: int = 0  # bytes
+
+    async def run(self, repo: Repo) -> None:
+        """Fetch the model, or stop as soon as the launch is ended."""
+        task = asyncio.ensure_future(self._fetch(repo))
+        try:
+            while not (await asyncio.wait([task], timeout=POLL))[0]:
+                if self.launch.ending:
+                    raise StartFailed(lifecycle.TOO_LATE)
+            task.result()
+        finally:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+
+    async def _fetch(self, repo: Repo) -> None:
+        context, launch = self.context, self.launch
+        await check_engine(context, launch.spec, lambda _: None)  # before a long download; `prepare` warns
+        self._say(f"resolving {repo}")
+        launch.commit = launch.plan.commit if launch.plan else await hub.commit_of(context, launch.spec.pool, repo)
+        name = f"{repo.id}@{launch.commit[:12]}"
+
+        def progress(done: int, total: int) -> None:
+            if done > self._most:
+                self._most = done
+                self.extend_deadline()
+            self._say(
+                f"downloading {name}: {done * 100 // max(total, 1)}% ({done / 1e6:,.0f} of {total / 1e6:,.0f} MB)"
+            )
+
+        load_format = value_of(launch.spec.engine_args, "--load-format") or ""
+        launch.snapshot = await hub.snapshot_of(context, Repo(repo.id, launch.commit), load_format, progress)
+
+    def _say(self, message: str) -> None:
+        self.show(message)
+        hosts.say(self.context, self.launch, "waiting", message)
+
+    async def await_hosts(self) -> None:
+        """Wait until every host of the launch has the model. The owner first writes the plan that they start from."""
+        context, launch = self.context, self.launch
+        if launch.plan is None:
+            return
+        hosts.say(context, launch, "loading")
+        if launch.node_rank == 0 and (why := await hosts.keep_planned(context, launch)):
+            raise StartFailed(why)
+        before = ""
+        while not launch.ending and (others := hosts.waiting(context, launch, ("loading", hosts.LOADED))):
+            if others != before:
+                before = others
+                self.show(f"waiting for other hosts: {others}")
+                self.extend_deadline()
+            await asyncio.sleep(POLL)

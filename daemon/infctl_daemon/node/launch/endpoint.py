@@ -1,0 +1,53 @@
+"""Builds a launch's endpoint record for gateways."""
+
+from __future__ import annotations
+
+from infctl.domain.engine.flags import value_of
+from infctl.store.records import EndpointRecord
+from infctl.store.stamp import now_text
+from infctl_daemon.node.context import NodeContext
+from infctl_daemon.node.launch.engine_info import adapters_of
+from infctl_daemon.node.launch.state import Launch
+
+
+def record(context: NodeContext, launch: Launch, generation: int, state: str) -> EndpointRecord:
+    """Build the record of a prepared launch."""
+    model, spec = launch.model, launch.spec
+    assert model is not None
+    plain_defaults = value_of(spec.engine_args, "--sampling-defaults") == "openai"  # the model's own are ignored
+    return EndpointRecord(
+        group=spec.name,
+        pool=spec.pool,
+        node=context.node,
+        generation=generation,
+        launch=launch.name,
+        url=launch.url_at(context.advertise),
+        model=launch.pool.model,
+        revision=model.published,
+        legacy_revision=model.legacy,
+        tokenizer=model.tokenizer,
+        tokenizer_digest=model.tokenizer_digest,
+        context_length=launch.token_limit or model.context_length,
+        vocab_size=model.vocab_size,
+        eos_ids=list(model.eos_ids),
+        sampling_defaults={} if plain_defaults else model.sampling_defaults,
+        max_running=spec.max_running,
+        max_queued=spec.max_queued,
+        role=spec.role,
+        bootstrap_port=launch.bootstrap_port,
+        state=state,
+        deterministic=spec.deterministic and bool(launch.version),  # exact replay needs the engine version
+        adapters=list(adapters_of(spec.engine_args)),
+        engine_version=launch.version,
+        reasoning_parser=launch.parsers.reasoning if launch.parsers else "",
+        tool_call_parser=launch.parsers.calls if launch.parsers else "",
+        read_api=context.read_api,
+        published_at=now_text(),
+        hang_seconds=spec.health.hang,
+        replicas=spec.dp,
+        kv_feed=launch.kv_feed is not None,
+        capabilities=launch.capabilities,
+        plugin_problem=launch.plugin_problem,
+        rank_stopped=launch.rank_stopped,
+        cache_salt=launch.engine.cache_salt if launch.engine else "",
+    )

@@ -1,0 +1,112 @@
+"""Queries a running engine for its parsers, version and settings, and fills in what an older daemon did not record."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Sequence
+from pathlib import Path
+
+import msgspec
+
+from infctl.domain.engine import settings as engine_settings
+from infctl.domain.engine.flags import value_of, values_of
+from infctl.domain.errors import NotReady, Rejected
+from infctl_daemon.engine import digests, identity
+from infctl_daemon.engine.client import Parsers
+from infctl_daemon.node.launch.state import Launch
+
+VERSION_ATTEMPTS = 6  # attempts of half a second each
+RETRY_DELAY = 0.1
+CONTENT_DEADLINE = 30.0  # for reading the files of an adopted launch
+
+
+async def learn_parsers(launch: Launch) -> None:
+    """Set the parsers from the engine's arguments, or ask the engine where they say `auto`."""
+    given = [value_of(launch.spec.engine_args, flag) or "" for flag in ("--reasoning-parser", "--tool-call-parser")]
+    if "auto" not in given:
+        launch.parsers = Parsers(*given)
+    elif launch.engine is not None:
+        with contextlib.suppress(NotReady, Rejected):
+            launch.parsers = await launch.engine.parsers()
+
+
+async def learn_version(launch: Launch) -> None:
+    """Ask for the engine's version, which `exact` streams must find again. A busy engine is asked several times."""
+    for _ in range(VERSION_ATTEMPTS if launch.spec.deterministic else 1):
+        if launch.engine is None:
+            return
+        try:
+            launch.version = await launch.engine.version()
+            return
+        except NotReady:
+            await asyncio.sleep(RETRY_DELAY)
+
+
+async def learn_settings(launch: Launch, timeout: float) -> bool:
+    """Set the launch's token limit and cache salt. Return False if the engine did not answer within `timeout`.
+
+    An engine that answers with an error can still serve: its limit is then 0, which means that of config.json.
+    """
+    assert launch.engine is not None
+    await _learn_content(launch)
+    try:
+        settings = await launch.engine.settings(timeout)
+        if not settings:
+            launch.engine.cache_salt = launch.name  # it may have shared storage, so let it share with nobody
+        elif engine_settings.shares_kv(settings):
+            contents = await asyncio.wait_for(asyncio.to_thread(_contents, launch, settings), max(timeout, 60.0))
+            launch.engine.cache_salt = engine_settings.cache_salt(settings, contents)
+    except (NotReady, TimeoutError):
+        return False
+    launch.token_limit = engine_settings.token_limit(settings)
+    return True
+
+
+async def _learn_content(launch: Launch) -> None:
+    """Try once to find the content revision of a launch that an older daemon started."""
+    model, spec = launch.model, launch.spec
+    if model is None or model.content or launch.content_tried:
+        return
+    launch.content_tried = True
+    load_format = value_of(spec.engine_args, "--load-format") or ""
+    work = asyncio.to_thread(
+        identity.with_content, model, Path(spec.model_path), spec.revision, launch.started, load_format
+    )
+    with contextlib.suppress(TimeoutError, OSError):
+        launch.model = await asyncio.wait_for(work, CONTENT_DEADLINE)
+        if launch.canary is not None and launch.model.content:
+            await launch.canary.carry_over(launch.model)
+
+
+def _contents(launch: Launch, settings: engine_settings.Settings) -> list[str]:
+    """Digest the weights, adapters and KV scales that the engine loaded. Blocking.
+
+    The launch's name stands in for what cannot be known, such as an adapter from the hub: then no KV is shared.
+    """
+    assert launch.model is not None
+    files = sorted(adapters_of(launch.spec.engine_args).items())
+    if scales := settings.get("quantization_param_path"):
+        files.append(("", str(scales)))
+    found = [launch.model.content or launch.name]
+    for name, path in files:
+        digest = digests.content_at(Path(path), launch.started) if path.startswith("/") else ""
+        found += [name, digest or launch.name]
+    return found
+
+
+class _Adapter(msgspec.Struct):
+    lora_name: str
+    lora_path: str = ""
+
+
+def adapters_of(engine_args: Sequence[str]) -> dict[str, str]:
+    """Map the names in `--lora-paths` to paths. An entry is `name=path`, a path that is its own name, or JSON."""
+    found = {}
+    for given in values_of(engine_args, "--lora-paths"):
+        name, _, path = given.partition("=")
+        if given.startswith("{"):
+            with contextlib.suppress(msgspec.MsgspecError):
+                name, path = msgspec.structs.astuple(msgspec.json.decode(given, type=_Adapter))
+        found[name] = path or name
+    return found

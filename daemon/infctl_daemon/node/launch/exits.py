@@ -1,0 +1,82 @@
+"""Classifies the exit of an engine process: which process it was, its status and the cause."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from infctl.domain.causes import Cause, Evidence, argument_error, child_failed, classify, precedence
+from infctl.domain.redaction import redact
+from infctl_daemon.node.context import NodeContext
+from infctl_daemon.node.launch import lifecycle
+from infctl_daemon.node.launch.state import Launch
+from infctl_daemon.proc import exit_records, procfs
+from infctl_daemon.proc.tree import WatchedProcess
+
+TAIL = 16 * 1024
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessExit:
+    pid: int
+    title: str
+    status: str
+    cause: Cause
+
+
+def exit_of(context: NodeContext, launch: Launch, one: WatchedProcess) -> ProcessExit | None:
+    """Describe the exit of `one` or of the process that it followed; return None if it does not end the launch."""
+    if (found := lifecycle.exit_event(launch, one)) is None:
+        return None
+    log = exit_records.log_path(context.state_dir, launch.name)
+    first = launch.first_end is None and not launch.ending
+    if first and context.gpus.xid_of(one.ident.pid) is None:
+        one = _died_first(launch, one, last_words(log))
+    title, status = lifecycle.exit_event(launch, one) or found
+    code = launch.code_of(one)
+    if code == 0:
+        status += ", unexpectedly"
+    killed = launch.container.oom_kills() if launch.container else 0
+    xid = context.gpus.xid_of(one.ident.pid)
+    seen = replace(evidence(code, log, killed), xid=xid, starting=not launch.checked)
+    if first:
+        launch.first_end, launch.precedence = one, precedence(code, seen.output)
+    cause = classify(seen)
+    if xid is not None:
+        status += f" after Xid {xid}"
+    elif cause is Cause.ARGUMENTS_REFUSED:
+        status += f": {redact(argument_error(seen), [launch.api_key])}"
+    return ProcessExit(one.ident.pid, title, status, cause)
+
+
+def _died_first(launch: Launch, seen: WatchedProcess, output: str) -> WatchedProcess:
+    """Return the process whose death explains the exit of `seen`, or `seen` itself.
+
+    A large process is reported late, because it takes long to free its memory; those that depend on it exit meanwhile.
+    """
+    if launch.tree is None or child_failed(output):
+        return seen
+    dying = [seen]
+    for other in launch.tree.living:
+        if other is not seen and procfs.is_ending(other.stat_fd) and lifecycle.exit_event(launch, other):
+            other.status = procfs.exit_status(other.stat_fd)
+            dying.append(other)
+    main = launch.tree.main
+    # children are killed with their parent; otherwise a signal comes before an exit code
+    return max(dying, key=lambda p: (p.ident == main, p.title == seen.parent, precedence(p.status, output)))
+
+
+def last_words(log: Path, size: int = TAIL) -> str:
+    """Return the end of an engine's output, or "". The read is bounded and recently written, so it runs in the loop."""
+    try:
+        with open(log, "rb") as file:
+            length = file.seek(0, os.SEEK_END)
+            file.seek(max(0, length - size))
+            return file.read(size).decode("utf-8", "replace")
+    except OSError:
+        return ""
+
+
+def evidence(code: int | None, log: Path, oom_kills: int) -> Evidence:
+    return Evidence(exited=True, exit_code=code, oom_kills=oom_kills, output=last_words(log))

@@ -1,0 +1,202 @@
+"""Runs the health checks of one serving launch, as the health state machine requests, and posts its verdicts.
+
+Invariants: each layer has at most one check in flight, with a deadline; a failure of the store or of this daemon never
+counts against the engine; nothing is left running when the watch ends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from infctl.domain.causes import Cause
+from infctl.domain.errors import NotReady, Rejected
+from infctl.domain.group import events as group_ev
+from infctl.domain.group import health as machine
+from infctl.domain.group import health_events as ev
+from infctl.domain.group.events import GroupEvent
+from infctl.domain.group.health_events import HealthEvent, Layer, Reason
+from infctl.domain.model import Role
+from infctl.store.stamp import now_ms, text_of
+from infctl_daemon.engine import roles
+from infctl_daemon.engine.client import SHED
+from infctl_daemon.node.context import NodeContext
+from infctl_daemon.node.launch import hosts
+from infctl_daemon.node.launch.state import Launch
+from infctl_daemon.node.launch.stopped_ranks import stopped_ranks
+from infctl_daemon.runtime.ticker import last_tick
+
+
+class HealthWatch:
+    """`post` receives the group's events; `changed` is called when a condition changes."""
+
+    def __init__(
+        self, context: NodeContext, launch: Launch, post: Callable[[GroupEvent], None], changed: Callable[[], None]
+    ) -> None:
+        self._context = context
+        self._launch = launch
+        self._post = post
+        self._changed = changed
+        spec = launch.spec
+        policy = machine.policy_of(
+            context.limits, exact=spec.deterministic, room=spec.max_running, hang=spec.health.hang
+        )
+        self.health = machine.begin(launch.name, policy)
+        self.findings = machine.findings(self.health, 0.0)
+        self._waits: dict[Layer, asyncio.TimerHandle] = {}
+        self._asked: set[asyncio.Task[None]] = set()
+        self._held = False
+        self._deadline: float | None = None
+        self.kill_at = ""  # when a stalled launch will be ended, as the status shows it
+
+    async def run(self) -> None:
+        """Run checks until cancelled."""
+        context, group = self._context, self._launch.spec.name
+        context.stalled[group] = False
+        context.recorder.initial("health", group, self.health)
+        self.feed(ev.Began())
+        self.suspected()
+        if hosts.others(self._launch):
+            self.hosts_seen()
+        try:
+            await asyncio.get_running_loop().create_future()
+        finally:
+            context.stalled.pop(group, None)
+            for wait in self._waits.values():
+                wait.cancel()
+            for task in self._asked:
+                task.cancel()
+            await asyncio.gather(*self._asked, return_exceptions=True)
+
+    def suspected(self) -> None:
+        """Handle a change in the gateways' suspicions about this launch."""
+        seen = self._context.world.suspicions.get((self._launch.spec.name, self._launch.name), {})
+        self.feed(ev.Suspected(tuple(ev.Suspicion(gw, s.kind, s.at) for gw, s in sorted(seen.items()))))
+
+    def hosts_seen(self) -> None:
+        """Handle a change in the launch's rank keys."""
+        self.feed(ev.HostsSeen(hosts.lost(self._context, self._launch)))
+
+    def feed(self, event: HealthEvent) -> None:
+        """Step the state machine and execute its effects."""
+        context, group = self._context, self._launch.spec.name
+        if group not in context.stalled:
+            return  # the watch has ended
+        now = asyncio.get_running_loop().time()
+        self.health, effects = machine.step(self.health, event, now)
+        context.recorder.step("health", group, now, event, effects)
+        context.stalled[group] = machine.bad(self.health, now)
+        self._launch.rank_stopped = self.health.told is Reason.RANK_STOPPED
+        for effect in effects:
+            match effect:
+                case ev.Ask(layer, timeout):
+                    self._ask(layer, timeout)
+                case ev.Wait(layer, delay):
+                    self._wait(layer, delay)
+                case ev.Doubt(reason, why):
+                    self._post(group_ev.HealthDoubted(self._launch.name, reason, why))
+                case ev.Trust():
+                    self._post(group_ev.HealthTrusted(self._launch.name))
+                case ev.End(Cause.CANARY_FAILED, evidence):
+                    self._post(group_ev.CanaryFailed(self._launch.name, evidence))
+                case ev.End(_, evidence):
+                    self._post(group_ev.HangConfirmed(self._launch.name, evidence))
+        if self.health.hold and not self._held:
+            log = context.log_of(group, self._launch.name, self._launch.generation)
+            log.warning("at least half of the groups look unhealthy; suspending kills")
+        self._held = self.health.hold
+        found, deadline = machine.findings(self.health, now), machine.kill_deadline(self.health, now)
+        if deadline != self._deadline:
+            self.kill_at = "" if deadline is None else text_of(now_ms() + (deadline - now) * 1000.0)
+        if (found, deadline) != (self.findings, self._deadline):
+            self.findings, self._deadline = found, deadline
+            self._changed()
+
+    def _wait(self, layer: Layer, delay: float) -> None:
+        if layer in self._waits:
+            self._waits[layer].cancel()
+        loop, poll = asyncio.get_running_loop(), self.health.policy.process.interval
+        due = loop.time() + delay
+        if delay >= poll:
+            due = last_tick(due, poll)  # together with the other groups' polls
+        self._waits[layer] = loop.call_at(due, self.feed, ev.Due(layer))
+
+    def _ask(self, layer: Layer, timeout: float) -> None:
+        if layer in self._waits:
+            self._waits.pop(layer).cancel()
+        question = {Layer.PROCESS: self._poll, Layer.MODEL: self._model, Layer.CANARY: self._canary}[layer]
+        task = asyncio.get_running_loop().create_task(self._put(question, layer, timeout))
+        self._asked.add(task)
+        task.add_done_callback(self._asked.discard)
+
+    async def _put(self, question: Callable[[float], Awaitable[HealthEvent]], layer: Layer, timeout: float) -> None:
+        """Run one check and feed its result to the state machine."""
+        try:
+            event = await question(timeout)
+        except Exception:
+            log = self._context.log_of(self._launch.spec.name, self._launch.name, self._launch.generation)
+            log.exception("could not run a health check", layer=layer)
+            event = ev.Unasked(layer)
+        self._context.tally.answered(event)
+        self.feed(event)
+
+    async def _poll(self, timeout: float) -> HealthEvent:
+        engine, hold = self._launch.engine, self._context.hold
+        assert engine is not None
+        try:
+            loads = await engine.loads(timeout)
+        except NotReady as error:
+            return ev.Polled(None, why=error.message, hold=hold(), stopped=stopped_ranks(self._launch))
+        return ev.Polled(
+            loads.stamps,
+            loads.running,
+            loads.waiting,
+            hold=hold(),
+            cramped=loads.unplaced > 0,
+            work=loads.work,
+            stopped=stopped_ranks(self._launch),
+        )
+
+    async def _model(self, timeout: float) -> HealthEvent:
+        launch = self._launch
+        assert launch.engine is not None and launch.model is not None
+        try:
+            if (status := await launch.engine.answers(timeout)) != 200:
+                return ev.ModelSeen(Reason.NOT_READY, f"/ready: status {status}")
+            version = await launch.engine.weight_version(timeout)
+        except NotReady:
+            return ev.Unasked(Layer.MODEL)  # it may only be slow; the process layer reports a blocked event loop
+        except Rejected as error:
+            return ev.ModelSeen(Reason.NOT_READY, error.message)
+        if version != launch.model.revision:
+            return ev.ModelSeen(Reason.WRONG_WEIGHTS, f"serves weights {version!r}, not {launch.model.revision!r}")
+        ranks = roles.ranks(launch.titles)
+        wanted = launch.spec.ranks_per_host
+        if ranks < wanted:
+            return ev.ModelSeen(Reason.RANKS_MISSING, f"{ranks} ranks of {wanted}")
+        return ev.ModelSeen()
+
+    async def _canary(self, timeout: float) -> HealthEvent:
+        canary = self._launch.canary
+        assert canary is not None
+        try:
+            ids = await canary.answer(timeout)
+        except NotReady as error:
+            return ev.CanarySilent(error.message)
+        except Rejected as error:
+            if error.reason == SHED:
+                return ev.CanaryShed()
+            if error.reason == "WrongRevision":
+                return ev.CanaryAnswered(0, 1, error.message)
+            return ev.CanarySilent(error.message)
+        if canary.role is Role.DECODE:
+            return ev.CanaryAnswered(1, 1)  # it responded; without a KV cache its output cannot be judged
+        known = canary.expected
+        if not known:
+            return ev.CanaryShed()  # no known answer yet
+        agreed = next(
+            (i for i, (a, b) in enumerate(zip(ids, known, strict=False)) if a != b), min(len(ids), len(known))
+        )
+        if ids == known:
+            return ev.CanaryAnswered(len(known), len(known))
+        return ev.CanaryAnswered(min(agreed, len(known) - 1), len(known), canary.differs(ids))

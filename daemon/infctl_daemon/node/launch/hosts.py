@@ -1,0 +1,136 @@
+"""Coordinates the hosts of a multi-host launch through its plan and their rank keys.
+
+Invariants: the plan is retried until it is stored or the launch ends; a host is lost only when its rank key is deleted,
+never because the store is unreachable (R5); only a rejected plan ends a launch here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Iterable
+
+from infctl.config.host_address import is_loopback
+from infctl.domain.errors import StoreError
+from infctl.store.codec import BadRecord
+from infctl.store.gpu_records import GpuRecord
+from infctl.store.records import GroupSpec, RankPart
+from infctl_daemon.engine import roles
+from infctl_daemon.node.cluster.transactions import write_plan
+from infctl_daemon.node.context import GpuSuspicion, NodeContext
+from infctl_daemon.node.launch.state import Launch
+
+RETRY = 0.5
+LOADED = "loaded"
+
+
+def not_ready(context: NodeContext, spec: GroupSpec) -> str:
+    """Return why a launch on these hosts cannot start now, or ""."""
+    world, others = context.world, [h.node for h in spec.placement[1:]]
+    if not others:
+        return ""
+    if away := [node for node in others if node not in world.nodes]:
+        return f"waiting for {_nodes(away)}: no daemon is registered there"
+    for host in spec.placement[1:]:
+        if held := held_gpus(world.gpus.get(host.node, ()), host.gpus, spec.ranks_per_host):
+            return f"waiting for node/{host.node}: {held}"
+    here = is_loopback(context.address)
+    if odd := [node for node in others if is_loopback(world.nodes[node].engines_at) != here]:
+        wrong = context.node if here else ", ".join(odd)
+        return f"other hosts cannot reach {_nodes([wrong])}: its address in node.yaml is a loopback address"
+    return ""
+
+
+def held_gpus(gpus: Iterable[GpuRecord], named: Collection[str], ranks: int = 1) -> str:
+    """Describe which of the named GPUs (default: the first `ranks` visible ones) are held.
+
+    A GPU that only needs a check is not listed: its host runs the check before it starts its member.
+    """
+    words = {name.strip().lower() for name in named}
+    if words:
+        asked = [gpu for gpu in gpus if {gpu.uuid.lower(), str(gpu.index)} & words]
+    else:
+        asked = [gpu for gpu in gpus if 0 <= (gpu.index if gpu.default_rank is None else gpu.default_rank) < ranks]
+    held = [gpu for gpu in asked if gpu.held and not gpu.check_due]
+    return ", ".join(f"GPU {gpu.index} is held: {gpu.reason}" for gpu in held)
+
+
+def _nodes(names: list[str]) -> str:
+    return ", ".join(f"node/{name}" for name in names)
+
+
+def others(launch: Launch) -> list[str]:
+    return [host.node for host in launch.spec.placement[1:]]
+
+
+def lost(context: NodeContext, launch: Launch) -> tuple[str, ...]:
+    """Return the hosts without a rank key; none until the store has been read."""
+    if not context.world.listed:
+        return ()
+    known = context.world.parts.get(launch.name, {})
+    return tuple(node for node in others(launch) if node not in known)
+
+
+def left(context: NodeContext, launch: str) -> list[str]:
+    """Return the other hosts that still have a rank key for the launch."""
+    return sorted(node for node in context.world.parts.get(launch, {}) if node != context.node)
+
+
+def waiting(context: NodeContext, launch: Launch, wanted: Collection[str] = (LOADED,)) -> str:
+    """Describe the member hosts that are in none of the `wanted` states; "" if there are none."""
+    known = context.world.parts.get(launch.name, {})
+    words = []
+    for node in others(launch):
+        part = known.get(node)
+        if part is None:
+            there = node in context.world.nodes
+            words.append(f"{node} has not started" if there else f"no daemon is registered on {node}")
+        elif part.state not in wanted:
+            words.append(f"{node} is {part.state}" + (f" ({part.message})" if part.message else ""))
+    return ", ".join(words)
+
+
+def say(context: NodeContext, launch: Launch, state: str, message: str = "") -> None:
+    """Publish this host's rank key. A single-host launch has none."""
+    if len(launch.spec.placement) == 1:
+        return
+    doubt = context.gpu_doubts.get(launch.name, GpuSuspicion())
+    context.rank_keys.say(
+        RankPart(
+            launch=launch.name,
+            group=launch.spec.name,
+            node=context.node,
+            node_rank=launch.node_rank,
+            state=state,
+            pid=launch.tree.main.pid if launch.tree else 0,
+            ranks=roles.ranks(launch.titles),
+            wanted=launch.spec.ranks_per_host,
+            message=message,
+            doubt=doubt.why,
+            drain=doubt.ends,
+            finding=doubt.finding,
+        )
+    )
+
+
+def lock_wait_message(context: NodeContext, launch: Launch) -> str:
+    """Describe the earlier launches of the group that must exit here first, or return ""."""
+    before = context.turns.before(launch.spec.name, launch.name)
+    return f"waiting for {before} to exit on node/{context.node}" if before else ""
+
+
+def withdraw(context: NodeContext, group: str, launch: str) -> None:
+    """Delete this host's rank key."""
+    context.rank_keys.withdraw(group, launch, context.node)
+
+
+async def keep_planned(context: NodeContext, launch: Launch) -> str:
+    """Write the plan, retrying through store outages. Return why it was rejected, or ""."""
+    assert launch.plan is not None
+    while not launch.ending:
+        try:
+            refused = await write_plan(context.store, context.keys, launch.plan)
+        except (StoreError, BadRecord):
+            await asyncio.sleep(RETRY)
+            continue
+        return refused.why if refused is not None else ""
+    return ""

@@ -1,0 +1,265 @@
+"""Starts, records and ends one launch on this host.
+
+Invariants: nothing starts after the launch was told to end, or while another launch of the group is here; its processes
+are recorded on disk before anyone else learns of them; it is gone only when no process is alive and its files in
+/dev/shm are removed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import time
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any
+
+import msgspec
+
+from infctl.domain.errors import ConfigError, StartFailed
+from infctl_daemon.engine import argv as command_line
+from infctl_daemon.engine import kv_events, roles
+from infctl_daemon.node.context import NodeContext
+from infctl_daemon.node.launch.prepare import key_path, prepare
+from infctl_daemon.node.launch.spawn_request import remove_temporary, spawn_request
+from infctl_daemon.node.launch.state import ExitInfo, Launch
+from infctl_daemon.proc import drivers, kill, log_limit, log_tail, procfs
+from infctl_daemon.proc.container import Container
+from infctl_daemon.proc.exit_records import log_path
+from infctl_daemon.proc.procfs import ProcessId
+from infctl_daemon.proc.state_file import GroupState, RecordedProcess
+from infctl_daemon.proc.tree import ProcessTree, WatchedProcess
+from infctl_daemon.runtime import crash
+
+TOO_LATE = "ended before it was started"
+
+
+def tree_of(
+    context: NodeContext, launch: Launch, main: ProcessId, on_exit: Callable[[WatchedProcess], None]
+) -> ProcessTree:
+    """Create the launch's process tree, which records each new process in the state file."""
+    tree = ProcessTree(main, on_exit, lambda: context.record_soon(record(context, launch)), roles.serves)
+    tree.container = launch.container
+    return tree
+
+
+async def start(
+    context: NodeContext,
+    launch: Launch,
+    on_exit: Callable[[WatchedProcess], None],
+    before_spawn: Callable[[], Awaitable[None]] | None = None,
+) -> int:
+    """Start the launch and return its main pid. Raises StartFailed, also if the launch was ended meanwhile."""
+    try:
+        if not await context.turns.enter(launch.spec.name, launch.name, lambda: launch.ending):
+            raise StartFailed(TOO_LATE)
+        command = await prepare(context, launch)
+        order = await asyncio.to_thread(spawn_request, context, launch, command)
+        if before_spawn is not None:
+            await before_spawn()
+        if launch.ending:
+            raise StartFailed(TOO_LATE)
+        launch.started = time.time()
+        crash.point("spawn")
+        launch.container = await context.containers.driver.start(order)
+        crash.point("spawned")
+        main = launch.container.main
+        launch.tree = tree_of(context, launch, main, on_exit)
+        launch.tree.begin(procfs.title(main.pid) or command.argv[2])
+        await record(context, launch)
+        crash.point("recorded")
+        return main.pid
+    except ConfigError as error:
+        raise StartFailed(error.message, reason=error.reason) from None
+    except (OSError, ValueError) as error:
+        raise StartFailed(f"cannot be started: {error}") from None
+    finally:
+        launch.starting.set()
+
+
+async def record(context: NodeContext, launch: Launch) -> None:
+    """Write the launch and its live processes, main first, to the state file."""
+    async with launch.recording:  # serialized, so that the last write has the newest state
+        await asyncio.to_thread(context.state.write, _recorded(context, launch))
+
+
+def _recorded(context: NodeContext, launch: Launch) -> GroupState:
+    tree = launch.tree
+    living = tree.living if tree else []
+    main = [w for w in living if tree and w.ident == tree.main]
+    rest = [w for w in living if tree and w.ident != tree.main]
+    return GroupState(
+        group=launch.spec.name,
+        generation=launch.generation,
+        launch=launch.name,
+        boot_id=procfs.boot_id(),
+        port=launch.port,
+        bootstrap_port=launch.bootstrap_port,
+        address=launch.address,
+        encrypted=launch.encrypted,
+        count=context.state.read(launch.spec.name).count,
+        processes=[RecordedProcess(w.ident.pid, w.ident.start, w.title, w.parent) for w in (*main, *rest)],
+        stage=("checked" if launch.checked else "started") if living else "",
+        lease=launch.lease,
+        started=launch.started,
+        spec=msgspec.to_builtins(launch.spec),
+        pool=msgspec.to_builtins(launch.pool),
+        model=msgspec.to_builtins(launch.model) if launch.model else None,
+        plan=msgspec.to_builtins(launch.plan) if launch.plan else None,
+        node_rank=launch.node_rank,
+        answer=list(launch.canary.expected) if launch.canary else [],
+        token_limit=launch.token_limit,
+        cache_salt=launch.engine.cache_salt if launch.engine else "",
+        kv_events=launch.kv_feed is not None,
+        capabilities=launch.capabilities,
+        plugin_problem=launch.plugin_problem,
+        container=launch.container.name if living and launch.container else "",
+        shm=sorted(tree.shm) if tree and living else [],
+    )
+
+
+def watches(context: NodeContext, launch: Launch) -> tuple[Coroutine[Any, Any, None], ...]:
+    """Return the background tasks that run as long as the launch does."""
+    assert launch.tree is not None
+    bounded = log_limit.keep_bounded(log_path(context.state_dir, launch.name))
+    found = launch.tree.keep_scanning(), launch.tree.keep_asking(), bounded
+    if launch.kv_feed is None:
+        return found
+    sockets = kv_events.sockets(context.run_dir, launch.name, launch.spec.dp)
+    log = context.log_of(launch.spec.name, launch.name)
+    return *found, launch.kv_feed.listen(sockets, log, context.containers.user)
+
+
+def exit_event(launch: Launch, one: WatchedProcess) -> tuple[str, str] | None:
+    """Return (title, status) if this process's exit ends the launch, else None."""
+    if launch.tree is not None and one.ident == launch.tree.main:
+        return one.title or "main process", launch.status_of(one)
+    title = one.title
+    if not roles.serves(title, one.parent):
+        # it may have set its title after the last scan; the kernel keeps the short name until it is reaped
+        seen = procfs.stat(one.ident.pid)
+        title = seen.name if seen is not None and seen.ident == one.ident else title
+    return (title, launch.status_of(one)) if roles.serves(title, one.parent) else None
+
+
+async def end(context: NodeContext, launch: Launch, on_stuck: Callable[[str], None], graceful: float = 0.0) -> None:
+    """End every process and return when all are gone, however long that takes.
+
+    The main process gets SIGTERM and `graceful` seconds; 0 means SIGKILL at once. `on_stuck` receives evidence about
+    processes that survive SIGKILL.
+    """
+    launch.ending = True
+    context.turns.look(launch.spec.name)
+    tree = launch.tree
+    crash.point("kill")
+    if tree is not None and not graceful:
+        tree.kill()  # before the first await, for the lowest latency
+    await launch.starting.wait()
+    tree = launch.tree
+    if tree is not None:
+        if graceful:
+            await _terminate(launch, tree, graceful)
+        await kill.kill_until_gone(tree, on_stuck)
+        if launch.container is not None:
+            launch.remains = await _forget(context, launch.container)
+        crash.point("killed")
+        await asyncio.to_thread(_sweep, launch, tree)  # while the state file still lists the names
+        if launch.kv_feed is not None and await asyncio.to_thread(_failed_in_kv_events, context, launch):
+            context.kv_events_failed.add(launch.spec.name)
+    if launch.key_path is not None:
+        await asyncio.to_thread(remove_temporary, context, launch.name)
+        launch.key_path.unlink(missing_ok=True)  # likewise: no daemon cleans up a launch without processes
+    if tree is not None:
+        await record(context, launch)
+        crash.point("swept")
+        tree.close()
+    context.turns.leave(launch.spec.name, launch.name)
+
+
+def _failed_in_kv_events(context: NodeContext, launch: Launch) -> bool:
+    try:
+        return kv_events.blamed(log_tail.tail(log_path(context.state_dir, launch.name), 500).text)
+    except OSError:
+        return False
+
+
+async def _forget(context: NodeContext, container: Container) -> ExitInfo:
+    """Read the exit information from an empty container, then remove it."""
+    try:
+        remains = ExitInfo(await container.status(), container.oom_kills(), container.name)
+        if not await container.remove():
+            context.log.warning("cannot remove the launch's container", container=container.name)
+        return remains
+    except StartFailed as error:
+        context.log.warning("cannot query the launch's container", why=error.message)
+        return ExitInfo()
+
+
+async def _terminate(launch: Launch, tree: ProcessTree, seconds: float) -> None:
+    main = tree.watched.get(tree.main)
+    if main is None or not main.alive:
+        return
+    tree.signal_one(main, signal.SIGTERM)
+    hurry = asyncio.ensure_future(launch.hurry.wait())
+    gone = asyncio.ensure_future(tree.wait_empty(seconds))
+    try:
+        while not hurry.done() and not gone.done() and main.alive:
+            await asyncio.wait({hurry, gone}, timeout=0.2, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for waiter in (hurry, gone):
+            waiter.cancel()
+        await asyncio.gather(hurry, gone, return_exceptions=True)
+
+
+def _sweep(launch: Launch, tree: ProcessTree) -> None:
+    kill.remove_from_shm(kill.left_in_shm(tree.shm, tree.pids(), launch.started))
+
+
+async def found(context: NodeContext, state: GroupState) -> Container | None:
+    """Find the container of a launch that a previous run recorded, if it exists."""
+    name = state.container or (context.containers.driver.name_of(state.launch) if state.launch else "")
+    # without a recorded process, only the container knows its members
+    main = state.processes[0].ident if state.processes else ProcessId(-1, 0)
+    try:
+        return await drivers.find(name, main, context.state_dir, context.run_dir)
+    except StartFailed as error:
+        context.log.warning("cannot query the launch's container", why=error.message)
+        return None
+
+
+def _mapped(state: GroupState, recorded: list[ProcessId]) -> set[str]:
+    """Return a recorded launch's names in /dev/shm: those on record and those mapped now."""
+    own = set(state.shm) if state.boot_id == procfs.boot_id() else set()
+    return own.union(*(procfs.shared_memory(i.pid) for i in recorded if procfs.is_alive(i)))
+
+
+async def end_recorded(context: NodeContext, group: str, on_stuck: Callable[[str], None]) -> ExitInfo:
+    """Kill and clean up a launch from a previous run, and return its exit information."""
+    state = context.state.read(group)
+    recorded = [p.ident for p in context.state.leftovers(group)]
+    if state.launch:
+        # that daemon may have died between starting a process and recording it
+        recorded += await asyncio.to_thread(procfs.marked, command_line.MARK, state.launch)
+    container = await found(context, state)
+    main = recorded[0] if recorded else ProcessId(-1, 0)
+    mapped = await asyncio.to_thread(_mapped, state, recorded)
+    pids = await kill.end_recorded(main, frozenset(recorded), container, on_stuck)
+    remains = await _forget(context, container) if container is not None else ExitInfo()
+    await asyncio.to_thread(lambda: kill.remove_from_shm(kill.left_in_shm(mapped, pids, state.started)))
+    if state.launch:
+        await asyncio.to_thread(remove_temporary, context, state.launch)
+        key_path(context, state.launch).unlink(missing_ok=True)
+        for socket in kv_events.sockets(context.run_dir, state.launch, (state.spec or {}).get("dp", 1)):
+            socket.unlink(missing_ok=True)
+    await asyncio.to_thread(
+        context.state.write,
+        GroupState(
+            group=group,
+            generation=state.generation,
+            launch=state.launch,
+            port=state.port,
+            count=state.count,
+            node_rank=state.node_rank,
+        ),
+    )
+    context.turns.leave(group, state.launch)
+    return remains

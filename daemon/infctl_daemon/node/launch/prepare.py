@@ -1,0 +1,235 @@
+"""Prepares a launch before any process starts: model, address, ports and command line.
+
+Whatever can be rejected is rejected here, before the model loads. A member follows the owner's plan and chooses only
+its own port.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import msgspec
+
+from infctl.domain.engine.flags import value_of
+from infctl.domain.errors import StartFailed
+from infctl.domain.model import Role
+from infctl.store.records import GroupSpec, LaunchPlan
+from infctl.store.stamp import now_text
+from infctl_daemon.engine import argv as command_line
+from infctl_daemon.engine import identity, kv_events, plugin
+from infctl_daemon.engine.canary import Canary
+from infctl_daemon.engine.client import EngineClient
+from infctl_daemon.engine.identity import ModelIdentity
+from infctl_daemon.engine.version import Version
+from infctl_daemon.engine.version import check as check_version
+from infctl_daemon.node.context import NodeContext
+from infctl_daemon.node.launch.kv_feed import KvFeed
+from infctl_daemon.node.launch.state import Launch
+from infctl_daemon.node.launch.tokenizer import tokenizer_for
+from infctl_daemon.proc import ports, procfs, spawn
+from infctl_daemon.proc.engine_user import popen_as
+from infctl_daemon.proc.state_file import write_durably
+
+PORT_WAIT = 5.0  # the kernel may hold a port briefly after SIGKILL; any longer and another process has it
+
+
+def key_path(context: NodeContext, launch: str) -> Path:
+    return context.run_dir / "keys" / f"{launch}.yaml"
+
+
+async def check_engine(context: NodeContext, spec: GroupSpec, warn: Callable[[str], None]) -> Version:
+    """Return the version of the engine that `spec` starts. Raises StartFailed if it is missing or too old."""
+    if spec.python and not os.access(spec.python, os.X_OK):
+        raise StartFailed(f"interpreter {spec.python} does not exist or cannot be run")
+    return await check_version(spec, _env(context, spec), warn, **popen_as(context.containers.user))
+
+
+def _env(context: NodeContext, spec: GroupSpec) -> dict[str, str]:
+    user = context.containers.user
+    return spawn.scrubbed_env(os.environ, {**(user.env() if user else {}), **spec.env})
+
+
+async def prepare(context: NodeContext, launch: Launch) -> command_line.EngineCommand:
+    """Validate the launch and return its command. Raises StartFailed or ConfigError."""
+    spec = msgspec.structs.replace(launch.spec, model_path=launch.snapshot or launch.spec.model_path)
+    if why := unsupported(spec):
+        raise StartFailed(why)
+
+    def warn(message: str) -> None:
+        context.events.say("launch.warning", f"group/{spec.name}", message=message, launch=launch.name)
+        context.log.warning(message, launch=launch.name)
+
+    version = await check_engine(context, spec, warn)
+    launch.model = await _identify(context, launch, spec)
+    launch.address = context.address
+    if not ports.is_ours(launch.address):
+        raise StartFailed(f"{launch.address} is not an address of this host; check address in node.yaml")
+    # SGLang gives its certificate to the server of rank 0 alone (0.5.23)
+    tls = context.engine_tls if launch.node_rank == 0 else None
+    if tls is not None:
+        await asyncio.to_thread(tls.make_ready)
+        launch.encrypted = True
+    launch.port = await _port(context, spec)
+    rendezvous = _rendezvous(context, launch)
+    if spec.role == Role.PREFILL:
+        launch.bootstrap_port = command_line.bootstrap_port(rendezvous)
+    events = _kv_events(context, launch, version, warn)
+    launch.plugin_problem = plugin.why_off(spec) or _host_without_plugin(context, launch)
+    _plan(launch, rendezvous)
+    launch.key_path = key_path(context, launch.name)
+    command = command_line.build(
+        spec,
+        served_model=launch.pool.model,
+        revision=launch.model.revision,
+        launch=launch.name,
+        port=launch.port,
+        address=launch.address,
+        rendezvous=rendezvous,
+        config=launch.key_path,
+        host=launch.node_rank,
+        leader=launch.plan.leader if launch.plan else "",
+        tls=tls.flags if tls else (),
+        version=version,
+        warn=warn,
+    )
+    await asyncio.to_thread(write_durably, launch.key_path, command_line.key_file(launch.api_key))
+    attach_engine(context, launch, launch.model)
+    return replace(command, argv=(*command.argv, *events))
+
+
+def _kv_events(context: NodeContext, launch: Launch, version: Version, warn: Callable[[str], None]) -> tuple[str, ...]:
+    """Give the launch a KV feed if it can have one, and return the engine's arguments for that."""
+    spec = launch.spec
+    if launch.node_rank:
+        return kv_events.arguments(None) if launch.plan is not None and launch.plan.kv_events else ()
+    sockets = kv_events.sockets(context.run_dir, launch.name, spec.dp)
+    if spec.name in context.kv_events_failed:
+        warn("starting without KV events, because an earlier launch failed in SGLang's code for them; see its log")
+        return ()
+    members = (context.world.nodes.get(host.node) for host in spec.placement[1:])
+    if not all(one and one.kv_events for one in members) or not kv_events.wanted(spec, launch.pool, version, sockets):
+        return ()
+    launch.kv_feed = KvFeed(launch.name, spec.dp)
+    return kv_events.arguments(sockets[0])
+
+
+def _host_without_plugin(context: NodeContext, launch: Launch) -> str:
+    """Return why not all hosts of the launch can load the engine plugin, or ""."""
+    if launch.node_rank:
+        return "" if launch.plan is not None and launch.plan.engine_plugin else "the owner starts it without the plugin"
+    for host in launch.spec.placement[1:]:
+        if not ((lease := context.world.nodes.get(host.node)) and lease.engine_plugin):
+            return f"node/{host.node} ran an older infctl-noded at the launch"
+    return ""
+
+
+async def _identify(context: NodeContext, launch: Launch, spec: GroupSpec) -> ModelIdentity:
+    """Read the model's identity, and check it against the owner's plan if there is one. Raises StartFailed.
+
+    Older daemons know only the legacy revision. A launch in which one has a part is started under that revision.
+    """
+    plan = launch.plan
+    older = {name for name, lease in context.world.nodes.items() if not lease.content_revisions}
+    folder, user = context.state_dir / "tokenizers", context.containers.user
+    tokenizer = await asyncio.to_thread(tokenizer_for, spec, folder, _env(context, spec), user)
+    model = await asyncio.to_thread(
+        identity.identify,
+        spec.model_path,
+        tokenizer,
+        spec.revision,
+        spec.context_length,
+        load_format=value_of(spec.engine_args, "--load-format") or "",
+        need_legacy=not plan.content if plan else bool(older),
+        pins=[launch.pool.canary_revision],
+    )
+    if plan is None:
+        return replace(model, revision=model.legacy) if any(host.node in older for host in spec.placement) else model
+    ours, theirs = (model.published, plan.content) if plan.content else (model.legacy, plan.revision)
+    if ours != theirs:
+        raise StartFailed(f"the model here has revision {ours}, but the owner's has {theirs}", reason="WrongRevision")
+    return replace(model, revision=plan.revision)
+
+
+def attach_engine(context: NodeContext, launch: Launch, model: ModelIdentity) -> Canary:
+    """Create the launch's engine client and canary, once its address, key and model are known."""
+    role, tls = Role(launch.spec.role), context.engine_tls.context if context.engine_tls else None
+    half = role is not Role.UNIFIED
+    launch.engine = EngineClient(context.http, context.kept, launch.url, launch.api_key, tls, half=half)
+    launch.canary = Canary(
+        launch.engine, model, launch.pool, context.node, group=launch.spec.name, say=context.events.say, role=role
+    )
+    return launch.canary
+
+
+def _rendezvous(context: NodeContext, launch: Launch) -> int:
+    """Return the planned rendezvous port, or choose a new one for this launch. Raises StartFailed."""
+    if launch.plan is not None:
+        return launch.plan.rendezvous
+    count = context.state.read(launch.spec.name).count
+    hosts, most = len(launch.spec.placement), command_line.RENDEZVOUS_PORTS
+    tries = (command_line.rendezvous_port(launch.port, count + i, hosts) for i in range(most))
+    wanted = [command_line.bootstrap_port] if launch.spec.role == Role.PREFILL else []
+    for port in tries:
+        if all(ports.is_free(p, launch.address) for p in (port, *(of(port) for of in wanted))):
+            return port
+    raise StartFailed(f"no free rendezvous port above {launch.port}", reason="PortTaken")
+
+
+def _plan(launch: Launch, rendezvous: int) -> None:
+    """Create the plan of a multi-host launch."""
+    if launch.plan is not None or len(launch.spec.placement) == 1 or launch.model is None:
+        return
+    launch.plan = LaunchPlan(
+        launch=launch.name,
+        group=launch.spec.name,
+        owner=launch.spec.node,
+        spec=launch.spec,
+        served_model=launch.pool.model,
+        revision=launch.model.revision,
+        content=launch.model.published,
+        commit=launch.commit,
+        leader=launch.address,
+        rendezvous=rendezvous,
+        url=launch.url,
+        at=now_text(),
+        kv_events=launch.kv_feed is not None,
+        engine_plugin=not launch.plugin_problem,
+    )
+
+
+async def _port(context: NodeContext, spec: GroupSpec) -> int:
+    """Return the group's fixed port, its previous port, or a free one. Raises StartFailed."""
+    had = context.ports.get(spec.name) or context.state.read(spec.name).port
+    wanted, wait = spec.port or had, PORT_WAIT if spec.port else 1.0
+    promised = await asyncio.to_thread(procfs.promised_ports)
+    port = 0
+    if wanted and wanted not in promised and await ports.wait_free(wanted, wait, context.address):
+        port = wanted if context.reserved.take(wanted, context.address) else 0
+    if not port and spec.port:
+        raise StartFailed(f"port {spec.port} is taken by another process", reason="PortTaken")
+    if not port:
+        others = {p for g, p in context.ports.items() if g != spec.name} | promised
+        take = partial(context.reserved.take, host=context.address)
+        port = ports.choose(f"{context.state_dir}/{spec.name}", others, context.address, take)
+        if not port:
+            raise StartFailed(f"no free port between {ports.FIRST} and {ports.LAST}", reason="PortTaken")
+    if had and had != port:
+        context.reserved.release(had)
+    context.ports[spec.name] = port
+    return port
+
+
+def unsupported(spec: GroupSpec) -> str:
+    """Return why this version cannot start the group, or ""."""
+    if spec.role not in tuple(Role):
+        return f"role {spec.role} is not supported by this version"
+    if spec.role != Role.UNIFIED and len(spec.placement) > 1:
+        return f"role {spec.role} on several hosts is not supported; place each half of a pair on one host"
+    if spec.role != Role.UNIFIED and spec.dp > 1:
+        return f"role {spec.role} with {spec.dp} replicas is not supported; make each replica its own group"
+    return ""

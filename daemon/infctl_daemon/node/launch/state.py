@@ -1,0 +1,109 @@
+"""The in-memory state of one launch on this host."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import secrets
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import msgspec
+
+from infctl.config.host_address import LOOPBACK, in_url
+from infctl.domain.causes import Precedence
+from infctl.store.records import GroupSpec, LaunchPlan, PoolSpec
+from infctl_daemon.engine import roles
+from infctl_daemon.engine.canary import Canary
+from infctl_daemon.engine.client import EngineClient, Parsers
+from infctl_daemon.engine.identity import ModelIdentity
+from infctl_daemon.node.launch.kv_feed import KvFeed
+from infctl_daemon.proc import spawn
+from infctl_daemon.proc.container import UNKNOWN, Container, ExitStatus
+from infctl_daemon.proc.tree import ProcessTree, WatchedProcess
+
+
+def _new_key() -> str:
+    # starts with a letter: the engine turns its config file into arguments, where '-…' would be a flag
+    return "k" + secrets.token_hex(24)
+
+
+@dataclass(frozen=True, slots=True)
+class ExitInfo:
+    """What is known after a launch has ended: the main process's exit status and the number of OOM kills."""
+
+    status: ExitStatus = UNKNOWN
+    oom_kills: int = 0
+    container: str = ""
+
+
+@dataclass(slots=True)
+class Launch:
+    """The state of one launch, filled in as it starts."""
+
+    name: str
+    spec: GroupSpec
+    pool: PoolSpec
+    generation: int
+    node_rank: int = 0  # this host's index in the placement
+    plan: LaunchPlan | None = None  # for a multi-host launch; written by the owner
+    lease: int = 0  # the node's lease when the generation was claimed
+    api_key: str = field(default_factory=_new_key)
+    commit: str = ""  # where modelPath is a Hugging Face id: the pool's commit,
+    snapshot: str = ""  # and the local folder that holds it
+    model: ModelIdentity | None = None
+    address: str = LOOPBACK
+    port: int = 0
+    encrypted: bool = False  # the engine serves TLS
+    bootstrap_port: int = 0  # of a prefill worker
+    engine: EngineClient | None = None
+    canary: Canary | None = None
+    kv_feed: KvFeed | None = None  # if the engine publishes KV events to this daemon
+    capabilities: list[str] = field(default_factory=list)  # once they are proved
+    plugin_problem: str = ""  # why the plugin is off, or why capabilities are missing
+    container: Container | None = None
+    tree: ProcessTree | None = None
+    key_path: Path | None = None
+    started: float = 0.0  # epoch seconds
+    checked: bool = False  # its canary has passed
+    parsers: Parsers | None = None  # once they are known
+    version: str = ""  # the engine's, once reported
+    token_limit: int | None = None  # the engine's; None until queried, 0 if it reports none
+    content_tried: bool = False  # we have tried to find the content revision of an adopted launch
+    rank_stopped: bool = False  # by a signal; the health watch sets it
+    ending: bool = False
+    first_end: WatchedProcess | None = None  # the process whose exit ended the launch
+    precedence: Precedence = Precedence.UNKNOWN  # of that exit
+    starting: asyncio.Event = field(default_factory=asyncio.Event)  # set when the start succeeds or fails
+    hurry: asyncio.Event = field(default_factory=asyncio.Event)
+    recording: asyncio.Lock = field(default_factory=asyncio.Lock)
+    remains: ExitInfo | None = None  # set once it has ended
+
+    @property
+    def url(self) -> str:
+        return self.url_at(self.address)
+
+    def url_at(self, address: str) -> str:
+        """Return the engine's URL at `address`, or at its own address if that is ""."""
+        return f"{'https' if self.encrypted else 'http'}://{in_url(address or self.address)}:{self.port}"
+
+    @property
+    def titles(self) -> list[str]:
+        """The titles of the serving processes."""
+        return [w.title for w in self.tree.living if roles.serves(w.title, w.parent)] if self.tree else []
+
+    def code_of(self, one: WatchedProcess) -> int | None:
+        """Return a process's exit code, or minus its signal, if that is known without waiting."""
+        if one.status is None and self.container is not None and one.ident == self.container.main:
+            now = self.container.status_now().returncode
+            return self.remains.status.returncode if now is None and self.remains else now
+        return one.status
+
+    def status_of(self, one: WatchedProcess) -> str:
+        code = self.code_of(one)
+        return "" if code is None else spawn.exit_text(code)
+
+
+def digest(spec: GroupSpec) -> str:
+    """Return a short digest of a specification."""
+    return hashlib.sha256(msgspec.json.encode(spec)).hexdigest()[:16]

@@ -1,0 +1,34 @@
+"""Finds the ranks of a launch that a signal has stopped (process state T)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+
+from infctl.domain.group.heartbeat import StoppedRanks
+from infctl_daemon.engine import roles
+from infctl_daemon.node.launch.state import Launch
+from infctl_daemon.runtime.ticker import next_tick
+
+
+def stopped_ranks(launch: Launch) -> tuple[tuple[str, int], ...]:
+    """Return the title and the CPU time, in clock ticks, of each stopped rank on this host."""
+    found = []
+    for process in launch.tree.living if launch.tree else ():
+        if roles.serves(process.title, process.parent) and roles.ranks([process.title]):
+            with contextlib.suppress(OSError, IndexError):  # it has just exited
+                fields = os.pread(process.stat_fd, 1024, 0).rpartition(b")")[2].split(None, 13)
+                if fields[0] == b"T":
+                    found.append((process.title, int(fields[11]) + int(fields[12])))
+    return tuple(found)
+
+
+async def wait_for_stopped_rank(launch: Launch, interval: float) -> str:
+    """Poll until a stopped rank proves a hang, and return the evidence."""
+    loop, stopped = asyncio.get_running_loop(), StoppedRanks()
+    while not (evidence := stopped.evidence(loop.time())):
+        await next_tick(interval)
+        if launch.checked:  # until it has loaded, the load deadline applies
+            stopped = stopped.seen(stopped_ranks(launch), loop.time())
+    return evidence

@@ -1,0 +1,51 @@
+"""Allows one launch of a group at a time on this host, as owner or as member.
+
+When a group's owner changes, the old launch must release its resources before the new one starts here. A launch left by
+a previous run holds the lock too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+
+class LaunchLock:
+    """One lock per group."""
+
+    def __init__(self) -> None:
+        self._there: dict[str, set[str]] = {}
+        self._changed: dict[str, asyncio.Event] = {}
+
+    def before(self, group: str, launch: str) -> str:
+        """Name the launches that must exit first, or return ""."""
+        return ", ".join(sorted(self._there.get(group, set()) - {launch}))
+
+    def found(self, group: str, launch: str) -> None:
+        """Register a launch as present, without waiting."""
+        self._there.setdefault(group, set()).add(launch)
+
+    async def enter(self, group: str, launch: str, given_up: Callable[[], bool]) -> bool:
+        """Wait for the lock. Return False if the launch was given up meanwhile.
+
+        The load timer bounds the wait. Call `look` after giving up.
+        """
+        while self.before(group, launch) and not given_up():
+            await self._changed.setdefault(group, asyncio.Event()).wait()
+        if given_up():
+            return False
+        self.found(group, launch)
+        return True
+
+    def leave(self, group: str, launch: str) -> None:
+        """Release the lock of a launch that is gone or never started."""
+        there = self._there.get(group, set())
+        there.discard(launch)
+        if not there:
+            self._there.pop(group, None)
+        self.look(group)
+
+    def look(self, group: str) -> None:
+        """Wake the group's waiters."""
+        if (changed := self._changed.pop(group, None)) is not None:
+            changed.set()

@@ -1,0 +1,46 @@
+"""The node daemon's metric definitions. The metrics reference page is generated from them."""
+
+from __future__ import annotations
+
+from infctl.domain.causes import Cause
+from infctl.domain.operations.drain import Result
+from infctl_daemon.runtime.metrics import Catalogue
+
+NODE = Catalogue("infctl_node_")
+
+# launches of groups that this node owns
+ENDS = NODE.counter("ended_launches", "Launches that ended, by cause, including planned stops.", fault=Cause)
+RANKS = NODE.counter("failed_processes", "Engine processes whose exit ended their launch.", fault=Cause)
+NOTICED = NODE.seconds("fault_notice_seconds", "Time from the end of a launch to its fault notice in etcd.")
+GONE = NODE.seconds("kill_seconds", "Time from the end of a launch to the exit of its last process.")
+RESTART = NODE.seconds("restart_seconds", "Time from the end of a launch until the next one is ready.")
+CANARY = NODE.counter(
+    "failed_canaries", "Canary requests that returned a wrong answer or timed out.", reason=("wrong", "silent")
+)
+STUCK = NODE.gauge("stuck_groups", "Groups with processes that survived SIGKILL.")
+
+# drains
+DRAINING = NODE.gauge("running_drains", "Groups being drained.")
+DRAINS = NODE.counter("drains", "Finished drains, by result.", result=Result)
+DRAIN = NODE.seconds("drain_seconds", "Drain duration.")
+DRAINED = NODE.counter(
+    "drained_streams",
+    "Streams running when a drain began, and how many of them were migrated or cut off.",
+    outcome=("all", "moved", "cut"),
+)
+
+DRILLED = NODE.gauge(
+    "last_drill_seconds",
+    "Time of the last drill fault on this node, in Unix seconds; 0 if none.",
+    unit="seconds",
+)
+
+# the store
+LEASE_HELD = NODE.gauge("lease_held", "1 while the node's lease is known to be valid.")
+LEASES_LOST = NODE.counter("lost_leases", "Node leases that expired or were revoked.")
+
+# by group
+PHASE = NODE.gauge("group_phase", "Always 1; labelled with the group's phase.", pool=(), group=(), phase=())
+GENERATION = NODE.gauge("group_generation", "Generation of the group's launch.", pool=(), group=())
+PROCESSES = NODE.gauge("group_processes", "Live processes of the group's launch on this node.", pool=(), group=())
+RESTARTS = NODE.counter("group_restarts", "Relaunches since this daemon started.", pool=(), group=())

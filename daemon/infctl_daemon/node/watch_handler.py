@@ -1,0 +1,189 @@
+"""Applies watched key changes to the cluster snapshot and notifies the affected groups.
+
+An undecodable record is logged once and changes nothing. Neither does a store outage (R5).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from infctl.domain.causes import Cause
+from infctl.domain.group import events as ev
+from infctl.store.codec import BadRecord, decode
+from infctl.store.gpu_records import Policy
+from infctl.store.intent_records import Hold
+from infctl.store.records import (
+    FaultNotice,
+    Generation,
+    GroupSpec,
+    NodeLease,
+    NodeSpec,
+    NodeStatus,
+    PoolSpec,
+    RankPart,
+    Suspicion,
+)
+from infctl_daemon.node.context import NodeContext
+from infctl_daemon.node.groups.group_loop import GroupLoop
+from infctl_daemon.node.groups.members import MemberRegistry
+from infctl_daemon.node.groups.orphans import OrphanReaper
+from infctl_daemon.node.intents.runner import IntentRunner
+
+
+class WatchHandler:
+    """`apply` acts on a specification that this node owns; `counted` is called when the set of groups shrinks."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        loops: Mapping[str, GroupLoop],
+        members: MemberRegistry,
+        apply: Callable[[GroupSpec], None],
+        counted: Callable[[], None],
+        policy_changed: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._context = context
+        self._loops = loops
+        self._members = members
+        self._apply = apply
+        self._counted = counted
+        self._policy_changed = policy_changed
+        self.intents = IntentRunner(context, loops.get, self.let_go)
+        self.orphans = OrphanReaper(context, loops)
+        self.unreadable: set[str] = set()
+
+    def changed(self, key: str, value: bytes | None, revision: int) -> None:
+        """Handle one written or deleted key."""
+        parts = self._context.keys.parts(key)
+        try:
+            self._members.changed(parts, value)
+            match parts:
+                case ("groups", group, "spec"):
+                    self._group_changed(group, value, revision)
+                    self.intents.look()
+                case ("groups", group, "generation") if value is not None and group in self._loops:
+                    if (registered := decode(Generation, value)).fenced:
+                        self._loops[group].post(ev.GenerationRaised(registered.launch, registered.generation))
+                case ("groups", group, "hold"):
+                    self._hold_changed(group, value)
+                case ("nodes", node, "spec"):
+                    self._node_changed(node, value)
+                case ("nodes", node, "lease"):
+                    self._lease_changed(node, value)
+                case ("nodes", node, "status"):
+                    self._status_changed(node, value)
+                case ("policy",):
+                    self._context.world.policy = decode(Policy, value) if value is not None else Policy()
+                    self._policy_changed()
+                case ("groups", group, "ranks", launch, node):
+                    part = decode(RankPart, value) if value is not None else None
+                    self._context.world.set_part(launch, node, part)
+                    if group in self._loops:
+                        self._loops[group].hosts_changed(launch)
+                        self._context.gpus.remote_suspicion_changed(group, launch)
+                case ("intents", *name):
+                    self.intents.changed(tuple(name), value)
+                case ("gateways", name):
+                    self.orphans.changed(name, value)
+                case ("pools", pool, "spec"):
+                    self._pool_changed(pool, value)
+                case ("faults", group, _) if value is not None and group in self._loops:
+                    self._loops[group].fault_seen(decode(FaultNotice, value))
+                case ("suspicions", group, launch, gateway) if group in self._loops:
+                    self._suspicion(group, launch, gateway, value)
+        except BadRecord as error:
+            if key not in self.unreadable:
+                self.unreadable.add(key)
+                self._context.log.error("ignoring a record that cannot be decoded", key=key, why=error.message)
+        else:
+            self.unreadable.discard(key)
+
+    def _group_changed(self, group: str, value: bytes | None, revision: int) -> None:
+        world = self._context.world
+        spec = decode(GroupSpec, value) if value is not None else None
+        if spec is None:
+            world.owners.pop(group, None)
+        else:
+            world.owners[group] = spec.node
+        if spec is None or spec.node != self._context.node:
+            known = world.specs.pop(group, None)
+            # a launch that was adopted while its spec was unreadable runs without a known spec
+            unreadable = self._context.keys.group_spec(group) in self.unreadable
+            if (known is not None or unreadable) and group in self._loops:
+                self._loops[group].post(ev.SpecDeleted(Cause.DELETED if spec is None else Cause.MOVED))
+                self._counted()
+            if known is not None and spec is None:
+                self.intents.group_gone(group)
+            return
+        world.specs[group] = (spec, revision)
+        self._apply(spec)
+
+    def _hold_changed(self, group: str, value: bytes | None) -> None:
+        holds = self._context.world.holds
+        if value is None:
+            holds.pop(group, None)
+            self.let_go(group)
+            return
+        holds[group] = decode(Hold, value)
+        if group in self._context.world.specs:
+            self._apply(self._context.world.specs[group][0])
+
+    def _node_changed(self, node: str, value: bytes | None) -> None:
+        world = self._context.world
+        if value is not None and decode(NodeSpec, value).cordoned:
+            world.cordons.add(node)
+        elif node in world.cordons:
+            world.cordons.discard(node)
+            for group, (spec, _) in list(world.specs.items()):
+                if node in {host.node for host in spec.placement}:
+                    self.let_go(group)
+
+    def _lease_changed(self, node: str, value: bytes | None) -> None:
+        nodes = self._context.world.nodes
+        if value is None:
+            nodes.pop(node, None)
+        else:
+            nodes[node] = decode(NodeLease, value)
+            for group, (spec, _) in list(self._context.world.specs.items()):
+                begun = group in self._loops and self._loops[group].begun
+                if not begun and node in {host.node for host in spec.placement[1:]}:
+                    self.let_go(group)
+
+    def _status_changed(self, node: str, value: bytes | None) -> None:
+        """Track another host's GPUs, which decide whether a multi-host launch may start."""
+        if node == self._context.node:
+            return
+        gpus = decode(NodeStatus, value).gpus if value is not None else []
+        if gpus != self._context.world.gpus.get(node, []):
+            self._context.world.gpus[node] = gpus
+            for group, (spec, _) in list(self._context.world.specs.items()):
+                begun = group in self._loops and self._loops[group].begun
+                if not begun and node in {host.node for host in spec.placement[1:]}:
+                    self.let_go(group)
+
+    def let_go(self, group: str) -> None:
+        """Apply the group's specification again after a hold is lifted."""
+        if (known := self._context.world.specs.get(group)) is not None:
+            self._apply(known[0])
+
+    def _pool_changed(self, pool: str, value: bytes | None) -> None:
+        world = self._context.world
+        if value is None:
+            world.pools.pop(pool, None)  # running groups continue; new launches wait for the pool
+            return
+        first = pool not in world.pools
+        world.pools[pool] = decode(PoolSpec, value)
+        if first:
+            for spec, _ in list(world.specs.values()):
+                if spec.pool == pool:
+                    self._apply(spec)
+
+    def _suspicion(self, group: str, launch: str, gateway: str, value: bytes | None) -> None:
+        suspicions = self._context.world.suspicions
+        if value is None:
+            suspicions.get((group, launch), {}).pop(gateway, None)
+            if not suspicions.get((group, launch)):
+                suspicions.pop((group, launch), None)
+        else:
+            suspicions.setdefault((group, launch), {})[gateway] = decode(Suspicion, value)
+        self._loops[group].executor.suspected(launch)

@@ -1,0 +1,81 @@
+"""Passes a spawn request to `enter.py` and waits until the engine is executed.
+
+The request holds the engine's environment, so it is a private, short-lived file that is always removed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import secrets
+import sys
+from pathlib import Path
+from types import TracebackType
+
+from infctl.domain.errors import StartFailed
+from infctl_daemon.proc import enter
+from infctl_daemon.proc.container import SpawnRequest
+
+DEADLINE = 20.0  # for the interpreter to start: normally 15 ms, but seconds on a swapping host
+
+
+class ExecRequest:
+    """A context manager for one request. Start `argv` with a minimal environment."""
+
+    def __init__(self, folder: Path, order: SpawnRequest, procs: str = "") -> None:
+        """Write the request file. Raises OSError or ValueError."""
+        folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+        self._order = folder / f"{order.launch}.{secrets.token_hex(4)}.order"
+        self._gate = self._order.with_suffix(".gate")
+        ids = " ".join(map(str, (order.user.uid, order.user.gid, *order.user.groups))) if order.user else ""
+        data = enter.encode(
+            str(self._gate), str(order.log), procs, ids, str(order.cwd), list(order.argv), dict(order.env)
+        )
+        try:
+            os.mkfifo(self._gate, 0o600)
+            self._fd = os.open(self._gate, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+            fd = os.open(self._order, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+            with os.fdopen(fd, "wb") as file:
+                file.write(data)
+        except OSError:
+            self._unlink()
+            raise
+        self.argv = [sys.executable, "-I", "-S", enter.__file__, str(self._order)]
+
+    def _unlink(self) -> None:
+        for path in (self._order, self._gate):
+            with contextlib.suppress(OSError):
+                path.unlink()
+
+    def __enter__(self) -> ExecRequest:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._unlink()
+        os.close(self._fd)
+
+    async def executed(self, deadline: float = DEADLINE) -> None:
+        """Wait until the engine has been executed. Raises StartFailed."""
+        loop = asyncio.get_running_loop()
+        told: asyncio.Future[str] = loop.create_future()
+
+        def readable() -> None:
+            if not told.done():
+                try:
+                    told.set_result(os.read(self._fd, 4096).decode(errors="replace"))
+                except BlockingIOError:
+                    return
+
+        loop.add_reader(self._fd, readable)
+        try:
+            async with asyncio.timeout(deadline):
+                reason = await told
+        except TimeoutError:
+            raise StartFailed(f"the engine's program was not executed within {deadline:.0f} s") from None
+        finally:
+            loop.remove_reader(self._fd)
+        if reason:
+            raise StartFailed(f"cannot be started: {reason}")

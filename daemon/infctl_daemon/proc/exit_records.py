@@ -1,0 +1,97 @@
+"""Stores an exit record for each of a group's last ten launches. Each record is one file, written atomically."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import shutil
+from pathlib import Path
+
+import msgspec
+
+from infctl.domain.ids import check_name
+from infctl_daemon.proc.state_file import write_durably
+
+KEPT = 10
+_LOG = re.compile(r"(.+)-[a-z2-7]{8}\.log")
+
+
+class ExitRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """`exit_code` and `signal` belong to `process` if it exited first, else to the main process; None if unknown.
+
+    `node_rank` is above 0 on a member, which does not know the generation. `key_digest` (SHA-256) authenticates queries
+    about the launch; the key itself is not stored.
+    """
+
+    v: int = 1
+    group: str
+    launch: str
+    generation: int = 0
+    node_rank: int = 0
+    exit_code: int | None = None
+    signal: int | None = None
+    reason: str = ""
+    message: str = ""
+    oom_kills: int = 0
+    container: str = ""
+    started_at: str = ""
+    ended_at: str
+    log: str = ""
+    process: str = ""
+    key_digest: str = ""
+
+
+def log_path(folder: Path, launch: str) -> Path:
+    """Return the launch's log file under the state directory `folder`."""
+    return folder / "logs" / f"{launch}.log"
+
+
+def _records(folder: Path, group: str) -> Path:
+    return folder / "ended" / check_name(group, "group")
+
+
+def read(folder: Path, group: str) -> list[ExitRecord]:
+    """Return a group's records, newest first, skipping invalid ones."""
+    found = []
+    for path in _records(folder, group).glob("*.json"):
+        with contextlib.suppress(OSError, msgspec.MsgspecError):
+            found.append(msgspec.json.decode(path.read_bytes(), type=ExitRecord))
+    return sorted(found, key=lambda e: (e.ended_at, e.launch), reverse=True)
+
+
+def write(folder: Path, record: ExitRecord) -> None:
+    """Write the record unless one exists, and prune all but the newest ten with their logs. Raises OSError."""
+    records = _records(folder, record.group)
+    if (records / f"{record.launch}.json").exists():
+        return
+    write_durably(records / f"{record.launch}.json", msgspec.json.encode(record))
+    known = read(folder, record.group)
+    for old in known[KEPT:]:
+        (records / f"{old.launch}.json").unlink(missing_ok=True)
+    _drop_logs(folder, record.group, {e.launch for e in known[:KEPT]})
+
+
+def groups(folder: Path) -> set[str]:
+    """List the groups that have records or logs."""
+    logs = (_LOG.fullmatch(path.name) for path in (folder / "logs").glob("*.log"))
+    return {path.name for path in (folder / "ended").glob("*")} | {log[1] for log in logs if log}
+
+
+def remove(folder: Path, group: str, *, logs: bool) -> None:
+    """Delete a group's records, and with `logs` its engines' output. Raises OSError."""
+    shutil.rmtree(_records(folder, group), ignore_errors=True)
+    for path in _logs(folder, group) if logs else ():
+        path.unlink(missing_ok=True)
+
+
+def _logs(folder: Path, group: str) -> list[Path]:
+    return [p for p in (folder / "logs").glob("*.log") if (log := _LOG.fullmatch(p.name)) and log[1] == group]
+
+
+def _drop_logs(folder: Path, group: str, keep: set[str]) -> None:
+    """Delete logs without a record, except the newest ten, whose launch may be running or starting."""
+    with contextlib.suppress(OSError):
+        paths = [p for p in _logs(folder, group) if p.stem not in keep]
+        paths.sort(key=lambda p: p.stat().st_mtime, reverse=True)
+        for path in paths[KEPT:]:
+            path.unlink(missing_ok=True)

@@ -1,0 +1,140 @@
+"""Limits a listener's connections, in total and per address, and closes idle and stuck ones.
+
+A connection over the limit gets a 503 and is closed. One that sends no request headers in time is closed too, and the
+kernel ends one whose client stops reading.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+from collections.abc import Callable
+from itertools import takewhile
+from typing import Any, cast
+
+from infctl_daemon.runtime.server_tls import ServerTls
+
+_FULL = b"HTTP/1.1 503 Service Unavailable\r\nretry-after: 1\r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
+GRAIN = 0.05  # seconds; granularity of the header timeout
+
+
+class ConnectionLimiter:
+    """Times are in seconds. A `slow_client` or `per_address` of 0 means no limit."""
+
+    def __init__(
+        self,
+        limit: int,
+        header_timeout: float,
+        tls: ServerTls | None = None,
+        *,
+        slow_client: float = 0.0,
+        per_address: int = 0,
+    ) -> None:
+        self._limit = limit
+        self._header_timeout = header_timeout
+        self._tls = tls
+        self._slow_client = slow_client
+        self._per_address = per_address
+        self._of: dict[str, int] = {}
+        self._deadlines: dict[asyncio.Protocol, tuple[float, asyncio.Transport]] = {}  # deadlines, oldest first
+        self._timer_running = False  # one timer for all: creating one per connection would delay each request
+        self.open = 0
+        self.refused = 0
+
+    def opened(self, server: Callable[[], asyncio.Protocol] | None) -> Callable[[], asyncio.Protocol]:
+        """Return a protocol factory for `create_server`; `server` creates the protocols of accepted connections."""
+        assert server is not None
+
+        def enter() -> asyncio.Protocol:
+            if self._tls is not None:
+                self._tls.refresh()
+            return _LimitedConnection(self, server)
+
+        return enter
+
+    def prepare(self, listener: socket.socket) -> None:
+        """Set socket options before listening; connections inherit them."""
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        if self._slow_client:
+            listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(self._slow_client * 1000))
+
+    def request_received(self, protocol: Any) -> None:
+        """Cancel the connection's header timeout."""
+        self._deadlines.pop(protocol, None)
+
+    def enter(self, transport: asyncio.Transport) -> str | None:
+        """Count a connection and return the address that it counts under, or None if it is over the limit."""
+        peer = transport.get_extra_info("peername") if self._per_address else None
+        address = str(peer[0]) if peer else ""
+        count = self._of.get(address, 0)
+        if self.open >= self._limit or 0 < self._per_address <= count:
+            self.refused += 1
+            return None
+        self.open += 1
+        self._of[address] = count + 1
+        return address
+
+    def start_header_timeout(self, protocol: asyncio.Protocol, transport: asyncio.Transport) -> None:
+        self._deadlines[protocol] = time.monotonic() + self._header_timeout, transport
+        if not self._timer_running:
+            self._expire()
+
+    def _expire(self) -> None:
+        """Close the connections past their deadline, and schedule the next check."""
+        now, deadlines = time.monotonic(), self._deadlines
+        for protocol in list(takewhile(lambda one: deadlines[one][0] <= now, deadlines)):
+            deadlines.pop(protocol)[1].abort()
+        self._timer_running = bool(deadlines)
+        if deadlines:
+            until, _ = next(iter(deadlines.values()))
+            asyncio.get_running_loop().call_later(max(until - now, GRAIN), self._expire)
+
+    def leave(self, protocol: asyncio.Protocol, address: str) -> None:
+        self.request_received(protocol)
+        self.open -= 1
+        self._of[address] -= 1
+        if not self._of[address]:
+            del self._of[address]
+
+
+class _LimitedConnection(asyncio.Protocol):
+    """Forwards everything to the server's protocol, once the limiter has accepted the connection."""
+
+    __slots__ = ("_address", "_inner", "_limiter", "_make")
+
+    def __init__(self, limiter: ConnectionLimiter, make: Callable[[], asyncio.Protocol]) -> None:
+        self._limiter = limiter
+        self._make = make
+        self._address = ""
+        self._inner: asyncio.Protocol | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        transport = cast("asyncio.Transport", transport)  # uvloop's transports do not subclass it
+        if (address := self._limiter.enter(transport)) is None:
+            transport.write(_FULL)
+            transport.close()
+            return
+        self._address, self._inner = address, self._make()
+        self._limiter.start_header_timeout(self._inner, transport)
+        self._inner.connection_made(transport)
+
+    def data_received(self, data: bytes) -> None:
+        if self._inner is not None:
+            self._inner.data_received(data)
+
+    def eof_received(self) -> bool | None:
+        return self._inner.eof_received() if self._inner is not None else None
+
+    def pause_writing(self) -> None:
+        if self._inner is not None:
+            self._inner.pause_writing()
+
+    def resume_writing(self) -> None:
+        if self._inner is not None:
+            self._inner.resume_writing()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if self._inner is not None:
+            self._limiter.leave(self._inner, self._address)
+            self._inner.connection_lost(exc)

@@ -1,0 +1,17 @@
+"""Detects that a file has changed, without reading it."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+
+def file_stamp(path: Path | None) -> tuple[int, int, int]:
+    """Return (mtime, inode, mode), or zeros if the file does not exist."""
+    if path is None:
+        return (0, 0, 0)
+    try:
+        found = os.stat(path)
+    except OSError:
+        return (0, 0, 0)
+    return (found.st_mtime_ns, found.st_ino, found.st_mode)

@@ -1,0 +1,54 @@
+"""A TLS context that reloads its files when they change.
+
+Invalid files change nothing: OpenSSL drops the old certificate before it checks a new key, so new files are first
+validated separately. A removed CA stays trusted until a restart.
+"""
+
+from __future__ import annotations
+
+import ssl
+
+from infctl.config.security.tls_files import check_files
+from infctl.domain.errors import ConfigError
+from infctl.ports.tls import TlsFiles
+from infctl_daemon.runtime.file_stamp import file_stamp
+from infctl_daemon.runtime.log import Logger
+
+
+class ReloadingTls:
+    """`context` is updated in place, so its users get renewed files from their next connection on."""
+
+    def __init__(self, context: ssl.SSLContext, files: TlsFiles, log: Logger, what: str) -> None:
+        """`what` names the connection in messages. Raises ConfigError."""
+        self.context = context
+        self._files = files
+        self._log = log
+        self._what = what
+        context.minimum_version = ssl.TLSVersion.TLSv1_2
+        self._marks = self._now()
+        try:
+            self._load()
+        except (OSError, ValueError) as error:
+            raise ConfigError(f"TLS of {what}: {error}") from None
+
+    def _load(self) -> None:
+        files = self._files
+        if files.cert is not None:
+            self.context.load_cert_chain(files.cert, files.key)
+        if files.ca is not None:
+            self.context.load_verify_locations(files.ca)
+
+    def _now(self) -> list[tuple[int, int, int]]:
+        return [file_stamp(path) for path in self._files.paths]
+
+    def refresh(self) -> None:
+        """Reload the files if they have changed."""
+        marks = self._now()
+        if marks == self._marks or (0, 0, 0) in marks:  # a missing file is probably being replaced
+            return
+        self._marks = marks
+        try:
+            check_files(self._files, "renewed", f"TLS of {self._what}")
+            self._load()
+        except (ConfigError, OSError, ValueError) as error:
+            self._log.error("invalid new certificate; keeping the previous one", why=str(error))

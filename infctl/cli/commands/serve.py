@@ -1,0 +1,126 @@
+"""`infctl serve`: serve one model on this machine, from an SGLang command line."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from infctl.cli.commands.dev import Engine, parse_engine
+from infctl.cli.options import check_output
+from infctl.cli.tree import leaf
+from infctl.domain.errors import UsageError
+
+if TYPE_CHECKING:
+    from infctl.client.serve.plan import ServePlan
+
+HELP = """Serve a model on this machine: etcd, a node daemon, a gateway and one SGLang for each replica.
+
+MODEL is a folder or a Hugging Face ID. The flags of `python -m sglang.launch_server` can follow unchanged. With two or
+more replicas, streams survive the crash of one. Other commands use this cluster until it stops. Ctrl-C stops it.
+
+\b
+Examples:
+  infctl serve Qwen/Qwen3-8B --replicas 2
+  infctl serve --model-path /models/llama --tp 4 --host 0.0.0.0 --api-key KEY
+  infctl serve HuggingFaceTB/SmolLM2-135M-Instruct --device cpu --dtype float32
+  infctl serve --engine sim --replicas 2 --detach
+  infctl serve Qwen/Qwen3-8B --replicas 4 --dry-run -o yaml > pool.yaml
+  infctl serve --stop
+"""
+MOST_REPLICAS = 32  # what fits into the daemon's port range
+
+
+def command() -> Any:
+    made = leaf("serve", serve, HELP)
+    made.context_settings["ignore_unknown_options"] = True
+    return made
+
+
+def serve(
+    words: Annotated[list[str] | None, typer.Argument(metavar="[MODEL] [SGLANG FLAGS]...", show_default=False)] = None,
+    replicas: Annotated[int, typer.Option("--replicas", metavar="N", help="Engines, each with its own GPUs.")] = 1,
+    port: Annotated[str, typer.Option("--port", metavar="PORT", help="Port for clients. Default: 30000.")] = "",
+    engine: Engine = "sglang",
+    python: Annotated[str, typer.Option("--python", metavar="PATH", help="Interpreter that has SGLang.")] = "",
+    cors_origins: Annotated[
+        str, typer.Option("--cors-origins", metavar="ORIGIN,...", help="Web origins that may call it, or '*'.")
+    ] = "",
+    warm_up: Annotated[
+        bool, typer.Option("--warm-up", help="Test the GPUs and compile sampling code before serving.")
+    ] = False,
+    detach: Annotated[bool, typer.Option("--detach", help="Exit once it serves, and leave it running.")] = False,
+    stop: Annotated[bool, typer.Option("--stop", help="Stop a running server.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the pool and groups for infctl apply.")] = False,
+    output: Annotated[str, typer.Option("-o", "--output", metavar="yaml", help="Format of --dry-run.")] = "",
+) -> None:
+    from infctl.cli import io
+    from infctl.cli.runner import run_async
+    from infctl.client.serve import run
+    from infctl.client.serve.arguments import read_arguments
+    from infctl.client.serve.plan import make_plan, port_of
+
+    kind = parse_engine(engine)
+    check_output(output or "yaml", "yaml")
+    if output and not dry_run:
+        raise UsageError("--output needs --dry-run")
+    if stop and dry_run:
+        raise UsageError("--stop cannot be combined with --dry-run")
+    if not 1 <= replicas <= MOST_REPLICAS:
+        raise UsageError(f"--replicas: expected 1 to {MOST_REPLICAS}, not {replicas}")
+    arguments = read_arguments([*(words or ()), *([f"--port={port}"] if port else [])])
+    number = port_of(arguments)
+
+    def say(line: str) -> None:
+        io.err(io.printable(line))
+
+    def plan() -> ServePlan:
+        made = make_plan(arguments, kind, python, replicas, warm_up=warm_up, dry_run=dry_run)
+        for note in made.notes:
+            say(f"note: {note}")
+        return made
+
+    def announce(made: ServePlan, url: str) -> None:
+        _print_url(made, url)
+        say(f"next: infctl chat, infctl dashboard; stop with {run.stop_command(number) if detach else 'Ctrl-C'}")
+
+    if stop:
+        stopped = run_async(run.stop(number if "--port" in arguments.taken else None))
+        io.out(f"stopped: {', '.join(stopped)}" if stopped else "nothing was running")
+    elif dry_run:
+        _print_documents(plan())
+    else:
+        run_async(run.serve(number, plan, say, announce, detach=detach, cors_origins=cors_origins))
+
+
+def _print_documents(plan: ServePlan) -> None:
+    """Print the pool and its groups. Raises ConfigError if `apply` would."""
+    from infctl.cli import io
+    from infctl.cli.output.data import print_yaml
+    from infctl.client.local.cluster import specs_of
+
+    specs_of(plan.documents)
+    if plan.keys or plan.tls:
+        io.err("note: API keys and TLS are settings of the gateway, and not part of these documents")
+    for document in plan.documents:
+        io.out("---")
+        print_yaml(document)
+
+
+def _print_url(plan: ServePlan, url: str) -> None:
+    import json
+    import shlex
+
+    from infctl.cli import io
+    from infctl.config.host_address import dialable
+
+    url = dialable(url)
+    body = {"model": plan.model, "messages": [{"role": "user", "content": "Hello"}], "max_tokens": 64}
+    key = ' -H "authorization: Bearer $INFCTL_API_KEY"' if "client" in plan.keys else ""
+    io.out(f"serving {io.printable(plan.model)} at {url}")
+    io.out(
+        f"  curl {url}/v1/chat/completions -H 'content-type: application/json'{key} -d {shlex.quote(json.dumps(body))}"
+    )
+    io.flush()
+    if key:
+        io.err("set INFCTL_API_KEY to your key for this line and for infctl chat")

@@ -1,0 +1,216 @@
+"""`infctl tools`: inspect the ledger of tool executions, and resolve unknown outcomes."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from infctl.cli.options import (
+    Cluster,
+    Confirm,
+    ContextName,
+    Endpoints,
+    NoHeaders,
+    Reason,
+    TableFormat,
+    TextFormat,
+    Yes,
+    check_output,
+)
+from infctl.cli.tree import LazyGroup, leaf
+from infctl.domain.errors import StoreDenied, UsageError
+from infctl.domain.tools.execution import State
+
+if TYPE_CHECKING:
+    from infctl.cli.confirmation import ConfirmFlags
+
+MAX_RESULT = 64 << 10  # bytes
+
+HELP = """Inspect the tool calls that clients have claimed, and resolve those whose outcome is unknown.
+
+A call's outcome is unknown if its executor died or raised an error after claiming it. It is not run again until you
+resolve it, unless its tool is idempotent or has a compensation hook.
+"""
+LS = """List tool executions, newest first.
+
+\b
+Examples:
+  infctl tools ls --state unknown
+  infctl tools ls --client billing -o json
+"""
+SHOW = """Show a tool execution with its arguments and result.
+
+\b
+Examples:
+  infctl tools show call_r2alfaiomiukdi3rmgjywalhsha_0
+"""
+RESOLVE = """Record what happened to a call whose outcome is unknown.
+
+Check the system that the tool acts on first. Before --release, also make sure that the call's executor is gone: one
+that was only paused may still cause the effect.
+
+\b
+Examples:
+  infctl tools resolve call_r2alfaiomiukdi3rmgjywalhsha_0 --succeeded --result '{"receipt": 17}'
+  infctl tools resolve call_r2alfaiomiukdi3rmgjywalhsha_0 --failed -m "the invoice was withdrawn"
+  infctl tools resolve call_r2alfaiomiukdi3rmgjywalhsha_0 --release
+"""
+
+Key = Annotated[str, typer.Argument(metavar="KEY", show_default=False)]
+Client = Annotated[str, typer.Option("--client", metavar="NAME", help="Only calls claimed by this principal.")]
+
+
+def command() -> Any:
+    return LazyGroup(
+        "tools",
+        help=HELP,
+        synonyms={"list": "ls", "get": "ls", "describe": "show"},
+        sections={
+            "Commands": {
+                "ls": ("List tool executions.", lambda: leaf("ls", ls, LS)),
+                "show": ("Show a call's arguments and result.", lambda: leaf("show", show, SHOW)),
+                "resolve": ("Record the outcome of an unknown call.", lambda: leaf("resolve", resolve, RESOLVE)),
+            }
+        },
+    )
+
+
+def ls(
+    state: Annotated[State | None, typer.Option("--state", help="Only calls in this state.")] = None,
+    client: Client = "",
+    output: TableFormat = "table",
+    no_headers: NoHeaders = False,
+    endpoints: Endpoints = "",
+    context: ContextName = "",
+    cluster: Cluster = "",
+) -> None:
+    check_output(output, "table", "json", "yaml")
+    from infctl.cli.runner import run_async
+
+    run_async(_ls(state, client, output, no_headers, endpoints, context, cluster))
+
+
+async def _ls(state: State | None, client: str, output: str, no_headers: bool, *find_by: str) -> None:
+    from datetime import datetime
+
+    from infctl.cli import io
+    from infctl.cli.output.data import print_json, print_yaml
+    from infctl.cli.output.table import print_cells
+    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.ops.tools import list_calls
+    from infctl.client.state.read import unreadable_warning
+    from infctl.view.humanize import age
+    from infctl.view.reports.tools import as_documents
+
+    place, now = find_cluster(*find_by), datetime.now().astimezone()
+    async with open_cluster(place) as (store, keys):
+        entries, revision = await list_calls(store, keys, lambda key: io.err(unreadable_warning(key)))
+    entries = [one for one in entries if state in (None, one.state) and client in ("", one.principal)]
+    if output != "table":
+        (print_json if output == "json" else print_yaml)(as_documents(entries, revision))
+    elif entries:
+        rows = [
+            (str(one.key), one.state.value, one.record.execution.name, one.principal,
+             str(one.record.execution.attempts), age(one.record.created_at, now))
+            for one in entries
+        ]  # fmt: skip
+        print_cells(("KEY", "STATE", "TOOL", "CLIENT", "ATTEMPTS", "AGE"), rows, headers=not no_headers, right=(4,))
+    else:
+        io.err(
+            f"no {'matching ' if state or client else ''}tool executions in cluster {place.cluster} ({place.origin})"
+        )
+
+
+def show(
+    key: Key,
+    client: Client = "",
+    output: TextFormat = "text",
+    endpoints: Endpoints = "",
+    context: ContextName = "",
+    cluster: Cluster = "",
+) -> None:
+    check_output(output, "text", "json", "yaml")
+    from infctl.cli.runner import run_async
+
+    run_async(_show(key, client, output, endpoints, context, cluster))
+
+
+async def _show(key: str, client: str, output: str, *find_by: str) -> None:
+    from infctl.cli.output.data import print_json, print_yaml
+    from infctl.cli.output.page import print_page
+    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.ops.tools import find_call, read_data
+    from infctl.view.reports.tools import as_documents, describe
+
+    async with open_cluster(find_cluster(*find_by)) as (store, keys):
+        entry, data = await find_call(store, keys, key, client), None
+        with suppress(StoreDenied):  # a viewer
+            data = await read_data(store, keys, entry)
+    if output == "text":
+        print_page(describe(entry, data))
+    else:
+        (print_json if output == "json" else print_yaml)(as_documents([entry], None, data))
+
+
+def resolve(
+    key: Key,
+    succeeded: Annotated[bool, typer.Option("--succeeded", help="It took effect; callers get --result.")] = False,
+    result: Annotated[str, typer.Option("--result", metavar="JSON", help="The result. Default: null.")] = "",
+    failed: Annotated[bool, typer.Option("--failed", help="It must not run again; callers get the reason.")] = False,
+    release: Annotated[bool, typer.Option("--release", help="It had no effect; the next caller runs it.")] = False,
+    client: Client = "",
+    reason: Reason = "",
+    yes: Yes = False,
+    confirm: Confirm = "",
+    endpoints: Endpoints = "",
+    context: ContextName = "",
+    cluster: Cluster = "",
+) -> None:
+    if succeeded + failed + release != 1:
+        raise UsageError("pass one of --succeeded, --failed and --release")
+    if result and not succeeded:
+        raise UsageError("--result needs --succeeded")
+    from infctl.cli.confirmation import ConfirmFlags
+    from infctl.cli.runner import run_async
+
+    outcome = State.SUCCEEDED if succeeded else State.FAILED if failed else State.RELEASED
+    given = ConfirmFlags(reason, yes, confirm)
+    run_async(_resolve(key, client, outcome, _result(result), given, endpoints, context, cluster))
+
+
+def _result(text: str) -> Any:
+    import msgspec
+
+    if len(raw := text.encode(errors="surrogateescape")) > MAX_RESULT:
+        raise UsageError(f"--result is larger than {MAX_RESULT} bytes")
+    try:
+        return msgspec.json.decode(raw or b"null")
+    except (ValueError, RecursionError, msgspec.MsgspecError) as error:
+        raise UsageError(f"--result: {error}", hint="""text needs double quotes: --result '"paid"'""") from None
+
+
+async def _resolve(key: str, client: str, outcome: State, result: Any, given: ConfirmFlags, *find_by: str) -> None:
+    from infctl.cli import io
+    from infctl.cli.confirmation import Risk, confirm_change
+    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.ops.tools import find_call, read_data, resolve_call, resolved
+    from infctl.store.tool_records import ToolData
+
+    place = find_cluster(*find_by)
+    async with open_cluster(place) as (store, keys):
+        entry = await find_call(store, keys, key, client)
+        data = await read_data(store, keys, entry)
+        if (entry.state, data.result) == (outcome, result):
+            io.out(f"{entry.key} unchanged")
+            return
+        resolved(entry, outcome)  # refuse before asking
+        question, risk = f"Record {entry.key} as {outcome}?", Risk.MEDIUM
+        if outcome is State.RELEASED:
+            question, risk = f"Let {entry.key} run again? If it took effect, it does so twice.", Risk.HIGH
+        reason = confirm_change(question, risk, str(entry.key), given, place)
+        error = (reason or "an operator recorded it as failed") if outcome is State.FAILED else ""
+        data = ToolData(arguments=data.arguments, result=result, error=error)
+        await resolve_call(store, keys, entry, outcome, data, reason)
+    io.out(f"{entry.key} {outcome}")

@@ -1,0 +1,47 @@
+"""Reads and validates the YAML files of `apply` and `diff`. Notes on valid but surprising settings go to stderr."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from infctl.domain.errors import UsageError
+
+if TYPE_CHECKING:
+    from infctl.client.ops.specs import Spec
+
+
+def read_specs(files: list[str]) -> list[Spec]:
+    """Return the specs of all documents, pools first. Raises UsageError, or ConfigError listing every problem."""
+    from infctl.cli import io
+    from infctl.client.ops.specs import to_specs
+    from infctl.config.documents.load import read_documents
+
+    documents, notes = read_documents(read_sources(files))
+    specs = to_specs(documents)
+    if not specs:
+        raise UsageError("the files contain no documents")
+    for note in notes:
+        io.err(f"note: {io.printable(str(note))}")
+    return specs
+
+
+def read_sources(files: list[str]) -> list[tuple[str, str]]:
+    """Return (name, text) of each file, expanding directories to *.yaml and *.yml. Raises ConfigError, UsageError."""
+    from infctl.config.validation.yaml_source import read_file, read_text
+
+    sources: list[tuple[str, str]] = []
+    for name in files:
+        if name == "-":
+            sources.append(("<stdin>", read_text(sys.stdin.buffer, "<stdin>")))
+            continue
+        path = Path(name)
+        if path.is_dir():
+            inside = sorted(p for p in path.iterdir() if p.suffix in (".yaml", ".yml"))
+            if not inside:
+                raise UsageError(f"{path} contains no *.yaml files")
+            sources.extend((str(p), read_file(p)) for p in inside)
+        else:
+            sources.append((name, read_file(path)))
+    return sources

@@ -1,0 +1,1 @@
+"""Clients for the read-only HTTP APIs of daemons and gateways."""

@@ -1,0 +1,107 @@
+"""Client for a node daemon's read-only API, whose address is in the node's lease key.
+
+Unknown response fields from newer daemons are ignored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import ClassVar
+from urllib.parse import quote
+
+import msgspec
+
+from infctl.client.api.base import ANSWER_S, ReadApi, open_http
+from infctl.client.connect import ClusterTarget
+from infctl.domain.errors import NodeUnreachable
+from infctl.store.records import NodeLease
+from infctl.view.gpu.incidents import IncidentInfo
+from infctl.view.gpu.sample import LiveGpus
+
+
+class LaunchInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A launch. `state` is running, ending or ended; `log` is a path on its host.
+
+    `node_rank` is above 0 for a member of a launch that another node owns; such a member has no generation.
+    """
+
+    launch: str
+    generation: int = 0
+    node_rank: int = 0
+    state: str = ""
+    reason: str = ""
+    message: str = ""
+    process: str = ""
+    exit_code: int | None = None
+    signal: int | None = None
+    oom_kills: int = 0
+    started_at: str = ""
+    ended_at: str = ""
+    log: str = ""
+
+
+class Launches(msgspec.Struct):
+    launches: list[LaunchInfo]
+
+
+class Incidents(msgspec.Struct):
+    incidents: list[IncidentInfo]
+
+
+class DaemonApi(ReadApi):
+    """One daemon's API. All methods raise NotFound, NodeUnreachable or PermissionDenied."""
+
+    __slots__ = ()
+    KIND: ClassVar[str] = "node"
+    SIGNED: ClassVar[str] = "x-infctl-node"
+
+    async def launches(self, group: str) -> list[LaunchInfo]:
+        """Return the group's launches, newest first."""
+        return (await self.told(f"/v1/groups/{group}/launches", Launches)).launches
+
+    async def gpus(self) -> LiveGpus:
+        """Return the latest sample of the node's GPUs."""
+        return await self.told("/v1/gpus", LiveGpus)
+
+    async def incidents(self) -> list[IncidentInfo]:
+        """Return incidents, newest first. A daemon without incident support responds with 404."""
+        return (await self.told("/v1/incidents", Incidents)).incidents
+
+    async def bundle(self, incident: str) -> AsyncIterator[bytes]:
+        """Yield an incident's tar.gz in chunks."""
+        async with self.get(f"/v1/incidents/{quote(incident, safe='')}/bundle", ANSWER_S) as answer:
+            async for piece in answer.aiter_raw():
+                yield piece
+
+    async def log(
+        self, group: str, launch: str, lines: int, *, follow: bool = False
+    ) -> AsyncIterator[tuple[str, bool]]:
+        """Yield (chunk of whole lines, whether some of the requested earlier lines are missing)."""
+        path = f"/v1/groups/{group}/launches/{launch}/log?lines={lines}{'&follow=1' if follow else ''}"
+        async with self.get(path, None if follow else ANSWER_S) as answer:
+            cut = answer.headers.get("x-infctl-cut") == "1"
+            async for text in answer.aiter_text():
+                yield text, cut
+
+    def unreachable(self, why: str) -> NodeUnreachable:
+        return NodeUnreachable(
+            f"the read API of {self.address} at {self.url} {why}",
+            hint="it listens on loopback only; run infctl on that host, or set readApi.listen in its node.yaml"
+            if self.is_local
+            else "check that infctl-noded is running and reachable from here",
+        )
+
+
+@asynccontextmanager
+async def open_daemon(lease: NodeLease, place: ClusterTarget) -> AsyncIterator[DaemonApi]:
+    """Connect to the daemon that holds this lease. Raises ConfigError or NodeUnreachable."""
+    if not lease.address:
+        raise NodeUnreachable(
+            f"the daemon on node/{lease.node} is not serving its read API",
+            reason="ReadApiOff",
+            hint=f"for the reason, run journalctl -u infctl-noded on {lease.node}",
+        )
+    url = lease.address if "://" in lease.address else f"http://{lease.address}"
+    async with open_http(url, place) as http:
+        yield DaemonApi(lease.node, url, http)

@@ -1,0 +1,1 @@
+"""Troubleshooting: doctors, bundles, incidents, Xids and stream replay."""

@@ -1,0 +1,21 @@
+"""Looks up an Xid in the bundled catalogue. Needs no cluster."""
+
+from __future__ import annotations
+
+import re
+
+from infctl.config.xid_catalogue import load
+from infctl.domain.errors import UsageError
+from infctl.domain.gpu.xid.decode import Catalogue
+from infctl.domain.gpu.xid.meaning import XidMeaning
+
+_WORD = re.compile(r"(?:(s?xid)[- ]?)?([0-9]{1,10})", re.IGNORECASE | re.ASCII)
+
+
+def explain(word: str, *, sxid: bool = False) -> tuple[Catalogue, XidMeaning]:
+    """Look up `79`, `xid-79` or `sxid-12028`. Raises UsageError for anything else."""
+    found = _WORD.fullmatch(word.strip())
+    if found is None:
+        raise UsageError(f"{word!r} is not an Xid number", hint="infctl xid explain 79")
+    catalogue = load()
+    return catalogue, catalogue.meaning(int(found[2]), switch=sxid or (found[1] or "").lower() == "sxid")

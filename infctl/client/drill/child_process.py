@@ -1,0 +1,91 @@
+"""A child process controlled through JSON lines. It exits when its stdin closes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from typing import Any
+
+from infctl.domain.errors import InfctlError
+
+MAX_LINE = 1 << 22
+
+
+class ChildProcess:
+    """A running child. `ended` is set when its output closes."""
+
+    def __init__(self, name: str, process: asyncio.subprocess.Process) -> None:
+        self._name = name
+        self._process = process
+        self._errors = b""
+        self.ended = asyncio.Event()
+
+    def tell(self, **fields: Any) -> None:
+        assert self._process.stdin is not None
+        if not self._process.stdin.is_closing():
+            self._process.stdin.write(json.dumps(fields).encode() + b"\n")
+
+    async def hear(self, take: Callable[[dict[str, Any]], None]) -> None:
+        """Pass each output line to `take` until the output closes."""
+        assert self._process.stdout is not None and self._process.stderr is not None
+        complaints = asyncio.create_task(self._process.stderr.read())
+        try:
+            async for line in self._process.stdout:
+                take(json.loads(line))
+            self._errors = await complaints
+        finally:
+            complaints.cancel()
+            self.ended.set()
+
+    async def until(self, event: asyncio.Event, seconds: float, what: str) -> None:
+        """Wait for `event`. Raises InfctlError if the child exits first or on a timeout."""
+        waiting = [asyncio.create_task(one.wait()) for one in (event, self.ended)]
+        try:
+            await asyncio.wait(waiting, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for task in waiting:
+                task.cancel()
+        if event.is_set():
+            return
+        said = self._errors.decode(errors="replace").strip()[-1000:]
+        why = f"{self._name} exited: {said or 'no output'}" if self.ended.is_set() else f"timed out after {seconds:g} s"
+        raise InfctlError(f"{what}: {why}", reason="DrillFailed")
+
+
+@asynccontextmanager
+async def companion(
+    name: str, module: str, take: Callable[[dict[str, Any]], None], patience: float
+) -> AsyncIterator[ChildProcess]:
+    """Run a module as a child. On exit, close its stdin and kill it after `patience` seconds."""
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", module),
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        limit=MAX_LINE,
+        start_new_session=True,  # the parent handles Ctrl-C
+    )
+    made = ChildProcess(name, process)
+    hearing = asyncio.create_task(made.hear(take))
+    try:
+        yield made
+    finally:
+        assert process.stdin is not None
+        process.stdin.close()
+        try:
+            await asyncio.wait({hearing}, timeout=patience)
+        finally:
+            hearing.cancel()
+            await asyncio.gather(hearing, return_exceptions=True)
+            if process.returncode is None:
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(process.wait(), 1.0)
+            if process.returncode is None:
+                with contextlib.suppress(ProcessLookupError):
+                    process.kill()
+                await process.wait()

@@ -1,0 +1,152 @@
+"""Injects individual faults: signals (checked against process start times), client commands and intents."""
+
+from __future__ import annotations
+
+import asyncio
+import resource
+import signal
+from dataclasses import dataclass
+from pathlib import Path
+
+from infctl.client.connect import actor
+from infctl.client.drill.child_process import ChildProcess
+from infctl.client.drill.endpoints import EndpointWatcher
+from infctl.client.local.processes import ProcessRecord, boot_id, send
+from infctl.client.local.wires import cut
+from infctl.client.ops.intents import WrittenIntent, follow, write_intent
+from infctl.domain.drill.daemon_fault import DaemonFault
+from infctl.domain.drill.model import Act
+from infctl.domain.drill.plan import Hit, Process
+from infctl.domain.errors import Conflict, DeadlineExceeded, InfctlError
+from infctl.domain.operations.intents import IntentKind, State
+from infctl.ports.store import Store
+from infctl.store.codec import decode, encode
+from infctl.store.intent_records import Intent
+from infctl.store.intent_timer import with_timer
+from infctl.store.keys import Keys
+from infctl.store.records import Generation
+from infctl.store.stamp import intent_id, now_text
+
+RESTART_S = 60.0  # time for one group's streams to finish or migrate
+BEGIN_S = 10.0  # the intent expires if the daemon has not started by then
+SLACK_S = 20.0
+
+
+@dataclass(frozen=True, slots=True)
+class FaultContext:
+    """What a fault may need besides its target."""
+
+    store: Store
+    keys: Keys
+    crowd: ChildProcess
+    standing: EndpointWatcher
+    folder: Path | None
+    reason: str
+
+
+async def strike(hit: Hit, near: FaultContext) -> str:
+    """Inject the fault and return evidence of it. Raises Conflict if the target is gone, or InfctlError."""
+    if hit.order is not None:
+        return await by_daemon(near.store, near.keys, hit.order, near.reason)
+    silent = await cut(near.folder, hit.lines, hit.ways) if hit.lines and near.folder else 0
+    match hit.fault.act:
+        case Act.CUT if hit.processes:
+            await _signal(hit, signal.SIGSTOP, "T", "stopped")
+            return f"{len(hit.processes)} processes stopped and {silent} connections blocked"
+        case Act.CUT:
+            return f"{silent} connection{'' if silent == 1 else 's'} blocked" if silent else ""
+        case Act.KILL:
+            return await _signal(hit, signal.SIGKILL, "ZX", "killed")
+        case Act.FREEZE:
+            return await _signal(hit, signal.SIGSTOP, "T", "stopped")
+        case Act.LEAVE | Act.BURST:
+            near.crowd.tell(do=str(hit.fault.act), count=hit.fault.count)
+        case Act.FULL_DISK:
+            for process in hit.processes:
+                _, hard = resource.prlimit(process.pid, resource.RLIMIT_FSIZE)
+                resource.prlimit(process.pid, resource.RLIMIT_FSIZE, (0, hard))
+            return "its files cannot grow"
+        case Act.RESTART:
+            for group in hit.groups:
+                await _restart(group, near)
+    return f"{hit.fault.act} done"
+
+
+async def _signal(hit: Hit, number: signal.Signals, states: str, word: str) -> str:
+    """Send the signal and wait until all processes are in one of `states`."""
+    struck = [send(_recorded(process), number) for process in hit.processes]  # a list, so that all are signalled
+    if not any(struck):
+        raise Conflict(f"{hit.what} exited before the fault was injected", reason="DrillRefused", hint="run it again")
+    for _ in range(100):
+        seen = sum(_state(process.pid) in states for process in hit.processes)
+        if seen == len(hit.processes):
+            return f"{seen} process{'' if seen == 1 else 'es'} {word}"
+        await asyncio.sleep(0.05)
+    raise InfctlError(f"{hit.what}: signal {number.name} had no effect", reason="DrillFailed")
+
+
+def _state(pid: int) -> str:
+    """Return the process's state letter, or X if it is gone."""
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
+    except (OSError, IndexError):
+        return "X"
+
+
+def _recorded(process: Process) -> ProcessRecord:
+    return ProcessRecord(process.title, process.pid, process.start, boot_id())
+
+
+async def _restart(group: str, near: FaultContext) -> None:
+    """Restart the group as `infctl restart` does, and wait until it serves again."""
+    before = near.standing.launches.get(group, "")
+    parameters = {"deadline_s": RESTART_S, "below_min": False, "now": False}
+    written = await write_intent(
+        near.store, near.keys, IntentKind.RESTART, f"group/{group}", reason="drill", parameters=parameters
+    )
+    async with asyncio.timeout(2 * RESTART_S):
+        async for status in follow(near.store, near.keys, written):
+            if status.state in (State.FAILED, State.EXPIRED):
+                raise InfctlError(f"group/{group} was not restarted: {status.message}", reason="DrillFailed")
+        await near.standing.until(lambda: near.standing.launches.get(group, before) != before)
+
+
+async def by_daemon(store: Store, keys: Keys, order: DaemonFault, reason: str) -> str:
+    """Have a daemon inject the fault, wait until it is reverted and return the daemon's message. Raises InfctlError.
+
+    A cancelled caller also waits. The daemon reverts the fault by itself even if the caller dies.
+    """
+    kind, _, name = order.target.partition("/")
+    kv = await store.get(keys.group_generation(name)) if kind == "group" else None
+    intent = Intent(
+        intent=intent_id(),
+        kind=str(IntentKind.DRILL),
+        target=order.target,
+        generation=decode(Generation, kv.value).generation if kv else 0,
+        actor=actor(),
+        reason=reason,
+        at=now_text(),
+        executors=[order.node] if kind == "gpu" else [],
+        parameters=order.parameters(),
+    )
+    intent = await with_timer(store, intent, BEGIN_S)
+    revision = await store.put(keys.intent(intent.intent), encode(intent))
+    over = asyncio.ensure_future(_over(store, keys, WrittenIntent(intent, (order.node,), revision), order.seconds))
+    try:
+        return await asyncio.shield(over)
+    except asyncio.CancelledError:
+        await asyncio.wait({over})
+        raise
+
+
+async def _over(store: Store, keys: Keys, written: WrittenIntent, lasts: float) -> str:
+    try:
+        async with asyncio.timeout(BEGIN_S + lasts + SLACK_S):
+            async for status in follow(store, keys, written):
+                if status.state == State.DONE:
+                    return status.message
+                if status.state in (State.FAILED, State.EXPIRED):
+                    raise InfctlError(f"the daemon did not inject the fault: {status.message}", reason="DrillFailed")
+    except TimeoutError:
+        pass
+    raise DeadlineExceeded(f"the daemon did not confirm that the fault on {written.intent.target} was reverted")

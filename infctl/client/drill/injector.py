@@ -1,0 +1,154 @@
+"""Injects a drill's faults and makes sure that each is reverted.
+
+Invariant: a fault is injected only after the keeper has confirmed that it can revert it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from infctl.client.drill.child_process import ChildProcess
+from infctl.client.drill.endpoints import EndpointWatcher
+from infctl.client.drill.faults import FaultContext, strike
+from infctl.client.drill.inventory import look
+from infctl.client.drill.target import DrillTarget
+from infctl.domain.drill.model import Drill, Fault
+from infctl.domain.drill.plan import ClusterLayout, Hit, PlanRefusal, Undo, aim
+from infctl.domain.errors import Conflict, InfctlError
+
+HOLD_S = 20.0  # the keeper reverts a fault on its own this long after it is due
+LEASE_SLACK_S = 12.0  # leases expire late on a busy machine
+STREAMS_S = 10.0  # wait for streams to run on the target
+RECOVERY_S = 30.0  # wait for recovery from the previous fault
+READY_S = 60.0
+UNDO_S = 40.0
+
+
+class FaultInjector:
+    """`hits` are the injected faults, `felt` the evidence for each, and `expected` the launches they should end.
+
+    Simultaneous faults all select their targets before the first is injected.
+    """
+
+    def __init__(self, drill: Drill, faults: Sequence[Fault], target: DrillTarget, mark: Callable[[str], None]) -> None:
+        self._drill = drill
+        self._drill_target = target
+        self._mark = mark
+        self._ready = asyncio.Event()
+        self._said: dict[tuple[str, int], asyncio.Event] = {}
+        self._held: set[int] = set()
+        moments = Counter(fault.after for fault in faults)
+        self._together = {after: asyncio.Barrier(count) for after, count in moments.items()}
+        self.hits: list[Hit] = []
+        self.expected: set[str] = set()
+        self.felt: list[str] = []
+        self.problems: list[str] = []
+
+    def aimed(self, fault: Fault, scene: ClusterLayout) -> Hit:
+        """Select the fault's target. Raises Conflict if there is none."""
+        return self._require_target(aim(fault, scene, self._drill.limits.groups))
+
+    def _require_target(self, hit: Hit | PlanRefusal) -> Hit:
+        if isinstance(hit, PlanRefusal):
+            raise Conflict(f"drill {self._drill.name}: {hit.why}", reason="DrillRefused", hint=hit.hint)
+        return hit
+
+    async def open(self, keeper: ChildProcess) -> None:
+        """Tell the keeper which local cluster it may restart. Does nothing on a live cluster."""
+        cluster = self._drill_target.cluster
+        if cluster is None:
+            return
+        has = {"etcd_members": cluster.etcd.size, "gateways": len(cluster.gateways)}
+        keeper.tell(folder=str(cluster.layout.root), gpus=cluster.gpus, wired=cluster.wired, **has)
+        await keeper.until(self._ready, READY_S, "cannot start the drill")
+
+    async def make(self, number: int, fault: Fault, keeper: ChildProcess, near: FaultContext) -> None:
+        """Inject the fault at its scheduled time, and revert it after its duration."""
+        await asyncio.sleep(fault.after)
+        try:
+            hit = await self._prepare(number, fault, keeper)
+        except BaseException:
+            await self._together[fault.after].abort()
+            raise
+        await self._together[fault.after].wait()
+        self.expected.update(hit.launches)
+        self._mark(f"{fault.act}: {hit.what}")
+        felt = await strike(hit, near)
+        at = len(self.hits)
+        self.hits.append(hit)
+        self.felt.append(felt)
+        if number in self._held and not (
+            hit.launches and hit.undo is Undo.THAW
+        ):  # a frozen launch is killed, not thawed
+            if hit.unlisted:
+                self.felt[at] = ""  # the cut alone proves nothing
+                self.felt[at] = await _wait_for_expiry(frozenset(hit.unlisted), near.standing, fault.lasts)
+            else:
+                await asyncio.sleep(fault.lasts)
+            await self._undo(number, keeper)
+            self._mark(f"taken back: {hit.what}")
+
+    async def _prepare(self, number: int, fault: Fault, keeper: ChildProcess) -> Hit:
+        """Select the target and register the undo action with the keeper."""
+        hit = await self._target(fault)
+        if hit.undo not in (Undo.NOTHING, Undo.BY_ITSELF):
+            processes = [(one.title, one.pid, one.start) for one in hit.processes]
+            what = {"undo": hit.undo, "processes": processes, "lines": hit.lines}
+            keeper.tell(do="hold", id=number, seconds=fault.lasts + HOLD_S, **what)
+            await keeper.until(self._event("held", number), 10.0, "cannot register the fault's undo action")
+            self._held.add(number)
+        return hit
+
+    async def take_back(self, keeper: ChildProcess) -> None:
+        """Revert all faults that are still active."""
+        for number in sorted(self._held, reverse=True):
+            try:
+                await self._undo(number, keeper)
+            except InfctlError as error:
+                self.problems.append(error.message)
+
+    def heard(self, line: dict[str, Any]) -> None:
+        """Handle a message from the keeper."""
+        if line["kind"] == "ready":
+            self._ready.set()
+            return
+        if line.get("problem"):
+            self.problems.append(line["problem"])
+        self._event(line["kind"], line["id"]).set()
+
+    async def _target(self, fault: Fault) -> Hit:
+        """Select a target, waiting for it to have streams if the fault should migrate them. Raises Conflict."""
+        began = time.monotonic()
+        while True:
+            hit = aim(fault, await look(self._drill_target), self._drill.limits.groups)
+            waited = time.monotonic() - began
+            if isinstance(hit, PlanRefusal):
+                if waited > RECOVERY_S:
+                    return self._require_target(hit)
+            elif not hit.moves or hit.streams >= 2 or waited > STREAMS_S:
+                return hit
+            await asyncio.sleep(0.1)
+
+    async def _undo(self, number: int, keeper: ChildProcess) -> None:
+        keeper.tell(do="undo", id=number)
+        await keeper.until(self._event("undone", number), UNDO_S, "cannot revert a fault")
+        self._held.discard(number)
+
+    def _event(self, word: str, number: int) -> asyncio.Event:
+        return self._said.setdefault((word, number), asyncio.Event())
+
+
+async def _wait_for_expiry(groups: frozenset[str], standing: EndpointWatcher, seconds: float) -> str:
+    """Wait at least `seconds` and until the groups' endpoints expire; describe the delay, or "" on a timeout."""
+    began, took = time.monotonic(), None
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(seconds + LEASE_SLACK_S):
+            await standing.until(lambda: not standing.launches.keys() & groups)
+            took = time.monotonic() - began
+    await asyncio.sleep(max(0.0, began + seconds - time.monotonic()))
+    return "" if took is None else f"{len(groups)} endpoint{'s' * (len(groups) > 1)} gone after {took:.1f} s"

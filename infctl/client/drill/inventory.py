@@ -1,0 +1,94 @@
+"""Lists what a drill can target: groups, streams and gateways, and on a local cluster their processes."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from dataclasses import replace
+
+import psutil
+
+from infctl.adapters.etcd_server import start_ticks
+from infctl.client.drill.target import DrillTarget
+from infctl.client.local.cluster import NODED
+from infctl.client.local.processes import ProcessRecord
+from infctl.client.local.ranks import tree
+from infctl.client.local.wires import lines_of
+from infctl.client.ops.policy import read_policy
+from infctl.client.state.read import read_prefixes
+from infctl.domain.drill.plan import ClusterLayout, Gateway, Gpu, Group, Node, Process
+from infctl.domain.errors import NotFound
+from infctl.view.describe.context import TERMINAL
+from infctl.view.state.gpus import every_gpu
+from infctl.view.state.snapshot import Snapshot
+
+REMOTE = Process("", 0, 0)  # placeholder for a remote process
+
+
+async def look(target: DrillTarget) -> ClusterLayout:
+    """Read the current inventory. Raises StoreError."""
+    s = await read_prefixes(target.store, target.keys, ("groups", "endpoints", "gateways", "streams", "nodes"))
+    running = [record for record in s.streams.values() if record.state not in TERMINAL]
+    on = Counter(record.launch for record in running)
+    policy = (await read_policy(target.store, target.keys)).policy
+    if (cluster := target.cluster) is None:
+        return ClusterLayout(
+            groups=tuple(_group(s, name, on) for name, spec in sorted(s.groups.items()) if spec.pool == target.pool),
+            gateways=tuple(Gateway(name, REMOTE) for name in s.gateways),
+            allows=policy.drills.enabled,
+            live=True,
+        )
+    by = Counter(record.owner for record in running)
+    lines = lines_of(cluster.layout.root) if cluster.wired else {}
+    gateways = [
+        Gateway(name, _process(f"gateway/{name}", record), by[name], lines.get(process, ()))
+        for process, name in cluster.gateways.items()
+        if name in s.gateways and (record := cluster.book.alive(process)) is not None
+    ]
+    daemon = cluster.book.alive(NODED)
+    nodes = [
+        Node(name, _process(f"the daemon of node/{name}", record), lines.get(process, ()))
+        for process, name in cluster.nodes.items()
+        if (record := cluster.book.alive(process)) is not None
+    ]
+    return ClusterLayout(
+        groups=tuple(_with_processes(s, _group(s, name, on), lines.get(name, ())) for name in sorted(s.groups)),
+        gateways=tuple(gateways),
+        etcd=tuple(Process(n, one.pid, one.start_ticks) for n, one in sorted(cluster.etcd.running.items())),
+        daemon=_process("the node daemon", daemon) if daemon else None,
+        nodes=tuple(nodes),
+        allows=policy.drills.enabled,
+    )
+
+
+def _group(s: Snapshot, name: str, on: Counter[str]) -> Group:
+    status, endpoint = s.group_status.get(name), s.endpoints.get(name)
+    launch = status.launch if status else ""
+    ready = endpoint is not None and endpoint.state == "ready" and endpoint.launch == launch
+    gpus = [Gpu(gpu.name, gpu.node, gpu.record.pci) for gpu in every_gpu(s) if name in gpu.record.groups]
+    return Group(name, launch, ready, on[launch], gpus=tuple(gpus), node=s.groups[name].node)
+
+
+def _with_processes(s: Snapshot, group: Group, lines: tuple[str, ...]) -> Group:
+    """Add the group's local processes."""
+    status = s.group_status.get(group.name)
+    ranks: list[Process] = []
+    every: list[Process] = []
+    with contextlib.suppress(NotFound):
+        found = tree(status.pid if status else 0)
+        ranks = [made for process, title in found.ranks if (made := _living(title, process)) is not None]
+        every = [made for process in found.every if (made := _living("", process)) is not None]
+    return replace(group, ranks=tuple(ranks), processes=tuple(every), lines=lines)
+
+
+def _living(title: str, process: psutil.Process) -> Process | None:
+    with contextlib.suppress(psutil.Error):
+        title = title or process.name()
+        start = start_ticks(process.pid)
+        if start is not None and process.is_running():
+            return Process(title, process.pid, start)
+    return None
+
+
+def _process(title: str, record: ProcessRecord) -> Process:
+    return Process(title, record.pid, record.start)

@@ -1,0 +1,56 @@
+"""Checks for leftovers after a drill: processes of ended launches, and abandoned engine requests."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+import httpx
+
+from infctl.client.local.processes import ProcessRecord, boot_id
+from infctl.client.state.read import read_prefixes
+from infctl.domain.drill.plan import Process
+from infctl.domain.errors import StoreError
+from infctl.ports.store import Store
+from infctl.store.codec import decode
+from infctl.store.keys import Keys
+from infctl.store.records import Secret
+
+LEFT_S = 10.0
+_POLL_S = 0.25
+
+
+async def left_of(processes: Sequence[Process]) -> tuple[str, ...]:
+    """Return the processes that are still alive after `LEFT_S`."""
+    boot, until = boot_id(), asyncio.get_running_loop().time() + LEFT_S
+    while True:
+        left = [p for p in processes if ProcessRecord(p.title, p.pid, p.start, boot).alive]
+        if not left or asyncio.get_running_loop().time() > until:
+            return tuple(f"process {p.pid} ({p.title})" for p in left)
+        await asyncio.sleep(_POLL_S)
+
+
+async def busy(store: Store, keys: Keys, patience: float) -> int | None:
+    """Wait up to `patience` seconds for the engines to go idle; return their request count, or None if unknown."""
+    loop = asyncio.get_running_loop()
+    until, count = loop.time() + patience, None
+    async with httpx.AsyncClient(timeout=5.0, trust_env=False) as http:
+        while count != 0 and loop.time() < until:
+            try:
+                count = await _count(http, store, keys)
+            except (httpx.HTTPError, StoreError, ValueError, KeyError, TypeError):
+                count = None
+            if count != 0:
+                await asyncio.sleep(_POLL_S)
+    return count
+
+
+async def _count(http: httpx.AsyncClient, store: Store, keys: Keys) -> int:
+    s = await read_prefixes(store, keys, ("endpoints",))
+    total = 0
+    for group, endpoint in s.endpoints.items():
+        kv = await store.get(keys.secret(group))
+        key = decode(Secret, kv.value).api_key if kv else ""
+        answer = await http.get(f"{endpoint.url}/v1/loads", headers={"authorization": f"Bearer {key}"})
+        total += sum(one["num_running_reqs"] + one["num_waiting_reqs"] for one in answer.json()["loads"])
+    return total

@@ -1,0 +1,213 @@
+"""One drill client: requests a stream, records its tokens and their timing, and reconnects if its gateway fails.
+
+It trusts only the bytes it receives and uses only the public API: gateway failover and, with `resume`, resumption.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import httpx
+
+from infctl.client.token_check import Received, compare
+from infctl.domain.drill.verdict import RequestResult
+from infctl.sdk.errors import Unreachable
+from infctl.sdk.events import Reader
+
+FIRST_BYTE_S = 30.0  # timeout for the first bytes of a new request, which may be queued
+READ_TIMEOUT_S = 6.0  # read timeout in mid-stream, if the stream can resume on another gateway
+NO_RESUME_TIMEOUT_S = 60.0  # read timeout otherwise
+RECONNECT_S = 60.0  # how long to keep reconnecting
+MIN_PAUSE_S = 0.4  # pauses of at least this length are recorded individually
+MOVED = "moved"
+
+
+@dataclass(frozen=True, slots=True)
+class LoadOptions:
+    """Settings shared by all clients. `began` is the drill's start in monotonic seconds.
+
+    With `exact`, responses are compared with a reference run. `ca` is trusted in addition to the system's CAs.
+    """
+
+    gateways: tuple[str, ...]
+    model: str
+    tokens: int
+    began: float
+    resume: bool = False
+    group: str = ""
+    prompt_words: int = 0
+    exact: bool = True
+    headers: dict[str, str] = field(default_factory=dict)
+    ca: str = ""
+
+    def body(self, prompt: str) -> dict[str, Any]:
+        return {
+            "model": self.model,
+            "prompt": prompt + " streams" * self.prompt_words,
+            "max_tokens": self.tokens,
+            "temperature": 0,
+            "ignore_eos": True,
+            "return_token_ids": True,
+        }
+
+
+class _Ended(Exception):
+    """Signals the end of a response, with its outcome and error type."""
+
+    def __init__(self, how: str, kind: str = "") -> None:
+        super().__init__(how)
+        self.how, self.kind = how, kind
+
+
+class LoadClient:
+    """One request. `on_tokens` receives the token count of each frame."""
+
+    def __init__(self, options: LoadOptions, number: int, prompt: str, on_tokens: Callable[[int], None]) -> None:
+        self._options = options
+        self._number = number
+        self._prompt = prompt
+        self._on_tokens = on_tokens
+        self._at = number % len(options.gateways)
+        self._received = Received()
+        self._times: list[float] = []
+        self._pauses: list[tuple[float, float]] = []
+        self._pause = 0.0
+        self._mark = ""
+        self._stream = ""
+        self._recomputed = 0
+        self._came_back = 0
+        self._leaves = False
+        self.asked = time.monotonic()
+
+    @property
+    def tokens(self) -> int:
+        return len(self._received.ids)
+
+    def leave(self) -> None:
+        """Mark the next cancellation as a deliberate disconnect."""
+        self._leaves = True
+
+    async def run(self, http: httpx.AsyncClient, reference: Sequence[int] | None) -> RequestResult:
+        """Run until the response ends or the task is cancelled."""
+        how, kind = "cut", ""
+        try:
+            await self._follow(http)
+        except _Ended as end:
+            how, kind = end.how, end.kind
+        except asyncio.CancelledError:
+            how = "left" if self._leaves else "cut"
+        return self._answer(how, kind, reference)
+
+    async def _follow(self, http: httpx.AsyncClient) -> None:
+        """Connect and reconnect. Raises _Ended when the response ends; returns on giving up."""
+        while time.monotonic() < self._last + RECONNECT_S:
+            with contextlib.suppress(httpx.HTTPError, Unreachable, TimeoutError, OSError):
+                await self._connect(http)
+            if self._stream and not self._options.resume:
+                return
+            self._at = (self._at + 1) % len(self._options.gateways)
+            await asyncio.sleep(0.1)
+
+    @property
+    def _last(self) -> float:
+        return self._times[-1] if self._times else self.asked
+
+    async def _connect(self, http: httpx.AsyncClient) -> None:
+        """Read from one connection until it breaks, or raise _Ended when the response ends."""
+        options, address = self._options, self._options.gateways[self._at]
+        headers = options.headers | {"x-infctl-stream-ids": "on"}
+        if self._stream:
+            headers |= {"last-event-id": self._mark} if self._mark else {}
+            call = http.stream("GET", f"{address}/v1/streams/{self._stream}", headers=headers)
+        else:
+            headers |= {"x-infctl-resume": "on" if options.resume else "off"}
+            headers |= {"x-infctl-group": options.group} if options.group else {}
+            body = options.body(self._prompt) | {"stream": True, "stream_options": {"include_usage": True}}
+            call = http.stream("POST", f"{address}/v1/completions", json=body, headers=headers)
+        loop = asyncio.get_running_loop()
+        silent = READ_TIMEOUT_S if options.resume else NO_RESUME_TIMEOUT_S
+        async with asyncio.timeout(FIRST_BYTE_S if not self._stream else silent) as limit, call as answer:
+            if answer.status_code != 200:
+                self._refused(answer.status_code, await answer.aread())
+                return
+            self._came_back += bool(self._stream)
+            self._stream = answer.headers.get("x-infctl-request-id", self._stream)
+            reader = Reader()
+            async for data in answer.aiter_raw():
+                limit.reschedule(loop.time() + silent)
+                now = time.monotonic()
+                for event in reader.feed(data):
+                    if event.body is None:
+                        self._paused(now)
+                        raise _Ended("done")
+                    self._frame(event.body, event.mark, now)
+
+    def _refused(self, status: int, body: bytes) -> None:
+        """Raise _Ended unless a retry may succeed."""
+        try:
+            error = json.loads(body)["error"]
+            kind, code, again = str(error["type"]), str(error.get("code") or ""), bool(error.get("retryable"))
+        except (ValueError, KeyError, TypeError):
+            kind, code, again = f"status-{status}", "", False
+        if self._stream and (again or status == 404):
+            return  # the old owner's lease has not expired yet
+        if not self._stream and again and kind == "unavailable" and len(self._options.gateways) > 1:
+            return
+        raise _Ended("refused" if not self.tokens else "error", kind if code != MOVED else "unavailable")
+
+    def _frame(self, body: dict[str, Any], mark: str, now: float) -> None:
+        if "error" in body:
+            if body["error"].get("code") == MOVED:
+                raise Unreachable("moved")
+            raise _Ended("error", str(body["error"].get("type")))
+        ids = [one for choice in body.get("choices") or () for one in choice.get("token_ids") or ()]
+        if usage := body.get("usage"):
+            self._recomputed = int((usage.get("infctl") or {}).get("recomputed_tokens") or 0)
+        if not ids:
+            return
+        self._received.frame(ids, mark)
+        self._mark = mark
+        if self._times:
+            self._paused(now)
+        self._times.append(now)
+        self._on_tokens(len(ids))
+
+    def _paused(self, now: float) -> None:
+        if not self._times:
+            return
+        last, began = self._times[-1], self._options.began
+        self._pause = max(self._pause, now - last)
+        if now - last >= MIN_PAUSE_S:
+            self._pauses.append((round(last - began, 3), round(now - began, 3)))
+
+    def _answer(self, how: str, kind: str, reference: Sequence[int] | None) -> RequestResult:
+        received, began = self._received, self._options.began
+        whole = how == "done"
+        # after a disconnect or an error, compare only the received prefix
+        count = compare(received, reference[: None if whole else len(received.ids)]) if reference else None
+        return RequestResult(
+            number=self._number,
+            at=round(self.asked - began, 3),
+            end=round(time.monotonic() - began, 3),
+            ended=how,
+            type=kind,
+            stream=self._stream,
+            gateway=self._options.gateways[self._at],
+            tokens=len(received.ids),
+            lost=count.lost if count else received.lost,
+            repeated=count.repeated if count else received.repeated,
+            wrong=tuple(received.faults[:10]),
+            compared=count is not None and bool(received.ids),
+            differs=count.differs_at if count else -1,
+            first=round(self._times[0] - began, 3) if self._times else None,
+            pause=round(self._pause, 3),
+            pauses=tuple(self._pauses[:50]),
+            recomputed=self._recomputed,
+            came_back=self._came_back,
+        )

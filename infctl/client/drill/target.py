@@ -1,0 +1,116 @@
+"""The cluster that a drill runs on: the dev cluster, a temporary one or a live one.
+
+Invariant: the CLI injects faults only into processes that `dev up` or this drill started. On a live cluster the daemons
+inject them, if the policy allows it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import tempfile
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from infctl.adapters.etcd import EtcdStore
+from infctl.client.connect import ClusterTarget, open_cluster
+from infctl.client.local.cluster import LocalCluster
+from infctl.client.local.dev import dev_cluster
+from infctl.client.local.plan import MODEL, Engine, Layout, read_facts
+from infctl.client.ops.policy import read_policy
+from infctl.client.state.read import read_prefixes
+from infctl.domain.errors import Conflict, NotFound
+from infctl.ports.store import Store
+from infctl.store.keys import Keys
+
+ETCD_MEMBERS, GATEWAYS = 3, 2  # size of a temporary cluster; enough for every drill
+
+
+@dataclass(frozen=True, slots=True)
+class DrillTarget:
+    """`cluster` is the local cluster, or None for a live one, where only `pool` is affected and other clients may be
+    active. The drill's clients send `headers` and trust `ca`; daemons receive `reason`.
+    """
+
+    store: Store
+    keys: Keys
+    where: str
+    cluster: LocalCluster | None = None
+    model: str = MODEL
+    pool: str = ""
+    exact: bool = True
+    reason: str = "drill"
+    headers: Mapping[str, str] = field(default_factory=dict)
+    ca: str = ""
+
+
+def is_dev(place: ClusterTarget) -> bool:
+    """Return whether this is the cluster that `infctl dev up` started on this machine."""
+    cluster = dev_cluster()
+    known = read_facts(cluster.layout).get("endpoints") or []
+    return set(place.endpoints) <= set(known) and bool(cluster.etcd.running)
+
+
+@asynccontextmanager
+async def dev_ground(place: ClusterTarget) -> AsyncIterator[DrillTarget]:
+    """Target the dev cluster."""
+    cluster = dev_cluster()
+    store = EtcdStore(place.endpoints)
+    try:
+        yield DrillTarget(store, cluster.keys, "the dev cluster", cluster)
+    finally:
+        await store.close()
+
+
+@asynccontextmanager
+async def live_ground(place: ClusterTarget, pool: str) -> AsyncIterator[DrillTarget]:
+    """Target one pool of a live cluster, by default its only pool. Raises Conflict or NotFound."""
+    async with open_cluster(place) as (store, keys):
+        if not (await read_policy(store, keys)).policy.drills.enabled:
+            raise Conflict(
+                f"{place.origin} is not the local dev cluster, and its policy does not allow drills",
+                reason="DrillsNotAllowed",
+                hint="set spec.drills.enabled with infctl policy edit, or use --fresh for a temporary cluster",
+            )
+        s = await read_prefixes(store, keys, ("pools", "endpoints"))
+        name = pool.removeprefix("pool/") or (next(iter(s.pools)) if len(s.pools) == 1 else "")
+        if name not in s.pools:
+            there = ", ".join(sorted(s.pools)) or "none"
+            raise NotFound(
+                f"no pool {name!r}" if name else "name the pool to drill", hint=f"pass --pool with one of: {there}"
+            )
+        exact = all(one.deterministic for one in s.endpoints.values() if one.pool == name)
+        key = os.environ.get("INFCTL_API_KEY", "")
+        headers = {"authorization": f"Bearer {key}"} if key else {}
+        ca = str(place.tls.ca or "") if place.tls else ""
+        where = f"pool/{name} of {place.origin}"
+        yield DrillTarget(store, keys, where, None, s.pools[name].model, name, exact, headers=headers, ca=ca)
+
+
+@asynccontextmanager
+async def fresh_ground(
+    engine: Engine, say: Callable[[str], None], *, wired: bool = False
+) -> AsyncIterator[DrillTarget]:
+    """Target a temporary cluster, removed on exit. For `wired`, see `LocalCluster`."""
+    root = Path(tempfile.mkdtemp(prefix="infctl-drill-"))
+    gpus = engine is Engine.SIM
+    cluster = LocalCluster(Layout(root), say, etcd_members=ETCD_MEMBERS, gateways=GATEWAYS, gpus=gpus, wired=wired)
+    try:
+        running = await cluster.start(engine)
+        store = EtcdStore(running.endpoints)
+        try:
+            yield DrillTarget(store, cluster.keys, f"a fresh cluster ({engine})", cluster)
+        finally:
+            await store.close()
+    finally:
+        await asyncio.shield(_clean(cluster, root))
+
+
+async def _clean(cluster: LocalCluster, root: Path) -> None:
+    try:
+        await cluster.stop(hurry=True)
+    finally:
+        await asyncio.to_thread(shutil.rmtree, root, True)

@@ -1,0 +1,134 @@
+"""`infctl dev`: a persistent local cluster. `up` is idempotent; `down` stops only what `up` started."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from infctl.adapters.etcd_cluster import SIZES, EmbeddedCluster
+from infctl.client.local.cluster import NODED, ClusterAddresses, LocalCluster, Say, free_or_any
+from infctl.client.local.plan import Engine, Layout, read_facts, read_json, write_facts
+from infctl.config.context import Context, remove_context, save_context, state_home
+from infctl.domain.errors import Conflict
+
+CONTEXT = "dev"
+MOST_GATEWAYS = 4
+
+
+@dataclass(frozen=True, slots=True)
+class DevProcess:
+    """A process of the dev cluster; `pid` is None if it is not running."""
+
+    name: str
+    pid: int | None
+    where: str = ""
+
+
+def dev_layout() -> Layout:
+    return Layout(state_home() / "dev")
+
+
+def _members(facts: dict[str, Any]) -> int:
+    """Return the current or most recent number of etcd members."""
+    found = facts.get("etcd_members")
+    return found if found in SIZES else 1
+
+
+def dev_cluster(say: Say = lambda _: None, *, listen: str = "127.0.0.1:0") -> LocalCluster:
+    """Return the dev cluster with its most recent settings."""
+    layout = dev_layout()
+    facts = read_facts(layout)
+    return LocalCluster(
+        layout, say, listen=listen, etcd_members=_members(facts), gateways=_gateways(facts), gpus=_gpus(facts)
+    )
+
+
+def _gateways(facts: dict[str, Any]) -> int:
+    found = facts.get("gateways")
+    return found if isinstance(found, int) and 1 <= found <= MOST_GATEWAYS else 1
+
+
+def _gpus(facts: dict[str, Any]) -> bool:
+    return facts.get("gpus") is True
+
+
+async def up(
+    engine: Engine,
+    say: Say,
+    etcd_members: int | None = None,
+    gateways: int | None = None,
+    gpus: bool | None = None,
+    model: str = "",
+) -> ClusterAddresses:
+    """Start the cluster, or its missing processes, and make `dev` the current context.
+
+    Options left as None keep their previous values: initially one etcd member, one gateway and no simulated GPUs.
+    """
+    layout = dev_layout()
+    facts = read_facts(layout)
+    had = _members(facts)
+    members = etcd_members or had
+    count = gateways or _gateways(facts)
+    watched = _gpus(facts) if gpus is None else gpus
+    cluster = LocalCluster(layout, say, listen=free_or_any(8080), etcd_members=members, gateways=count, gpus=watched)
+    if watched != _gpus(facts) and cluster.book.alive(NODED) is not None:
+        raise Conflict(
+            f"a dev cluster with{'out' if watched else ''} GPUs is already running",
+            reason="OtherGpus",
+            hint="run infctl dev down first",
+        )
+    if members != had and (LocalCluster(layout, say, etcd_members=had).etcd.running or cluster.book.alive(NODED)):
+        raise Conflict(
+            f"a dev cluster with {had} etcd member{'s' if had > 1 else ''} is already running",
+            reason="OtherEtcd",
+            hint="run infctl dev down first",
+        )
+    before = facts.get("engine")
+    if before not in (None, engine.value) and cluster.book.alive(NODED) is not None:
+        raise Conflict(
+            f"a dev cluster with engine {before} is already running",
+            reason="OtherEngine",
+            hint="run infctl dev down first",
+        )
+    if facts.get("model", "") != model and cluster.book.alive(NODED) is not None:
+        raise Conflict(
+            "a dev cluster with another model is already running",
+            reason="OtherEngine",
+            hint="run infctl dev down first",
+        )
+    layout.root.mkdir(mode=0o700, parents=True, exist_ok=True)
+    known = {"engine": engine.value, "etcd_members": members, "gateways": count, "gpus": watched, "model": model}
+    write_facts(layout, known)
+    running = await cluster.start(engine, model=model)
+    write_facts(
+        layout,
+        known | {"endpoints": running.endpoints, "gateway": running.gateway, "admin": running.admin},
+    )
+    save_context(Context(CONTEXT, running.endpoints, cluster.keys.cluster), make_current=True)
+    return running
+
+
+def status() -> list[DevProcess]:
+    """Return each process of the dev cluster with its pid and address."""
+    cluster = dev_cluster()
+    ports = read_json(cluster.layout.ports)
+    etcds = cluster.etcd.running
+    parts = []
+    for name in cluster.etcd.members or ("etcd",):
+        member = etcds.get(name)
+        parts.append(DevProcess(name, member.pid if member else None, member.endpoint if member else ""))
+    for name in (NODED, *cluster.gateways):
+        record = cluster.book.alive(name)
+        where = f"http://{ports[name]}" if name in ports and record else ""
+        parts.append(DevProcess(name, record.pid if record else None, where))
+    return parts
+
+
+async def down(say: Say) -> list[str]:
+    """Stop the cluster and return what was stopped. Its data is kept for the next `up`."""
+    cluster = dev_cluster(say)
+    stopped = await cluster.stop()
+    for size in SIZES:  # try every size, in case the recorded one is wrong or unreadable
+        stopped += await EmbeddedCluster(cluster.layout.etcd(size), size).stop()
+    remove_context(CONTEXT)
+    return stopped

@@ -1,0 +1,134 @@
+"""Follows the groups of a local cluster: reports their progress, and decides when a start has failed."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from infctl.adapters.etcd_server import start_ticks
+from infctl.client.local.plan import Layout
+from infctl.domain.causes import Cause
+from infctl.domain.errors import DeadlineExceeded, StartFailed, StoreError
+from infctl.domain.redaction import redact
+from infctl.ports.store import Store
+from infctl.store.codec import BadRecord, decode
+from infctl.store.keys import Keys
+from infctl.store.records import EndpointRecord, GroupStatus
+from infctl.store.stamp import now_text
+
+READY = "ready"
+
+_PROGRESS_EVERY = 5.0
+_DOWNLOAD_EVERY = 2.0
+_TAIL_BYTES = 8000
+_TRANSIENT = (Cause.PORT_TAKEN, Cause.CANARY_FAILED)
+# the daemon's own hints are for those who write specs
+_HINTS: dict[str, str] = {Cause.MODEL_REFUSED: "check the ID; a gated or private model needs HF_TOKEN or hf auth login"}
+
+
+class GroupWatch:
+    """`deadline` is in seconds from now. With `retries` off, a launch that fails to load ends the start at once."""
+
+    def __init__(
+        self,
+        store: Store,
+        keys: Keys,
+        layout: Layout,
+        groups: Sequence[str],
+        say: Callable[[str], None],
+        deadline: float,
+        *,
+        retries: bool = True,
+    ) -> None:
+        self._store, self._keys, self._layout, self._say = store, keys, layout, say
+        self._deadline, self._retries = deadline, retries
+        self._since = now_text()
+        self._began = self._reported = time.monotonic()
+        self._shown = dict.fromkeys(groups, "")  # each group's last reported state
+        self._log_line = ""
+        self._statuses: dict[str, GroupStatus] = {}
+        self._loaded: set[str] = set()
+
+    async def poll(self) -> bool:
+        """Report what has changed, and return whether every group serves."""
+        with contextlib.suppress(StoreError, BadRecord):
+            for group, before in self._shown.items():
+                state, now = await self._read(group), time.monotonic()
+                downloading = all("downloading" in text for text in (before, state))
+                if state != before and not (downloading and now - self._reported < _DOWNLOAD_EVERY):
+                    self._shown[group], self._reported = state, now
+                    self._say(f"group/{group} {state} ({now - self._began:.1f} s)")
+            return not self._pending()
+        return False
+
+    def check_start(self) -> None:
+        """Raise StartFailed or DeadlineExceeded if waiting is useless; else report the wait from time to time."""
+        for group, status in self._statuses.items():
+            hopeless = not (self._retries or group in self._loaded or status.reason in _TRANSIENT)
+            if status.updated_at > self._since and (
+                status.phase == "failed" or (status.phase == "backoff" and hopeless)
+            ):
+                log = tail(self._log(group), 12)
+                raise StartFailed(
+                    f"group/{group} did not start: {status.message}" + (f"\n{redact(log)}" if log else ""),
+                    hint=f"full log: {self._log(group)}" if log else _HINTS.get(status.reason, status.hint),
+                )
+        now, pending = time.monotonic(), self._pending()
+        if now - self._began > self._deadline:
+            waiting = ", ".join(f"group/{group} {self._shown[group]}" for group in pending) or "the gateway"
+            raise DeadlineExceeded(
+                f"not ready after {self._deadline:.0f} s: {waiting}",
+                hint=f"logs are in {self._layout.logs} and {self._layout.node_state}",
+            )
+        if now - self._reported >= _PROGRESS_EVERY:
+            self._reported = now
+            line = redact(tail(self._log(pending[0]), 1)).strip()[:120] if pending else ""
+            names = ", ".join(f"group/{group}" for group in pending) or "the gateway"
+            news = f": {line}" if line and line != self._log_line else ""
+            self._log_line = line
+            self._say(f"waiting for {names} ({now - self._began:.0f} s){news}")
+
+    def _pending(self) -> list[str]:
+        return [group for group, state in self._shown.items() if state != READY]
+
+    def _log(self, group: str) -> Path:
+        status = self._statuses.get(group)
+        return self._layout.node_state / "logs" / f"{status.launch if status else group}.log"
+
+    async def _read(self, group: str) -> str:
+        """Return the group's phase and message; `ready` only once its endpoint is published."""
+        found = await self._store.get(self._keys.group_status(group))
+        if found is None:
+            return "waiting"
+        status = self._statuses[group] = decode(GroupStatus, found.value)
+        if status.phase in ("canary", READY) or status.message.startswith("warming up"):
+            self._loaded.add(group)  # the next launch skips a warm-up step that crashes
+        endpoint = await self._store.get(self._keys.endpoint(group))
+        published = decode(EndpointRecord, endpoint.value) if endpoint is not None else None
+        if (
+            published is not None
+            and published.state == READY
+            and (published.launch, status.phase) == (status.launch, READY)  # the status is written a moment later
+            # an endpoint may outlive a killed cluster by its lease: the process must be there, too
+            and start_ticks(status.pid) is not None
+        ):
+            return READY
+        phase = status.phase
+        if phase == READY:
+            phase = published.state if published is not None and published.state != READY else "waiting"
+        return phase + (f": {status.message}" if status.message else "")
+
+
+def tail(path: Path, lines: int) -> str:
+    """Return the last non-empty lines of a log, or "" if it cannot be read."""
+    try:
+        with open(path, "rb") as file:
+            if file.seek(max(0, file.seek(0, os.SEEK_END) - _TAIL_BYTES)):
+                file.readline()  # a cut line may hold a cut key, which redaction would miss
+            text = file.read().decode(errors="replace")
+    except OSError:
+        return ""
+    return "\n".join([line for line in text.splitlines() if line.strip()][-lines:])

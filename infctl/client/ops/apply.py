@@ -1,0 +1,129 @@
+"""`infctl apply`: writes specs and the policy. `infctl diff` is its dry run.
+
+Invariant: all input is validated before the first write, each write is conditional on the revision it read, unknown
+fields are preserved, an unreadable record is replaced, and applying the same file twice changes nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass, replace
+from enum import StrEnum
+
+import msgspec
+
+from infctl.client.connect import actor
+from infctl.client.ops.diff import FieldChange, changes, unified
+from infctl.client.ops.specs import Spec, address, key_of
+from infctl.client.ops.uncertain_write import uncertain_write
+from infctl.domain.errors import Conflict, NotFound, StoreError
+from infctl.ports.store import Compare, KeyValue, Put, Store
+from infctl.store.codec import BadRecord, Stored, decode_stored, encode
+from infctl.store.keys import Keys
+from infctl.store.records import EventRecord, GroupSpec, PoolSpec
+from infctl.store.stamp import event_id, now_text
+
+_TRIES = 4
+_EVENT_TTL = 3600.0
+
+
+class ApplyOutcome(StrEnum):
+    CREATED = "created"
+    CONFIGURED = "configured"
+    UNCHANGED = "unchanged"
+
+
+@dataclass(frozen=True, slots=True)
+class ApplyResult:
+    """The actual or predicted result for one document. `lines` is the unified diff of its canonical form.
+
+    `unreadable` says why the record that it replaces could not be read.
+    """
+
+    address: str
+    outcome: ApplyOutcome
+    changes: tuple[FieldChange, ...] = ()
+    lines: tuple[str, ...] = ()
+    unreadable: str = ""
+
+
+async def apply_specs(
+    store: Store, keys: Keys, specs: Sequence[Spec], *, reason: str = "", dry_run: bool = False
+) -> AsyncIterator[ApplyResult]:
+    """Write each changed spec and yield each result. Raises NotFound for a missing pool."""
+    await _check_pools(store, keys, specs)
+    for spec in specs:
+        yield await _apply(store, keys, spec, reason, dry_run)
+
+
+async def _check_pools(store: Store, keys: Keys, specs: Sequence[Spec]) -> None:
+    here = {s.name for s in specs if isinstance(s, PoolSpec)}
+    for spec in specs:
+        if isinstance(spec, GroupSpec) and spec.pool not in here:
+            if await store.get(keys.pool_spec(spec.pool)) is None:
+                raise NotFound(
+                    f"{address(spec)} belongs to pool/{spec.pool}, which does not exist",
+                    reason="PoolNotFound",
+                    hint="apply the pool first, or put both documents into one file",
+                )
+            here.add(spec.pool)
+
+
+async def _apply(store: Store, keys: Keys, spec: Spec, reason: str, dry_run: bool) -> ApplyResult:
+    key = key_of(keys, spec)
+    for _ in range(_TRIES):
+        have = await store.get(key)
+        try:
+            stored = _stored(spec, have)
+            spec = _dated(spec, stored)
+            applied = _outcome(spec, stored)
+        except BadRecord as error:
+            stored = None
+            applied = replace(_outcome(spec, None), outcome=ApplyOutcome.CONFIGURED, unreadable=error.message)
+        if dry_run or applied.outcome is ApplyOutcome.UNCHANGED:
+            return applied
+        value = stored.encode(spec) if stored is not None else encode(spec)
+        compare = Compare.unchanged(key, have.mod_revision if have else 0)
+        with uncertain_write(f"{address(spec)} may have been {applied.outcome}", f"infctl get {address(spec)}"):
+            done = await store.txn([compare], [Put(key, value)])
+        if done.succeeded:
+            await _announce(store, keys, applied, reason)
+            return applied
+    raise Conflict(f"{address(spec)} is being modified concurrently", hint="run the command again")
+
+
+def _stored(spec: Spec, have: KeyValue | None) -> Stored[Spec] | None:
+    return decode_stored(type(spec), have.value, have.mod_revision) if have else None
+
+
+def _dated(spec: Spec, stored: Stored[Spec] | None) -> Spec:
+    """Give a new group its creation time, and an existing one the time that it has."""
+    if not isinstance(spec, GroupSpec):
+        return spec
+    return msgspec.structs.replace(spec, created_at=getattr(stored.record, "created_at", "") if stored else now_text())
+
+
+def _outcome(spec: Spec, stored: Stored[Spec] | None) -> ApplyResult:
+    before = stored.record if stored is not None else None
+    if before == spec:
+        return ApplyResult(address(spec), ApplyOutcome.UNCHANGED)
+    outcome = ApplyOutcome.CONFIGURED if before is not None else ApplyOutcome.CREATED
+    return ApplyResult(address(spec), outcome, changes(before, spec), tuple(unified(before, spec)))
+
+
+async def _announce(store: Store, keys: Keys, applied: ApplyResult, reason: str) -> None:
+    """Record an event. Best effort: a failure does not undo the change."""
+    changed = ", ".join(change.field for change in applied.changes)
+    record = EventRecord(
+        at=now_text(),
+        kind=f"spec.{applied.outcome}",
+        subject=applied.address,
+        actor=actor(),
+        reason=reason or "Applied",
+        message=f"changed: {changed}" if changed else "",
+    )
+    try:
+        lease = await store.grant(_EVENT_TTL)
+        await store.put(keys.event(event_id()), encode(record), lease=lease.id)
+    except StoreError:
+        return

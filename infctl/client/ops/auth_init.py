@@ -1,0 +1,79 @@
+"""`infctl auth init`: creates or updates the cluster's etcd roles and grants them to users.
+
+Invariant: it is idempotent, never touches unrelated roles or users, and never revokes a user's role.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable, Mapping
+
+from infctl.adapters.etcd import EtcdStore
+from infctl.adapters.etcd.auth import EtcdAuth, Permission
+from infctl.client.connect import ClusterTarget
+from infctl.config.security.tls_files import check_files
+from infctl.domain.errors import UsageError
+from infctl.ports.store import Delete, Put
+from infctl.store.keys import ALL_CLUSTERS, Keys
+from infctl.store.roles import Role, grants, role_name
+
+
+def roles_wanted(words: Iterable[str]) -> dict[str, Role]:
+    """Parse arguments such as `amy=operator`. Raises UsageError."""
+    found: dict[str, Role] = {}
+    for word in words:
+        user, equals, role = word.rpartition("=")
+        if not user or not equals or role not in set(Role):
+            raise UsageError(f"--user: {word!r} is not CN=ROLE", hint=f"roles: {', '.join(Role)}")
+        found[user] = Role(role)
+    return found
+
+
+async def init_access(place: ClusterTarget, users: Mapping[str, Role], *, dry_run: bool = False) -> AsyncIterator[str]:
+    """Make the missing changes, yielding a message after each. Raises StoreError."""
+    store = EtcdStore(place.endpoints, tls=check_files(place.tls, place.origin), login=place.login)
+    try:
+        async for done in _init(EtcdAuth(store), Keys(place.cluster), users, dry_run):
+            yield done
+        if not dry_run:
+            await _record_if_dedicated(store, Keys(place.cluster))
+    finally:
+        await store.close()
+
+
+async def _record_if_dedicated(store: EtcdStore, keys: Keys) -> None:
+    """Tell the gateways, whose role hides other programs' keys, whether they may compact this etcd."""
+    await store.txn(
+        [], [Put(keys.dedicated, b"{}") if await store.holds_only(ALL_CLUSTERS) else Delete(keys.dedicated)]
+    )
+
+
+async def _init(auth: EtcdAuth, keys: Keys, users: Mapping[str, Role], dry_run: bool) -> AsyncIterator[str]:
+    there = await auth.roles()
+    for role in Role:
+        name = role_name(keys, role)
+        have = await auth.permissions(name) if name in there else frozenset()
+        want = frozenset(Permission.of(grant.prefix, write=grant.write) for grant in grants(keys, role))
+        if name not in there and not dry_run:
+            await auth.add_role(name)
+        if not dry_run:
+            # a grant replaces any other for the same range, so access is never interrupted
+            for permission in sorted(want - have, key=lambda p: p.key):
+                await auth.grant(name, permission)
+            ranges = {(p.key, p.end) for p in want}
+            for permission in have - want:
+                if (permission.key, permission.end) not in ranges:
+                    await auth.revoke(name, permission)
+        if name not in there:
+            yield f"role {name} created"
+        elif have != want:
+            yield f"role {name} changed"
+    known = await auth.users() if users else frozenset()
+    for user, role in users.items():
+        name = role_name(keys, role)
+        if user in known and name in await auth.roles_of(user):
+            continue
+        if not dry_run:
+            if user not in known:
+                await auth.add_user(user)
+            await auth.grant_role(user, name)
+        yield f"user {user} is {role}"

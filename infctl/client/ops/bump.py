@@ -1,0 +1,128 @@
+"""`infctl bump`: raises a group's generation directly in etcd, which fences its launch even if the daemon is down.
+
+Invariant: one transaction compares the generation the operator saw, raises it and records the intent. The launch ends
+through the same keys as after a fault. With `fence_only` nothing is stopped, and the launch receives work again once
+its owner re-registers it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import dataclass
+
+import msgspec
+
+from infctl.client.connect import actor
+from infctl.client.ops.intents import BY_INFCTL, KEPT
+from infctl.client.ops.uncertain_write import uncertain_write
+from infctl.domain.causes import Cause
+from infctl.domain.errors import Conflict, NotFound, StoreError
+from infctl.domain.operations.intents import IntentKind, State
+from infctl.ports.store import Compare, Get, Op, Put, Store
+from infctl.store.codec import decode, encode
+from infctl.store.fault_notice import ended, withdrawn
+from infctl.store.intent_records import Intent, IntentStatus
+from infctl.store.keys import Keys
+from infctl.store.records import EventRecord, FaultNotice, Generation, GroupSpec, LaunchRecord
+from infctl.store.stamp import event_id, fault_id, intent_id, now_ms, now_text
+
+NOTICE_TTL = 600.0
+
+
+@dataclass(frozen=True, slots=True)
+class FenceTarget:
+    """A group's registered launch, and the revisions on which a bump is conditional."""
+
+    group: str
+    spec: GroupSpec
+    generation: Generation
+    launch: LaunchRecord
+    generation_at: int
+    launch_at: int
+
+
+async def look(store: Store, keys: Keys, group: str) -> FenceTarget:
+    """Read the launch to fence. Raises NotFound, Conflict or StoreError."""
+    seen = await store.txn([], [Get(keys.group_spec(group)), Get(keys.group_generation(group))])
+    if not seen.gets[0]:
+        raise NotFound(f"group/{group} not found", hint="infctl get groups")
+    if not seen.gets[1]:
+        raise Conflict(f"group/{group} has never run: there is nothing to fence", reason="NothingToFence")
+    generation, at = decode(Generation, seen.gets[1][0].value), seen.gets[1][0].mod_revision
+    found = await store.txn(
+        [Compare.unchanged(keys.group_generation(group), at)],
+        [Get(keys.group_launch(group, generation.launch)), Get(keys.fault(group, generation.launch))],
+    )
+    if not found.succeeded:
+        raise _lost(group)
+    record, notice = (kvs[0] if kvs else None for kvs in found.gets)
+    launch = decode(LaunchRecord, record.value) if record else None
+    if record is None or launch is None or launch.ended_at or notice is not None:
+        raise Conflict(
+            f"group/{group}: its last launch, {generation.launch}, has already ended: there is nothing to fence",
+            reason="NothingToFence",
+            hint=f"infctl describe group/{group}",
+        )
+    return FenceTarget(group, decode(GroupSpec, seen.gets[0][0].value), generation, launch, at, record.mod_revision)
+
+
+async def bump(store: Store, keys: Keys, seen: FenceTarget, *, fence_only: bool, reason: str = "") -> int:
+    """Raise the generation and return the new one. Raises Conflict on a concurrent change, or StoreError."""
+    who, at, group = actor(), now_text(), seen.group
+    new = seen.generation.generation + 1
+    raised = msgspec.structs.replace(seen.generation, generation=new, owner=BY_INFCTL, at=at, fenced=fence_only)
+    outcome = "fenced" if fence_only else "bumped"
+    intent = Intent(
+        intent=intent_id(),
+        kind=str(IntentKind.BUMP),
+        target=f"group/{group}",
+        generation=seen.generation.generation,
+        actor=who,
+        reason=reason,
+        at=at,
+        parameters={"fence_only": fence_only},
+    )
+    status = IntentStatus(
+        intent=intent.intent, executor="infctl", state=str(State.DONE), outcome=outcome, updated_at=at,
+        message=f"generation {new}",
+    )  # fmt: skip
+    event = EventRecord(
+        at=at, kind=f"group.{outcome}", subject=f"group/{group}", actor=who, message=reason,
+        fields={"launch": raised.launch, "generation": new, "intent": intent.intent},
+    )  # fmt: skip
+    lease = (await store.grant(KEPT)).id
+    notice_lease = 0 if fence_only else (await store.grant(NOTICE_TTL)).id
+    ops: list[Op] = [
+        Put(keys.group_generation(group), encode(raised)),
+        Put(keys.intent(intent.intent), encode(intent), lease),
+        Put(keys.intent_status(intent.intent, BY_INFCTL), encode(status), lease),
+        Put(keys.event(event_id()), encode(event), lease),
+    ]
+    if not fence_only:
+        notice = FaultNotice(
+            fault_id=fault_id(), group=group, launch=raised.launch, generation=seen.generation.generation,
+            reason=str(Cause.OPERATOR), evidence=f"bumped{f': {reason}' if reason else ''}", by=who, at=at,
+            at_ms=now_ms(),
+        )  # fmt: skip
+        ops += [*withdrawn(keys, group), *ended(keys, notice, seen.launch, notice_lease)]
+    compares = [
+        Compare.unchanged(keys.group_generation(group), seen.generation_at),
+        Compare.unchanged(keys.group_launch(group, raised.launch), seen.launch_at),
+        Compare.absent(keys.fault(group, raised.launch)),
+    ]
+    with uncertain_write(f"group/{group} may have been {outcome}", f"infctl describe group/{group}"):
+        done = await store.txn(compares, ops)
+    if done.succeeded:
+        return new
+    for unused in filter(None, (lease, notice_lease)):
+        with contextlib.suppress(StoreError):
+            await store.revoke(unused)
+    raise _lost(group)
+
+
+def _lost(group: str) -> Conflict:
+    return Conflict(
+        f"group/{group} was registered again concurrently: nothing was fenced",
+        reason="LostRace",
+        hint="check its current state, then run the command again",
+    )

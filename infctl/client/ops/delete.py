@@ -1,0 +1,94 @@
+"""`infctl delete`: removes the spec of a group or pool; daemons then stop its processes.
+
+Invariant: a serving group is deleted only with force, and a pool only when it has no groups. The write is conditional
+on what was checked. A group's generation is never deleted, so a later group of that name continues from it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from infctl.client.connect import actor
+from infctl.client.ops.uncertain_write import uncertain_write
+from infctl.client.state.read import read_prefixes
+from infctl.domain.errors import Conflict, NotFound, StoreError
+from infctl.ports.store import Compare, Delete, Op, Store
+from infctl.store.codec import encode
+from infctl.store.keys import Keys
+from infctl.store.records import EventRecord
+from infctl.store.stamp import event_id, now_text
+
+_EVENT_TTL = 3600.0
+_SHOWN = 5
+
+
+@dataclass(frozen=True, slots=True)
+class DeleteTarget:
+    """An object to delete, as it was when checked, and the number of streams running on it."""
+
+    address: str
+    revision: int
+    serves: bool = False
+    streams: int = 0
+
+
+async def look_at(store: Store, keys: Keys, address: str) -> DeleteTarget:
+    """Read the object. Raises NotFound, or Conflict for a pool that has groups."""
+    kind, _, name = address.partition("/")
+    kv = await store.get(keys.pool_spec(name) if kind == "pool" else keys.group_spec(name))
+    if kv is None:
+        raise NotFound(f"{address} not found", hint=f"infctl get {kind}s")
+    if kind == "pool":
+        return await _empty(store, keys, name, kv.mod_revision)
+    s = await read_prefixes(store, keys, ("endpoints", "gateways"))
+    endpoint = s.endpoints.get(name)
+    loads = [gateway.launches.get(endpoint.launch) for gateway in s.gateways.values()] if endpoint else []
+    return DeleteTarget(address, kv.mod_revision, endpoint is not None, sum(load.streams for load in loads if load))
+
+
+def check(target: DeleteTarget, *, force: bool) -> None:
+    """Raise Conflict for a serving group, unless forced."""
+    if target.serves and not force:
+        raise Conflict(
+            f"{target.address} is still serving",
+            reason="StillServes",
+            hint=f"run infctl drain {target.address} first; with --force its streams migrate or fail",
+        )
+
+
+async def _empty(store: Store, keys: Keys, name: str, revision: int) -> DeleteTarget:
+    s = await read_prefixes(store, keys, ("groups",))
+    groups = sorted(f"group/{group}" for group, spec in s.groups.items() if spec.pool == name)
+    if groups:
+        more = f" and {len(groups) - _SHOWN} more" if len(groups) > _SHOWN else ""
+        raise Conflict(
+            f"pool/{name} still has {', '.join(groups[:_SHOWN])}{more}",
+            reason="PoolHasGroups",
+            hint="delete them first, or apply them with another pool",
+        )
+    return DeleteTarget(f"pool/{name}", revision)
+
+
+async def delete(store: Store, keys: Keys, target: DeleteTarget, *, reason: str, force: bool = False) -> None:
+    """Delete the object. Raises Conflict if it has changed, or is serving and `force` is not set."""
+    kind, _, name = target.address.partition("/")
+    if kind == "pool":
+        await _empty(store, keys, name, target.revision)  # the confirmation prompt may have been open for minutes
+        compares = [Compare.unchanged(keys.pool_spec(name), target.revision)]
+        gone: list[Op] = [Delete(f"{keys.pools}{name}/", prefix=True), Delete(keys.disruption(name))]
+    else:
+        compares = [Compare.unchanged(keys.group_spec(name), target.revision)]
+        if not force:
+            compares.append(Compare.absent(keys.endpoint(name)))
+        gone = [Delete(keys.group_spec(name))]
+    with uncertain_write(f"{target.address} may have been deleted", f"infctl get {target.address}"):
+        done = await store.txn(compares, gone)
+    if not done.succeeded:
+        check(await look_at(store, keys, target.address), force=force)
+        raise Conflict(f"{target.address} was modified concurrently", hint="check its current state, then try again")
+    event = EventRecord(at=now_text(), kind="spec.deleted", subject=target.address, actor=actor(), message=reason)
+    try:
+        lease = await store.grant(_EVENT_TTL)
+        await store.put(keys.event(event_id()), encode(event), lease=lease.id)
+    except StoreError:  # the event is best effort
+        return

@@ -1,0 +1,174 @@
+"""Previews a drain or restart using the daemon's rules, before anything is written.
+
+Stream outcomes are a forecast; everything else is the current state.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from infctl.client.state.read import read_prefixes
+from infctl.domain.errors import NotFound
+from infctl.domain.model import CONTINUED
+from infctl.domain.operations.disruption import DisruptionBlock, judge
+from infctl.domain.operations.drain import DrainSchedule
+from infctl.domain.operations.drain_forecast import Forecast, RunningStream, forecast
+from infctl.domain.request.phases import RUNNING
+from infctl.ports.store import Store
+from infctl.store.codec import decode
+from infctl.store.intent_records import Disruptions
+from infctl.store.keys import Keys
+from infctl.store.records import Drain, EndpointRecord
+from infctl.store.stamp import ms_of, now_ms
+from infctl.view.state.drains import executors, groups_on
+from infctl.view.state.snapshot import Snapshot
+
+
+@dataclass(frozen=True, slots=True)
+class GroupPlan:
+    """One affected group. `waits` is the rule that would block it now.
+
+    `fate` is the forecast for its streams, or None if there are none or too little is known about them.
+    """
+
+    name: str
+    node: str
+    state: str
+    serves: bool
+    streams: int
+    waits: DisruptionBlock | None
+    fate: Forecast | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class DrainPlan:
+    """`executors` are the nodes whose daemons carry out the drain, and `unheard` those not responding.
+
+    `instants` are relative to the start of the drain.
+    """
+
+    target: str
+    executors: tuple[str, ...]
+    unheard: tuple[str, ...]
+    groups: tuple[GroupPlan, ...]
+    instants: DrainSchedule
+
+    @property
+    def streams(self) -> int:
+        return sum(group.streams for group in self.groups)
+
+
+async def make_plan(
+    store: Store,
+    keys: Keys,
+    target: str,
+    deadline: float = 0.0,
+    *,
+    below_min: bool = False,
+    beside: Iterable[str] = (),
+) -> DrainPlan:
+    """Plan from one snapshot. The default deadline is the spec's; for a node, the longest of its groups.
+
+    `beside` are groups and nodes drained at the same time, which take no streams. Raises NotFound or StoreError.
+    """
+    s = await read_prefixes(store, keys, ("nodes", "pools", "groups", "endpoints", "gateways", "streams"))
+    kind, _, name = target.partition("/")
+    if kind == "group":
+        if name not in s.groups:
+            raise NotFound(f"{target} not found", hint="infctl get groups")
+        nodes, names = [s.groups[name].node], [name]
+    else:
+        if name not in s.node_leases and name not in s.node_specs and name not in s.node_status:
+            raise NotFound(f"{target} not found", hint="infctl get nodes")
+        nodes, names = executors(s, name), groups_on(s, name)
+    timers = [s.groups[group].drain for group in names] or [Drain()]
+    instants = DrainSchedule.of(
+        deadline or max(t.deadline for t in timers),
+        min(t.hand_over for t in timers),
+        max(t.kill_grace for t in timers),
+    )
+    disrupted = await _disrupted(store, keys, s, names)
+    leaving = frozenset(names).union(*(_groups(s, other) for other in beside))
+    return DrainPlan(
+        target=target,
+        executors=tuple(nodes),
+        unheard=tuple(node for node in nodes if node not in s.node_leases),
+        groups=tuple(_group(s, group, below_min, disrupted, instants, leaving) for group in names),
+        instants=instants,
+    )
+
+
+def _groups(s: Snapshot, address: str) -> list[str]:
+    kind, _, name = address.partition("/")
+    return [name] if kind == "group" else groups_on(s, name)
+
+
+async def _disrupted(store: Store, keys: Keys, s: Snapshot, names: Iterable[str]) -> frozenset[str]:
+    """Return the groups of these pools that are being disrupted, ignoring entries of dead daemons."""
+    found: set[str] = set()
+    for pool in {s.groups[name].pool for name in names}:
+        if (kv := await store.get(keys.disruption(pool))) is not None:
+            entries = decode(Disruptions, kv.value).groups
+            found |= {group for group, entry in entries.items() if entry.node in s.node_leases}
+    return frozenset(found)
+
+
+def _group(
+    s: Snapshot, name: str, below_min: bool, disrupted: frozenset[str], instants: DrainSchedule, leaving: frozenset[str]
+) -> GroupPlan:
+    spec, status, endpoint = s.groups[name], s.group_status.get(name), s.endpoints.get(name)
+    pool = s.pools.get(spec.pool)
+    ready = {
+        e.group for e in s.endpoints.values() if e.pool == spec.pool and e.state == "ready" and e.role == spec.role
+    }
+    waits = None
+    if pool is not None:
+        waits = judge(
+            name,
+            pool=pool.name,
+            min_ready=pool.min_ready,
+            budget=pool.disruptions,
+            ready=ready,
+            disrupted=disrupted,
+            below_min=below_min,
+        )
+    loads = [g.launches.get(endpoint.launch) for g in s.gateways.values()] if endpoint else []
+    found = [load for load in loads if load]
+    hold = s.holds.get(name)
+    return GroupPlan(
+        name=name,
+        node=spec.node,
+        state=hold.state if hold else (status.phase if status else "unknown"),
+        serves=endpoint is not None,
+        streams=sum(load.streams for load in found),
+        waits=waits,
+        fate=_fate(s, endpoint, sum(load.tokens for load in found), instants, leaving) if endpoint else None,
+    )
+
+
+def _fate(
+    s: Snapshot, endpoint: EndpointRecord, tokens: int, instants: DrainSchedule, leaving: frozenset[str]
+) -> Forecast | None:
+    now = now_ms()
+    running = [
+        RunningStream(
+            age=(now - ms_of(stream.started_at)) / 1000.0,
+            asked=stream.max_tokens,
+            prompt=stream.prompt_tokens,
+            left=(ms_of(stream.deadline) - now) / 1000.0 if stream.deadline else math.inf,
+            movable=stream.contract in CONTINUED,
+        )
+        for stream in s.streams.values()
+        if stream.launch == endpoint.launch and stream.state in RUNNING and stream.started_at
+    ]
+    if not running:
+        return None
+    room = 0
+    for other in s.endpoints.values():
+        takes = other.pool == endpoint.pool and other.state == "ready" and other.role != "prefill"
+        if takes and other.group not in leaving:
+            there = sum(load.streams for g in s.gateways.values() if (load := g.launches.get(other.launch)))
+            room += max(0, other.max_running + other.max_queued - there)
+    return forecast(running, instants, tokens, room)

@@ -1,0 +1,184 @@
+"""Writes intents to etcd and follows their status.
+
+Invariant: the CLI never commands a daemon directly, so interrupting it does not stop the operation. An intent carries
+the generation that the operator saw and a deadline for starting it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Callable, Iterable
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+
+from infctl.client.connect import actor
+from infctl.client.ops.intent_result import node_of
+from infctl.client.ops.uncertain_write import uncertain_write
+from infctl.client.state.read import read_prefixes
+from infctl.client.state.store_liveness import StoreLiveness, discard
+from infctl.domain.errors import Conflict, NotFound, StoreError
+from infctl.domain.operations.intents import IntentKind, State
+from infctl.ports.store import Compare, Events, Get, Put, Relist, Store
+from infctl.store.codec import BadRecord, Stored, decode, decode_stored, encode
+from infctl.store.intent_records import Intent, IntentStatus
+from infctl.store.intent_timer import with_timer
+from infctl.store.keys import Keys
+from infctl.store.records import EventRecord, Generation, GroupSpec, NodeSpec
+from infctl.store.stamp import event_id, intent_id, now_text
+from infctl.view.state.drains import executors, is_over, open_intents
+
+KEPT = 6 * 3600.0
+BY_INFCTL = "@infctl"
+_TRIES = 4
+
+
+@dataclass(frozen=True, slots=True)
+class WrittenIntent:
+    """A stored intent. `executors` are the nodes whose daemons carry it out."""
+
+    intent: Intent
+    executors: tuple[str, ...]
+    revision: int
+
+
+async def write_intent(
+    store: Store, keys: Keys, kind: IntentKind, target: str, *, reason: str = "", parameters: dict[str, Any]
+) -> WrittenIntent:
+    """Write an intent for `group/x` or `node/n`. Raises NotFound or StoreError."""
+    what, _, name = target.partition("/")
+    generation, nodes = 0, [name]
+    if what == "group":
+        seen = await store.txn([], [Get(keys.group_spec(name)), Get(keys.group_generation(name))])
+        if not seen.gets[0]:
+            raise NotFound(f"{target} not found", hint="infctl get groups")
+        nodes = [decode(GroupSpec, seen.gets[0][0].value).node]
+        if seen.gets[1]:
+            generation = decode(Generation, seen.gets[1][0].value).generation
+    else:
+        await _check_node(store, keys, name)
+        nodes = executors(await read_prefixes(store, keys, ("groups",)), name)
+    intent = Intent(
+        intent=intent_id(),
+        kind=str(kind),
+        target=target,
+        generation=generation,
+        actor=actor(),
+        reason=reason,
+        at=now_text(),
+        executors=nodes if what == "node" else [],
+        parameters=parameters,
+    )
+    intent = await with_timer(store, intent)
+    with uncertain_write(f"the {kind} of {target} may have started", f"infctl describe {target}"):
+        revision = await store.put(keys.intent(intent.intent), encode(intent))
+    return WrittenIntent(intent, tuple(nodes), revision)
+
+
+async def _check_node(store: Store, keys: Keys, name: str) -> None:
+    seen = await store.txn([], [Get(keys.node_lease(name)), Get(keys.node_status(name)), Get(keys.node_spec(name))])
+    if not any(seen.gets):
+        raise NotFound(f"node/{name} not found", hint="infctl get nodes")
+
+
+async def find_open(store: Store, keys: Keys, kind: IntentKind, target: str) -> WrittenIntent:
+    """Return the newest unfinished intent of this kind for the target. Raises NotFound."""
+    s = await read_prefixes(store, keys, ("groups", "intents"))
+    found = [intent for intent, _ in open_intents(s, target) if intent.kind == kind]
+    if not found:
+        raise NotFound(f"no {kind} of {target} is in progress", hint=f"infctl describe {target}")
+    intent = found[-1]
+    kv = await store.get(keys.intent(intent.intent))
+    nodes = intent.executors or [s.groups[target.partition("/")[2]].node]
+    return WrittenIntent(intent, tuple(nodes), kv.mod_revision if kv else s.revision)
+
+
+async def unheard(store: Store, keys: Keys, nodes: Iterable[str]) -> list[str]:
+    """Return the nodes whose daemons hold no lease."""
+    return [node for node in nodes if await store.get(keys.node_lease(node)) is None]
+
+
+async def follow(
+    store: Store, keys: Keys, written: WrittenIntent, say: Callable[[str], None] = discard
+) -> AsyncIterator[IntentStatus]:
+    """Yield each status of the intent until all executors have finished; `say` reports etcd outages."""
+    said: dict[str, IntentStatus] = {}
+    liveness = StoreLiveness(say)
+    watch = store.watch(keys.intent_statuses(written.intent.intent), start_revision=written.revision)
+    try:
+        async for item in watch:
+            liveness.take(item)
+            values: list[bytes | None] = []
+            if isinstance(item, Events):
+                values = [event.value for event in item.events]
+            elif isinstance(item, Relist):
+                values = [kv.value for kv in item.kvs]
+            for value in values:
+                if value is None:
+                    continue
+                status = decode(IntentStatus, value)
+                said[node_of(status)] = status
+                yield status
+                if is_over(written.intent, said):
+                    return
+    finally:
+        if (close := getattr(watch, "aclose", None)) is not None:
+            await close()
+
+
+@dataclass(frozen=True, slots=True)
+class CordonResult:
+    """The result of a cordon or uncordon. `drained`: a drain still holds the node's groups."""
+
+    changed: bool
+    drained: bool = False
+
+
+async def set_cordon(store: Store, keys: Keys, node: str, *, cordoned: bool, reason: str = "") -> CordonResult:
+    """Write the node's spec and a completed intent in one transaction.
+
+    This takes effect at once, even if the node's daemon is down. Raises NotFound, Conflict or StoreError.
+    """
+    await _check_node(store, keys, node)
+    kind = IntentKind.CORDON if cordoned else IntentKind.UNCORDON
+    key = keys.node_spec(node)
+    who = actor()
+    for _ in range(_TRIES):
+        kv = await store.get(key)
+        try:
+            stored = decode_stored(NodeSpec, kv.value if kv else encode(NodeSpec()), kv.mod_revision if kv else 0)
+        except BadRecord:  # replace it, whichever state is wanted
+            stored = Stored(NodeSpec(cordoned=not cordoned), {}, kv.mod_revision if kv else 0)
+        if stored.record.cordoned == cordoned:
+            return CordonResult(False, bool(stored.record.drain))
+        spec = msgspec.structs.replace(stored.record, cordoned=cordoned, reason=reason, actor=who)
+        address = f"node/{node}"
+        intent = Intent(intent=intent_id(), kind=str(kind), target=address, actor=who, reason=reason, at=now_text())
+        status = IntentStatus(
+            intent=intent.intent, executor="infctl", state=str(State.DONE), outcome=f"{kind}ed", updated_at=intent.at
+        )
+        lease = (await store.grant(KEPT)).id
+        with uncertain_write(f"{address} may have been {kind}ed", f"infctl describe {address}"):
+            done = await store.txn(
+                [Compare.unchanged(key, stored.mod_revision)],
+                [
+                    Put(key, stored.encode(spec)),
+                    Put(keys.intent(intent.intent), encode(intent), lease),
+                    Put(keys.intent_status(intent.intent, BY_INFCTL), encode(status), lease),
+                    Put(keys.event(event_id()), encode(_event(intent, f"{kind}ed")), lease),
+                ],
+            )
+        if done.succeeded:
+            return CordonResult(True, bool(stored.record.drain))
+        with contextlib.suppress(StoreError):
+            await store.revoke(lease)
+        await asyncio.sleep(0.05)
+    raise Conflict(f"node/{node} is being modified concurrently", hint="run the command again")
+
+
+def _event(intent: Intent, outcome: str) -> EventRecord:
+    return EventRecord(
+        at=intent.at, kind=f"node.{outcome}", subject=intent.target, actor=intent.actor, message=intent.reason
+    )

@@ -1,0 +1,81 @@
+"""`infctl policy`: reads and writes the cluster policy.
+
+Invariant: a write is conditional on the revision that was shown, and records its actor and reason atomically.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from infctl.client.connect import actor
+from infctl.client.ops.diff import canonical, changes, unified
+from infctl.client.ops.intents import KEPT
+from infctl.client.ops.specs import THE_POLICY, to_specs
+from infctl.client.ops.uncertain_write import uncertain_write
+from infctl.config.documents.load import load_documents
+from infctl.domain.errors import Conflict, UsageError
+from infctl.ports.store import Compare, Put, Store
+from infctl.store.codec import Stored, decode_stored, encode
+from infctl.store.gpu_records import Policy
+from infctl.store.keys import Keys
+from infctl.store.records import EventRecord
+from infctl.store.stamp import event_id, now_text
+
+
+@dataclass(frozen=True, slots=True)
+class CurrentPolicy:
+    """The effective policy. `stored` is None if none was set and the defaults apply."""
+
+    policy: Policy
+    stored: Stored[Policy] | None
+
+    @property
+    def revision(self) -> int:
+        return self.stored.mod_revision if self.stored else 0
+
+    def document(self) -> dict[str, Any]:
+        return canonical(self.policy)
+
+    def diff(self, wanted: Policy) -> list[str]:
+        """Return a unified diff; empty if nothing would change."""
+        return unified(self.policy, wanted) if wanted != self.policy else []
+
+
+async def read_policy(store: Store, keys: Keys) -> CurrentPolicy:
+    """Raises StoreError and BadRecord."""
+    kv = await store.get(keys.policy)
+    stored = decode_stored(Policy, kv.value, kv.mod_revision) if kv else None
+    return CurrentPolicy(stored.record if stored else Policy(), stored)
+
+
+def parse_policy(text: str, file: str) -> Policy:
+    """Parse exactly one policy document. Raises ConfigError with all problems, or UsageError."""
+    specs = to_specs(load_documents([(file, text)]))
+    if len(specs) != 1 or not isinstance(specs[0], Policy):
+        raise UsageError(f"{file} must contain exactly one document of kind Policy")
+    return specs[0]
+
+
+async def write_policy(store: Store, keys: Keys, shown: CurrentPolicy, wanted: Policy, *, reason: str = "") -> None:
+    """Replace the policy that was shown. Raises Conflict if it has changed, or StoreError."""
+    changed = ", ".join(change.field for change in changes(shown.policy, wanted))
+    event = EventRecord(
+        at=now_text(),
+        kind="spec.configured" if shown.stored else "spec.created",
+        subject=f"policy/{THE_POLICY}",
+        actor=actor(),
+        reason=reason,
+        message=f"changed: {changed}",
+    )
+    value = shown.stored.encode(wanted) if shown.stored else encode(wanted)
+    lease = (await store.grant(KEPT)).id
+    with uncertain_write("the policy may have been written", "infctl policy get"):
+        done = await store.txn(
+            [Compare.unchanged(keys.policy, shown.revision)],
+            [Put(keys.policy, value), Put(keys.event(event_id()), encode(event), lease)],
+        )
+    if not done.succeeded:
+        await store.revoke(lease)
+        raise Conflict("the policy was modified concurrently: nothing was written", reason="LostRace",
+                       hint="run infctl policy edit again to start from the current version")  # fmt: skip

@@ -1,0 +1,138 @@
+"""Converts validated documents to stored specs, pools first so that no group precedes its pool."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from infctl.store.gpu_records import DrillPolicy, GpuResetPolicy, Policy, XidRule
+from infctl.store.keys import Keys
+from infctl.store.records import Drain, GroupSpec, Health, Host, PoolSpec, Restart
+from infctl.store.slo_records import ObjectiveRecord, SloPolicy
+
+if TYPE_CHECKING:
+    from infctl.config.documents.kinds import GroupDocument, PolicyDocument, PoolDocument
+    from infctl.config.documents.load import Located
+    from infctl.config.documents.slo import SloPart
+
+Spec = PoolSpec | GroupSpec | Policy
+THE_POLICY = "default"  # a cluster has one
+
+
+def kind_of(spec: Spec) -> str:
+    """Return the kind as documents spell it."""
+    return "Policy" if isinstance(spec, Policy) else ("Pool" if isinstance(spec, PoolSpec) else "Group")
+
+
+def name_of(spec: Spec) -> str:
+    return THE_POLICY if isinstance(spec, Policy) else spec.name
+
+
+def address(spec: Spec) -> str:
+    return f"{kind_of(spec).lower()}/{name_of(spec)}"
+
+
+def key_of(keys: Keys, spec: Spec) -> str:
+    if isinstance(spec, Policy):
+        return keys.policy
+    return keys.pool_spec(spec.name) if isinstance(spec, PoolSpec) else keys.group_spec(spec.name)
+
+
+def to_specs(documents: Iterable[Located]) -> list[Spec]:
+    specs: list[Spec] = []
+    for located in documents:
+        document = located.document
+        if document.kind == "Policy":
+            specs.append(policy(document))
+        else:
+            specs.append(pool_spec(document) if document.kind == "Pool" else group_spec(document))
+    return sorted(specs, key=lambda s: isinstance(s, GroupSpec))
+
+
+def policy(document: PolicyDocument) -> Policy:
+    """Convert a policy, sorting its rules into a canonical order."""
+    spec = document.spec
+    rules = sorted(spec.xids, key=lambda rule: (rule.switch, rule.number))
+    return Policy(
+        xids=[XidRule(number=r.number, fault_class=r.fault_class, reason=r.reason, switch=r.switch) for r in rules],
+        gpu_reset=GpuResetPolicy(enabled=spec.gpu_reset.enabled, per_day=spec.gpu_reset.per_day),
+        slo=_slo(spec.slo),
+        drills=DrillPolicy(enabled=spec.drills.enabled),
+    )
+
+
+def _slo(part: SloPart) -> SloPolicy:
+    service, request, tokens, goodput = part.service_rto, part.request_rto, part.token_rpo, part.recovery_goodput
+    return SloPolicy(
+        service_rto=ObjectiveRecord(
+            target=service.target, window=service.window_seconds, within=service.within_seconds
+        ),
+        request_rto=ObjectiveRecord(
+            target=request.target, window=request.window_seconds, within=request.within_seconds
+        ),
+        token_rpo=ObjectiveRecord(target=tokens.target, window=tokens.window_seconds),
+        recovery_goodput=ObjectiveRecord(target=goodput.target, window=goodput.window_seconds),
+    )
+
+
+def pool_spec(document: PoolDocument) -> PoolSpec:
+    spec = document.spec
+    return PoolSpec(
+        name=document.metadata.name,
+        model=spec.model,
+        aliases=list(spec.aliases),
+        min_ready=spec.min_ready,
+        routing=spec.routing,
+        seed_requests=spec.seed_requests,
+        disruptions=spec.budgets.disruptions,
+        recovery_tokens=spec.budgets.recovery_tokens,
+        canary_prompt=spec.canary.prompt,
+        canary_tokens=spec.canary.asked,
+        canary_answer=list(spec.canary.answer),
+        canary_revision=spec.canary.revision,
+    )
+
+
+def group_spec(document: GroupDocument) -> GroupSpec:
+    spec = document.spec
+    hosts = [Host(node=h.node, gpus=list(h.gpus)) for h in spec.hosts] or [Host(node=spec.node or "")]
+    restart, drain = spec.restart, spec.drain
+    return GroupSpec(
+        name=document.metadata.name,
+        pool=spec.pool,
+        node=hosts[0].node,
+        # normalise a single host without GPUs
+        hosts=hosts if len(hosts) > 1 or hosts[0].gpus else [],
+        role=spec.role,
+        engine=spec.engine,
+        python=spec.python,
+        model_path=spec.model_path,
+        tokenizer=spec.tokenizer,
+        revision=spec.revision,
+        tp=spec.tensor_parallel,
+        pp=spec.pipeline_parallel,
+        dp=spec.data_parallel,
+        ep=spec.expert_parallel,
+        max_running=spec.max_running,
+        max_queued=spec.max_queued,
+        context_length=spec.context_length,
+        deterministic=spec.deterministic,
+        engine_plugin=spec.engine_plugin,
+        port=spec.port,
+        engine_args=list(spec.engine_args),
+        env=dict(spec.env),
+        restart=Restart(
+            first_delay=restart.first_delay_seconds,
+            max_delay=restart.max_delay_seconds,
+            attempts=restart.attempts,
+            interval=restart.interval_seconds,
+            load_deadline=restart.load_deadline_seconds,
+            canary_deadline=restart.canary_deadline_seconds,
+        ),
+        drain=Drain(
+            hand_over=drain.hand_over_seconds,
+            deadline=drain.deadline_seconds,
+            kill_grace=drain.kill_grace_seconds,
+        ),
+        health=Health(hang=spec.health.hang_seconds, warmup=spec.health.warmup),
+    )

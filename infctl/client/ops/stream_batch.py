@@ -1,0 +1,140 @@
+"""Cancels or migrates many streams: one intent each, with bounded concurrency and a result per stream.
+
+Invariant: each intent names the term that was seen, so a stream that has changed owner is left alone. Interrupting the
+batch writes no more intents but does not cancel those already written.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from infctl.client.connect import actor
+from infctl.client.state.store_liveness import StoreLiveness, discard
+from infctl.domain.operations.bulk import Fate, Outcome
+from infctl.domain.operations.intents import CLOSED, IntentKind
+from infctl.domain.request.phases import TERMINAL
+from infctl.ports.store import Events, Put, Relist, Store, WatchItem
+from infctl.store.codec import BadRecord, decode, encode
+from infctl.store.intent_records import IntentStatus
+from infctl.store.intent_timer import with_timer
+from infctl.store.keys import Keys
+from infctl.store.records import StreamRecord
+from infctl.store.stream_intents import KEPT, about_streams
+
+TIMEOUT = 60.0  # a gateway abandons a migration after 15 s and retries its status write
+INTENTS_PER_LEASE = 64  # each also gets a status; with roles on, newer servers check all keys of a lease on a put
+_FATES = {
+    "cancelled": Fate.DONE,
+    "migrated": Fate.DONE,
+    "unchanged": Fate.ENDED,
+    "refused": Fate.REFUSED,
+    "expired": Fate.OVERTAKEN,
+    "unconfirmed": Fate.OPEN,
+}
+
+
+@dataclass(frozen=True, slots=True)
+class BatchRequest:
+    """An operation on many streams. `at_once` limits the number in flight."""
+
+    kind: IntentKind
+    at_once: int
+    reason: str = ""
+    parameters: dict[str, Any] = field(default_factory=dict)
+
+
+def _owner_down(record: StreamRecord, kind: IntentKind) -> Outcome:
+    why = f"gateway/{record.owner} is not responding"
+    if kind is IntentKind.CANCEL:
+        return Outcome(record.stream, Fate.OPEN, f"{why}; the worker's daemon aborts it after the resume window")
+    return Outcome(record.stream, Fate.REFUSED, f"{why}; the stream resumes where its client reconnects")
+
+
+def outcome_of(stream: str, status: IntentStatus) -> Outcome:
+    """Convert a final status."""
+    fate = _FATES.get(status.outcome, Fate.FAILED)
+    if fate is Fate.ENDED:
+        return Outcome(stream, fate, "ended a moment ago")
+    return Outcome(stream, fate, status.message)
+
+
+async def carry_out(
+    store: Store, keys: Keys, streams: Sequence[StreamRecord], batch: BatchRequest, say: Callable[[str], None] = discard
+) -> AsyncGenerator[Outcome]:
+    """Yield each stream's outcome as it arrives; `say` reports etcd outages.
+
+    Raises StoreError; intents already written still run.
+    """
+    liveness = StoreLiveness(say)
+    waiting: deque[StreamRecord] = deque()
+    listed = await store.range(keys.gateways)
+    heard = {kv.key.removeprefix(keys.gateways) for kv in listed.kvs}
+    for record in streams:
+        if record.state in TERMINAL:
+            yield Outcome(record.stream, Fate.ENDED, f"has ended: {record.state}")
+        elif record.owner not in heard:
+            yield _owner_down(record, batch.kind)
+        else:
+            waiting.append(record)
+    if not waiting:
+        return
+    lease = used = 0
+    open_: dict[str, tuple[str, float]] = {}  # (stream, deadline) by intent
+    watch = store.watch(keys.intents, start_revision=listed.revision + 1)
+    news: asyncio.Future[WatchItem] | None = None
+    try:
+        while waiting or open_:
+            fresh = [waiting.popleft() for _ in range(min(len(waiting), batch.at_once - len(open_)))]
+            puts = []
+            for record in fresh:
+                if not used % INTENTS_PER_LEASE:
+                    lease = (await store.grant(KEPT)).id
+                used += 1
+                intent = about_streams(
+                    batch.kind, record.stream, [record], by=actor(), reason=batch.reason, parameters=batch.parameters
+                )
+                puts.append(Put(keys.intent(intent.intent), encode(await with_timer(store, intent)), lease))
+                open_[intent.intent] = (record.stream, time.monotonic() + TIMEOUT)
+            if puts:
+                await store.txn([], puts)
+            news = news or asyncio.ensure_future(anext(watch))
+            first = min(until for _, until in open_.values())
+            await asyncio.wait({news}, timeout=max(0.0, first - time.monotonic()))
+            if news.done():
+                liveness.take(news.result())
+                for status in _statuses(keys, news.result()):
+                    if status.state in CLOSED and status.intent in open_:
+                        yield outcome_of(open_.pop(status.intent)[0], status)
+                news = None
+            for name, (stream, until) in list(open_.items()):
+                if time.monotonic() >= until:
+                    del open_[name]
+                    silent = f"no response from its gateway within {TIMEOUT:.0f} s"
+                    yield Outcome(stream, Fate.OPEN, "etcd is unreachable" if liveness.away else silent)
+    finally:
+        if news is not None:
+            news.cancel()
+            await asyncio.gather(news, return_exceptions=True)
+        await _close(watch)
+
+
+def _statuses(keys: Keys, item: WatchItem) -> list[IntentStatus]:
+    told = item.events if isinstance(item, Events) else item.kvs if isinstance(item, Relist) else ()
+    found = []
+    for one in told:
+        if one.value is not None and len(keys.parts(one.key)) == 4:
+            try:
+                found.append(decode(IntentStatus, one.value))
+            except BadRecord:
+                continue
+    return found
+
+
+async def _close(watch: AsyncIterator[WatchItem]) -> None:
+    if (close := getattr(watch, "aclose", None)) is not None:
+        await close()

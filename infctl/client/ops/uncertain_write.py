@@ -1,0 +1,24 @@
+"""Reports that a write may have taken effect although etcd did not respond."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from infctl.domain.errors import StoreDenied, StoreUnavailable
+
+
+@contextmanager
+def uncertain_write(what: str, look: str) -> Iterator[None]:
+    """Wrap one write, adding `what` (`group/a may have been deleted`) and the command `look` to StoreUnavailable.
+
+    A denied write definitely failed, so its error is unchanged.
+    """
+    try:
+        yield
+    except StoreDenied:
+        raise
+    except StoreUnavailable as error:
+        raise StoreUnavailable(
+            f"{what}, but etcd did not confirm it: {error.message}", reason=error.reason, hint=look
+        ) from None

@@ -1,0 +1,26 @@
+"""Finds the model and the gateways for `infctl chat`."""
+
+from __future__ import annotations
+
+from infctl.client.connect import ClusterTarget, open_cluster
+from infctl.client.state.read import read_prefixes
+from infctl.config.host_address import dialable
+from infctl.domain.errors import NotFound, UsageError
+
+
+async def find_model(place: ClusterTarget, name: str) -> tuple[str, list[str]]:
+    """Return the model that `name` stands for, by default the only one, and the gateways' URLs. Raises InfctlError."""
+    async with open_cluster(place) as (store, keys):
+        state = await read_prefixes(store, keys, ("pools", "gateways"))
+    models = sorted({pool.model for pool in state.pools.values()})
+    hint = f"models: {', '.join(models)}" if models else "start one with infctl serve MODEL"
+    if not name and len(models) > 1:
+        raise UsageError("name the model to chat with", hint=hint)
+    name = name or next(iter(models), "")
+    if name not in models and (pool := state.pools.get(name.removeprefix("pool/"))):
+        name = pool.model
+    if name.partition(":")[0] not in models:  # `model:adapter`
+        raise NotFound(f"no pool serves {name or 'a model'}", hint=hint)
+    if not state.gateways:
+        raise NotFound("no gateway is running", hint="infctl doctor")
+    return name, [dialable(gateway.url) for gateway in state.gateways.values()]

@@ -1,0 +1,1 @@
+"""`infctl serve`: one model on this machine, from an SGLang command line."""

@@ -1,0 +1,159 @@
+"""Splits an SGLang command line into what infctl takes over and what the engine still gets.
+
+Invariant: no error and no note repeats a flag's value if that may be a key.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from infctl.config.validation.yaml_source import fail, parse, read_file
+from infctl.domain.engine.flags import BREAKS, meanings, refusal
+from infctl.domain.errors import ConfigError, UsageError
+
+_ALIASES = {
+    "--model": "--model-path",
+    "--tensor-parallel-size": "--tp-size",
+    "--pipeline-parallel-size": "--pp-size",
+    "--data-parallel-size": "--dp-size",
+    "--expert-parallel-size": "--ep-size",
+    "--ep": "--ep-size",
+    "--nccl-init-addr": "--dist-init-addr",
+}
+_SWITCHES = ("--enable-deterministic-inference", "--enable-dp-attention", "--enable-ssl-refresh")
+# flags that are dropped, and why nothing is lost
+_NEEDLESS = {
+    "--dist-init-addr": "each launch picks a free rendezvous port",
+    "--nccl-port": "each launch picks a free rendezvous port",
+    "--disaggregation-bootstrap-port": "only a prefill worker has one",
+    "--ssl-ca-certs": "SGLang needs it only to call itself",
+}
+_FLEET = "edit the output of --dry-run and run infctl apply"
+# flags that are accepted only with SGLang's default value: that value, and what to do for another
+_ONLY_DEFAULT = {
+    "--nnodes": ("1", f"serve runs on one machine; for a group on several hosts, {_FLEET}"),
+    "--node-rank": ("0", f"serve runs on one machine; for a group on several hosts, {_FLEET}"),
+    "--disaggregation-mode": ("null", f"a prefill/decode pair needs a group of each role; {_FLEET}"),
+    "--tokenizer-worker-num": ("1", f"{BREAKS['--tokenizer-worker-num']}; use more --replicas instead"),
+    "--ssl-keyfile-password": ("", "the gateway reads only plain keys; decrypt it with openssl pkey"),
+}
+_TAKEN = {
+    *("--model-path", "--served-model-name", "--weight-version", "--tokenizer-path", "--context-length", "--config"),
+    *("--host", "--port", "--api-key", "--admin-api-key", "--ssl-certfile", "--ssl-keyfile"),
+    *("--tp-size", "--pp-size", "--dp-size", "--ep-size", "--base-gpu-id", "--gpu-id-step"),
+    *("--max-running-requests", "--max-running-requests-cap", "--max-queued-requests"),
+    *(*_SWITCHES, *_NEEDLESS, *_ONLY_DEFAULT),
+}
+_NUMBER = re.compile(r"(\d{1,12}(?:\.\d{1,6})?)([kMG]i?|Ki)?", re.ASCII)
+_UNITS = {None: 1, "k": 10**3, "M": 10**6, "G": 10**9, "Ki": 2**10, "Mi": 2**20, "Gi": 2**30}
+
+
+@dataclass(frozen=True, slots=True)
+class SglangArguments:
+    """`taken` has the flags that infctl implements, by their full names. `rest` goes to the engine unchanged."""
+
+    taken: dict[str, str] = field(repr=False)
+    rest: tuple[str, ...]
+    notes: tuple[str, ...]
+
+    def text(self, flag: str) -> str:
+        return self.taken.get(flag, "")
+
+    def number(self, flag: str, default: int, least: int = 1, most: int = 2**31) -> int:
+        """Return a flag's integer, which may have a suffix as in `32k` or `32Ki`. Raises UsageError."""
+        if flag not in self.taken:
+            return default
+        found = _NUMBER.fullmatch(self.taken[flag].strip())
+        value = round(float(found[1]) * _UNITS[found[2]], 3) if found and found[2] in _UNITS else -1.0
+        if not (value.is_integer() and least <= value <= most):
+            raise UsageError(f"{flag}: expected a whole number from {least} to {most}, not {self.taken[flag]!r}")
+        return int(value)
+
+
+def read_arguments(words: Sequence[str]) -> SglangArguments:
+    """Parse `[MODEL] FLAGS...` with its `--config` file, which the flags override. Raises UsageError or ConfigError."""
+    if list(words[1:3]) == ["-m", "sglang.launch_server"]:
+        words = words[3:]
+    taken, rest = _split(words)
+    if "--config" in taken:
+        filed, more = _split(list(_from_file(Path(taken.pop("--config")))))
+        if "--config" in filed:
+            raise ConfigError("a --config file cannot name another one")
+        taken, rest = filed | taken, more + rest
+    problems = [
+        f"{flag} cannot be honoured: {instead}"
+        for flag, (default, instead) in _ONLY_DEFAULT.items()
+        if taken.pop(flag, default) != default
+    ]
+    if taken.pop("--tokenizer-path", None) not in (None, taken.get("--model-path")):
+        problems.append(
+            "--tokenizer-path cannot be honoured: the gateway and the engines must share one tokenizer; "
+            "copy its files into the model's folder"
+        )
+    problems += [f"{why}; remove the flag, or use SGLang without infctl" for word in rest if (why := refusal(word))]
+    if problems:
+        raise UsageError("\n".join(problems), reason="FlagRefused")
+    notes = tuple(f"{flag} is ignored: {why}" for flag, why in _NEEDLESS.items() if flag in taken)
+    return SglangArguments(taken, tuple(rest), notes)
+
+
+def _split(words: Sequence[str]) -> tuple[dict[str, str], list[str]]:
+    """Return the flags that infctl takes over, and all other words. Raises UsageError."""
+    taken: dict[str, str] = {}
+    rest: list[str] = []
+    models: list[str] = []
+    left, in_values = list(words), False
+    while left:
+        word = left.pop(0)
+        name, equals, value = word.partition("=")
+        flag = _taken_over(word)
+        if not flag:
+            in_values = in_values or word.startswith("-")
+            (rest if in_values else models).append(word)
+            continue
+        in_values = False
+        if flag in _SWITCHES:
+            if equals:
+                raise UsageError(f"{name} takes no value")
+        elif not equals:
+            if not left or left[0].startswith("--"):
+                raise UsageError(f"{name} needs a value")
+            value = left.pop(0)
+        taken[flag] = value
+    if models and len({*models, taken.setdefault("--model-path", models[0])}) > 1:
+        raise UsageError(
+            "more than one model is given", hint="give MODEL or --model-path, and quote values with spaces"
+        )
+    return taken, rest
+
+
+def _taken_over(word: str) -> str:
+    """Return the full name of a flag that infctl takes over, else "". Raises UsageError if it is ambiguous."""
+    flags = sorted({_ALIASES.get(flag, flag) for flag in meanings(word)})
+    if len(flags) > 1:
+        raise UsageError(f"{word.partition('=')[0]} is ambiguous: it could be {', '.join(flags)}")
+    return flags[0] if flags and flags[0] in _TAKEN else ""
+
+
+def _from_file(path: Path) -> Iterator[str]:
+    """Yield the words that SGLang's YAML configuration stands for. Raises ConfigError."""
+    for document in parse(read_file(path), str(path)):
+        fail(document.problems)
+        if not isinstance(document.data, dict):
+            fail([document.problem((), "expected a mapping of SGLang's flags to their values")])
+        for key, value in document.data.items():
+            flag = f"--{key.replace('_', '-')}"
+            if value is True:
+                yield flag
+            elif isinstance(value, list):
+                yield from (flag, *map(_word, value)) if value else ()
+            elif value is not False and value is not None:
+                yield f"{flag}={_word(value)}"
+
+
+def _word(value: object) -> str:
+    return json.dumps(value) if isinstance(value, dict) else str(value)

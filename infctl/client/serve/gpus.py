@@ -1,0 +1,53 @@
+"""Divides a machine's GPUs among replicas."""
+
+from __future__ import annotations
+
+from infctl.domain.errors import ConfigError
+from infctl.domain.gpu import devices
+from infctl.domain.gpu.devices import Device
+from infctl.domain.gpu.sample import NodeSample
+from infctl.domain.gpu.start_check import broken, occupied
+
+
+def divide(
+    sample: NodeSample, visible: str | None, replicas: int, ranks: int, *, first: int = 0, step: int = 1
+) -> tuple[list[list[str]], list[str]]:
+    """Return each replica's GPUs as UUIDs, and notes for the user. Raises ConfigError if too few are free.
+
+    `visible` is CUDA_VISIBLE_DEVICES; `first` and `step` are SGLang's `--base-gpu-id` and `--gpu-id-step`.
+    """
+    gpus = devices.every(sample.gpus)
+    if visible is not None:
+        gpus = [_named(sample, name.strip()) for name in visible.split(",") if name]
+    free: list[Device] = []
+    notes = []
+    for gpu in gpus[first::step]:
+        why = broken(gpu.gpu) or occupied(gpu).partition(" (to skip")[0]
+        if why := why or ("NCCL cannot connect MIG instances" if gpu.mig and ranks > 1 else ""):
+            notes.append(f"GPU {_label(gpu)} is skipped: {why}")
+        elif gpu not in free:
+            free.append(gpu)
+    needed = replicas * ranks
+    if len(free) < needed:
+        raise ConfigError(
+            "\n".join([f"too few free GPUs: {needed} needed ({replicas} x {ranks} ranks), {len(free)} found", *notes]),
+            reason="TooFewGpus",
+            hint="each rank needs a GPU of its own: lower --replicas or --tp, or check CUDA_VISIBLE_DEVICES",
+        )
+    shares = [free[number * ranks : (number + 1) * ranks] for number in range(replicas)]
+    notes.append("GPUs of each replica: " + " | ".join(",".join(map(_label, share)) for share in shares))
+    if len(free) > needed:
+        notes.append(f"{len(free) - needed} of {len(free)} free GPUs stay idle; raise --replicas or --tp to use them")
+    return [[gpu.name for gpu in share] for share in shares], notes
+
+
+def _label(device: Device) -> str:
+    return device.mig.uuid if device.mig else str(device.gpu.index)
+
+
+def _named(sample: NodeSample, name: str) -> Device:
+    """Return the GPU or MIG instance with this index or UUID prefix. Raises ConfigError."""
+    found = devices.named(sample.gpus, name)
+    if found is None:
+        raise ConfigError(f"CUDA_VISIBLE_DEVICES: {name!r} does not name one of this machine's {len(sample.gpus)} GPUs")
+    return found

@@ -1,0 +1,236 @@
+"""Turns SGLang's arguments into a pool, its groups and the gateway's settings."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from infctl.client.local.plan import NODE, Engine, Layout, own_cores
+from infctl.client.serve import gpus, host
+from infctl.client.serve.arguments import SglangArguments
+from infctl.config.context import state_home
+from infctl.config.host_address import LOOPBACK, only_this_host
+from infctl.domain.engine import env as engine_env
+from infctl.domain.engine.flags import value_of
+from infctl.domain.engine.hub import repo_of
+from infctl.domain.errors import ConfigError, UsageError
+
+PORT = 30000  # SGLang's default, where its clients expect it
+LOAD_DEADLINE = 3600  # plain SGLang has none, and the largest models need more than the default
+_QUEUED = 1024
+_CPU_TOKENS = "32768"
+# variables that configure SGLang and its libraries; a daemon passes on only a few basic ones
+_FOR_ENGINE = re.compile(
+    r"(SGL(ANG)?|(PY)?TORCH[A-Z]*|CU(DA|BLAS|DNN)|[NR]CCL|GLOO|TRITON|FLASHINFER|DG|NVSHMEM|UCX|NIXL|MC|MOONCAKE|LMCACHE"
+    r"|OMP|MKL|KMP|HIP|ROCR|HSA|HF|TRANSFORMERS|TOKENIZERS)_.*|PYTHONPATH|LD_PRELOAD"
+)
+_READ_BY_INFCTL = ("CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER", "HF_TOKEN")
+
+
+@dataclass(frozen=True, slots=True)
+class ServePlan:
+    """`model` is the name that clients ask for. `keys` maps a principal to its API key. `tls`: certificate and key."""
+
+    model: str
+    documents: list[dict[str, Any]]
+    host: str
+    keys: dict[str, str] = field(repr=False)
+    tls: tuple[str, str] | None
+    directory: Path
+    hub_cache: str
+    warm_up: bool
+    notes: list[str]
+
+    @property
+    def groups(self) -> list[str]:
+        return [document["metadata"]["name"] for document in self.documents[1:]]
+
+
+def layout_of(port: int) -> Layout:
+    """Return where the cluster on this port keeps its state. Several can run side by side."""
+    return Layout(state_home() / "serve" / str(port))
+
+
+def port_of(arguments: SglangArguments) -> int:
+    return arguments.number("--port", PORT, 0, 65535)
+
+
+def make_plan(
+    arguments: SglangArguments, engine: Engine, python: str, replicas: int, *, warm_up: bool, dry_run: bool
+) -> ServePlan:
+    """Look at this machine and plan `replicas` groups. Raises UsageError or ConfigError.
+
+    A dry run may be meant for another machine, so what this one lacks is only noted.
+    """
+    port, listen = port_of(arguments), arguments.taken.get("--host", LOOPBACK).strip("[]") or "0.0.0.0"
+    model, path = _model(arguments, engine, layout_of(port), dry_run)
+    keys, tls = _keys(arguments), _tls(arguments)
+    env, skipped = _environment(os.environ)
+    notes = [*arguments.notes, *skipped]
+    device = value_of(arguments.rest, "--device") or ("cpu" if env.get("SGLANG_USE_CPU_ENGINE") == "1" else "")
+    spec = _sizes(arguments, replicas, cpu=device == "cpu")
+    ranks = spec["tensorParallel"] * spec["pipelineParallel"] * spec["dataParallel"]
+    try:
+        python = host.find_python(python) if engine is Engine.SGLANG else sys.executable
+    except ConfigError as error:
+        if not dry_run:
+            raise
+        notes.append(f"{error.message}; check spec.python")
+        python = os.path.abspath(python or sys.executable)
+    try:
+        shares = _gpus(arguments, engine, device, replicas, ranks, notes)
+    except ConfigError as error:
+        if not dry_run:
+            raise
+        notes.append(f"{error.message}; check spec.hosts")
+        first, step = _gpu_range(arguments)
+        shares = [[str(first + (n * ranks + rank) * step) for rank in range(ranks)] for n in range(replicas)]
+    pool = _pool_name(model)
+    documents = [_document("Pool", pool, {"model": model})]
+    for number in range(replicas):
+        place = {"hosts": [{"node": NODE, "gpus": shares[number]}]} if shares else {"node": NODE}
+        cpu = {"SGLANG_USE_CPU_ENGINE": "1", **own_cores(number, replicas, ranks)} if device == "cpu" else {}
+        group = {"pool": pool, **place, "engine": engine.value, "python": python, "modelPath": path, **spec}
+        group |= {"env": cpu | env, "restart": {"loadDeadlineSeconds": LOAD_DEADLINE}, "health": {"warmup": warm_up}}
+        documents.append(_document("Group", f"{pool}-{number}", group))
+    if replicas == 1:
+        notes.append("with one replica, streams cannot survive a crash of the engine; use --replicas 2")
+    if "client" not in keys and not only_this_host(listen):
+        notes.append(f"anyone who can reach {listen} can use the model; set --api-key")
+    cache = value_of(arguments.rest, "--download-dir")
+    cache = os.path.abspath(cache) if cache else ""
+    return ServePlan(model, documents, listen, keys, tls, Path.cwd(), cache, warm_up, notes)
+
+
+def _model(arguments: SglangArguments, engine: Engine, layout: Layout, dry_run: bool) -> tuple[str, str]:
+    """Return the served name and the group's `modelPath`. Raises UsageError."""
+    given = arguments.text("--model-path")
+    folder = os.path.expanduser(given)
+    name = arguments.text("--served-model-name") or given
+    if ":" in name:
+        raise UsageError(
+            f"the model name {name!r} contains ':', which selects an adapter", hint="set --served-model-name"
+        )
+    if os.path.isfile(os.path.join(folder, "config.json")) and given:
+        return name, os.path.abspath(folder)
+    if os.path.exists(folder):
+        raise UsageError(f"{given} is not a folder with a config.json", hint="name the folder of a Hugging Face model")
+    if repo := repo_of(given):
+        return arguments.text("--served-model-name") or repo.id, given
+    if dry_run and os.path.isabs(folder):
+        return name, folder
+    if engine is Engine.SIM and "/" not in given:
+        return name or "demo", str(layout.sim_model)
+    raise UsageError(
+        f"{given!r} is neither a folder nor a Hugging Face ID" if given else "no model is given",
+        hint="put a folder or an ID of the form owner/name before the flags",
+    )
+
+
+def _sizes(arguments: SglangArguments, replicas: int, *, cpu: bool) -> dict[str, Any]:
+    """Return the keys of a group that come from SGLang's flags. Raises UsageError."""
+    number, rest = arguments.number, list(arguments.rest)
+    dp = number("--dp-size", 1)
+    width = value_of(rest, "--attn-dp-size") or value_of(rest, "--attention-data-parallel-size") or ""
+    attention = int(width) if re.fullmatch("[1-9][0-9]{0,3}", width) else 1
+    if "--enable-dp-attention" in arguments.taken and dp > 1 and attention == 1:
+        rest, attention, dp = [*rest, "--attn-dp-size", str(dp)], dp, 1
+    if cpu:
+        defaults = {"--device": ["cpu"], "--sleep-on-idle": []}  # an idle engine would spin on its cores
+        if replicas > 1:  # each would claim most of the free memory
+            defaults["--max-total-tokens"] = [_CPU_TOKENS]
+        rest += [word for flag, value in defaults.items() if value_of(rest, flag) is None for word in (flag, *value)]
+    # SGLang's own default for speculative decoding is 48, because drafts need memory for each request
+    running = 32 if cpu else 256 * attention if value_of(rest, "--speculative-algorithm") is None else 48
+    running = number("--max-running-requests", min(running, number("--max-running-requests-cap", running)))
+    optional = {
+        "expertParallel": number("--ep-size", 0),
+        "contextLength": number("--context-length", 0),
+        "deterministic": "--enable-deterministic-inference" in arguments.taken,
+        # a label; hexadecimal digits alone would be taken for a digest of the weights
+        "revision": re.sub(r"^[0-9a-fA-F]{8,64}$", r"v\g<0>", arguments.text("--weight-version")),
+    }
+    return {
+        "tensorParallel": number("--tp-size", 1, most=1024),
+        "pipelineParallel": number("--pp-size", 1, most=1024),
+        "dataParallel": dp,
+        # SGLang's limits are for each data-parallel replica, a group's for all of them
+        "maxRunning": running * dp,
+        "maxQueued": number("--max-queued-requests", _QUEUED, least=0) * dp,
+        **{key: value for key, value in optional.items() if value},
+        "engineArgs": rest,
+    }
+
+
+def _gpus(
+    arguments: SglangArguments, engine: Engine, device: str, replicas: int, ranks: int, notes: list[str]
+) -> list[list[str]]:
+    """Return each replica's NVIDIA GPUs, or [] if the engine uses none. Raises ConfigError."""
+    if engine is Engine.SIM or device == "cpu":
+        return []
+    first, step = _gpu_range(arguments)
+    if device in ("", "cuda"):
+        sample = host.sample_gpus()
+        if sample.gpus:
+            visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+            shares, more = gpus.divide(sample, visible, replicas, ranks, first=first, step=step)
+            notes += more
+            return shares
+        if not Path("/dev/kfd").exists():  # AMD's GPUs are also `cuda` to SGLang
+            raise ConfigError(
+                f"no NVIDIA GPU was found: {sample.error_text or 'NVML lists none'}",
+                reason="NoGpu",
+                hint="add --device cpu to run SGLang on the CPU, or --engine sim to simulate it",
+            )
+    if (replicas, first, step) != (1, 0, 1):
+        raise ConfigError(
+            "--replicas, --base-gpu-id and --gpu-id-step need NVIDIA GPUs or --device cpu",
+            hint="give each group its devices in spec.env: edit the output of --dry-run and run infctl apply",
+        )
+    notes.append("NVML does not see this machine's accelerators; serving without GPU health")
+    return []
+
+
+def _gpu_range(arguments: SglangArguments) -> tuple[int, int]:
+    return arguments.number("--base-gpu-id", 0, least=0), arguments.number("--gpu-id-step", 1)
+
+
+def _environment(variables: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
+    """Return the variables that the engine would have read if started from this shell, and notes on those left out."""
+    env, notes = {}, []
+    for name, value in sorted(variables.items()):
+        if not _FOR_ENGINE.fullmatch(name) or name in _READ_BY_INFCTL:
+            continue
+        if why := engine_env.refusal(name) or ("it contains a password" if re.search(r"://[^/]*@", value) else ""):
+            notes.append(f"{name} is not passed to the engine: {why}")
+        else:
+            env[name] = value
+    return env, notes
+
+
+def _keys(arguments: SglangArguments) -> dict[str, str]:
+    flags = {"client": "--api-key", "admin": "--admin-api-key"}
+    return {principal: key for principal, flag in flags.items() if (key := arguments.text(flag))}
+
+
+def _tls(arguments: SglangArguments) -> tuple[str, str] | None:
+    """Raises UsageError unless both files or neither are given."""
+    cert, key = arguments.text("--ssl-certfile"), arguments.text("--ssl-keyfile")
+    if bool(cert) != bool(key):
+        raise UsageError("--ssl-certfile and --ssl-keyfile must be given together")
+    return (os.path.abspath(cert), os.path.abspath(key)) if cert else None
+
+
+def _pool_name(model: str) -> str:
+    """Return a short name to type: `qwen3` for `Qwen/Qwen3-8B`."""
+    word = re.search(r"[a-z0-9]{1,24}", model.rstrip("/").rpartition("/")[2].lower())
+    return word[0] if word else "model"
+
+
+def _document(kind: str, name: str, spec: dict[str, Any]) -> dict[str, Any]:
+    return {"apiVersion": "infctl/v1", "kind": kind, "metadata": {"name": name}, "spec": spec}

@@ -1,0 +1,1 @@
+"""Reads, watches and records the cluster state in etcd."""

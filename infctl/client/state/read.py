@@ -1,0 +1,111 @@
+"""Reads a consistent snapshot of the cluster at one etcd revision."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from infctl.domain.errors import Compacted, NotFound
+from infctl.ports.store import Store
+from infctl.store.codec import BadRecord
+from infctl.store.keys import Keys
+from infctl.view.documents.build import Doc
+from infctl.view.documents.changes import NEEDS
+from infctl.view.kinds import Kind, nearest
+from infctl.view.state.reducer import change
+from infctl.view.state.snapshot import Snapshot
+
+# the prefixes that any `describe` page may need
+EVERYTHING = (
+    "nodes",
+    "pools",
+    "groups",
+    "endpoints",
+    "faults",
+    "suspicions",
+    "gateways",
+    "streams",
+    "intents",
+    "events",
+)
+# gateways compact etcd every minute, so a slow read may lose its revision
+_TRIES = 3
+
+
+@dataclass(slots=True)
+class _Filling:
+    """A snapshot under construction, and the keys that did not decode."""
+
+    snapshot: Snapshot
+    bad: list[str] = field(default_factory=list)
+
+
+async def read_snapshot(store: Store, keys: Keys, kinds: Iterable[Kind]) -> Snapshot:
+    """Read the records that the documents of `kinds` need. Raises StoreError."""
+    return await read_prefixes(store, keys, tuple(dict.fromkeys(name for kind in kinds for name in NEEDS[kind])))
+
+
+async def read_prefixes(store: Store, keys: Keys, names: tuple[str, ...]) -> Snapshot:
+    """Read the records under these prefixes of `Keys`. Raises StoreError."""
+    for _ in range(_TRIES - 1):
+        try:
+            return await _read(store, keys, names)
+        except Compacted:
+            continue
+    return await _read(store, keys, names)
+
+
+async def _read(store: Store, keys: Keys, names: tuple[str, ...]) -> Snapshot:
+    revision = 0
+    filling = _Filling(Snapshot())
+    for name in names:
+        result = await store.range(getattr(keys, name), revision=revision)
+        revision = revision or result.revision
+        for kv in result.kvs:
+            try:
+                change(filling.snapshot, keys.parts(kv.key), kv.value, kv.mod_revision)
+            except BadRecord:
+                filling.bad.append(kv.key)
+    filling.snapshot.revision = revision
+    filling.snapshot.unreadable = tuple(filling.bad)
+    return filling.snapshot
+
+
+def unreadable_warning(key: str) -> str:
+    """Describe a record that was skipped, and how to repair it if it is a spec."""
+    match key.split("/")[-3:]:
+        case ["groups" | "pools" as kind, name, "spec"]:
+            repair = f"; infctl apply replaces it, infctl delete {kind[:-1]}/{name} removes it"
+        case ["nodes", name, "spec"]:
+            repair = f"; infctl cordon or uncordon node/{name} replaces it"
+        case _:
+            repair = ""
+    return f"warning: skipped unreadable record {key}{repair}"
+
+
+def pick(documents: list[Doc], kind: Kind, names: list[str]) -> tuple[list[Doc], NotFound | None]:
+    """Select documents by name, in order (all if `names` is empty).
+
+    The error for missing names is returned, not raised, so that the caller can still show those that exist.
+    """
+    if not names:
+        return documents, None
+    by_name = {str(d["metadata"]["name"]): d for d in documents}
+    wanted = list(dict.fromkeys(names))
+    found = [by_name[n] for n in wanted if n in by_name]
+    missing = [n for n in wanted if n not in by_name]
+    if not missing:
+        return found, None
+    near = nearest(missing[0], list(by_name))
+    return found, NotFound(
+        "\n".join(f"{kind.value}/{name} not found" for name in missing),
+        hint=f"did you mean {kind.value}/{near}?" if near else f"infctl get {kind.plural}",
+    )
+
+
+def first_of(errors: Iterable[NotFound | None]) -> NotFound | None:
+    """Combine the errors into one, with the hint of the first."""
+    found = [error for error in errors if error is not None]
+    if not found:
+        return None
+    return NotFound("\n".join(error.message for error in found), hint=found[0].hint)

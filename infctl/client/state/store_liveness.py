@@ -1,0 +1,27 @@
+"""Reports once when a watch loses its connection to etcd, and once when it recovers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from infctl.ports.store import Interrupted, WatchItem
+
+
+def discard(_: str) -> None:
+    """Discard a progress message."""
+
+
+class StoreLiveness:
+    """`away` is the reason while etcd is unreachable, else ""."""
+
+    def __init__(self, say: Callable[[str], None]) -> None:
+        self._say = say
+        self.away = ""
+
+    def take(self, item: WatchItem) -> None:
+        """Update the state from the next watch item."""
+        before, self.away = self.away, item.reason if isinstance(item, Interrupted) else ""
+        if self.away and not before:
+            self._say(f"etcd is unreachable ({self.away}); operations already started continue")
+        elif before and not self.away:
+            self._say("reconnected to etcd")

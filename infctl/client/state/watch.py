@@ -1,0 +1,173 @@
+"""A snapshot that watches keep up to date.
+
+Invariant: every change after the initial read is applied, in order per key. Notifications are coalesced, so a slow
+reader builds up no queue. While etcd is unreachable the last state is kept and `away` gives the reason.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from contextlib import asynccontextmanager
+
+from infctl.client.state.read import read_prefixes
+from infctl.domain.errors import StoreUnavailable
+from infctl.ports.store import Events, Interrupted, KeyValue, Relist, Store, WatchItem
+from infctl.store.codec import BadRecord
+from infctl.store.keys import Keys
+from infctl.view.state.reducer import FIELDS, change
+from infctl.view.state.snapshot import Snapshot
+
+Parts = tuple[str, ...]
+# called for each put or delete (None); a single part means that the whole prefix was cleared
+Tap = Callable[[Parts, bytes | None], None]
+BATCH_SIZE = 100  # records decoded between yields to the event loop, to keep the UI responsive
+LAST = frozenset({"streams"})  # by far the largest prefix, so it is loaded last
+RETRY_S = 1.0  # seconds between retries while etcd is unreachable
+
+
+class LiveSnapshot:
+    """`snapshot` is updated in place. `missing` holds the prefixes that have not been read yet."""
+
+    def __init__(self, snapshot: Snapshot, tap: Tap | None = None) -> None:
+        self.snapshot = snapshot
+        self.missing: set[str] = set()
+        self._tap = tap
+        self._synced_at: dict[str, float] = {}
+        self._changed: set[Parts] = set()
+        self._away: dict[str, str] = {}
+        self._updated = asyncio.Event()
+        self._only_last = asyncio.Event()  # set when only `LAST` prefixes are missing
+        self._error: BaseException | None = None
+
+    @property
+    def away(self) -> str:
+        return next(iter(self._away.values()), "")
+
+    @property
+    def heard_at(self) -> float:
+        """The monotonic time at which all prefixes were last known to be current; 0.0 if never."""
+        return min(self._synced_at.values(), default=0.0) if not self.missing else 0.0
+
+    async def news(self) -> frozenset[Parts]:
+        """Wait for a change of keys or of `away`, and return the changed keys as tuples of parts.
+
+        A single part stands for its whole prefix. Raises StoreError if a watch has failed for good.
+        """
+        await self._updated.wait()
+        self._updated.clear()
+        if self._error is not None:
+            raise self._error
+        changed, self._changed = frozenset(self._changed), set()
+        return changed
+
+    async def gather(self, store: Store, keys: Keys, name: str) -> None:
+        """Read a prefix, retrying while etcd is unreachable, then watch it until cancelled."""
+        try:
+            if name in LAST and not self.missing <= LAST:
+                await self._only_last.wait()
+            while True:
+                try:
+                    listed = await store.range(getattr(keys, name))
+                    break
+                except StoreUnavailable as error:
+                    self._away[name] = error.message
+                    self._updated.set()
+                    await asyncio.sleep(RETRY_S)
+            for first in range(0, len(listed.kvs), BATCH_SIZE):
+                self._fill(keys, listed.kvs[first : first + BATCH_SIZE])
+                await asyncio.sleep(0)
+        except Exception as error:
+            self._error = error
+            self._updated.set()
+            return
+        self._away.pop(name, None)
+        self.missing.discard(name)
+        if self.missing <= LAST:
+            self._only_last.set()
+        self._synced_at[name] = time.monotonic()
+        revision = listed.revision
+        del listed  # free the listing; this coroutine runs for as long as the watch
+        self.snapshot.revision = max(self.snapshot.revision, revision)
+        self._updated.set()
+        await self.follow(store, keys, name, revision)
+
+    async def follow(self, store: Store, keys: Keys, name: str, revision: int) -> None:
+        """Watch a prefix from after `revision` until cancelled."""
+        watch = store.watch(getattr(keys, name), start_revision=revision + 1)
+        try:
+            async for item in watch:
+                self._take(keys, name, item)
+        except Exception as error:
+            self._error = error
+            self._updated.set()
+        finally:
+            if (close := getattr(watch, "aclose", None)) is not None:
+                await close()
+
+    def _take(self, keys: Keys, name: str, item: WatchItem) -> None:
+        heard = ""
+        if not isinstance(item, Interrupted):
+            heard, self._synced_at[name] = self._away.pop(name, ""), time.monotonic()
+        match item:
+            case Events(events, revision):
+                for event in events:
+                    self._change(keys.parts(event.key), event.value, event.mod_revision)
+                self.snapshot.revision = max(self.snapshot.revision, revision)
+            case Relist(kvs, revision):
+                for field in FIELDS[name]:
+                    getattr(self.snapshot, field).clear()
+                if self._tap is not None:
+                    self._tap((name,), None)
+                self._fill(keys, kvs)
+                self._changed.add((name,))
+                self.snapshot.revision = max(self.snapshot.revision, revision)
+            case Interrupted(reason):
+                self._away[name] = reason
+        if self._changed or heard or isinstance(item, Interrupted):
+            self._updated.set()
+
+    def _fill(self, keys: Keys, kvs: Sequence[KeyValue]) -> None:
+        for kv in kvs:
+            self._change(keys.parts(kv.key), kv.value, kv.mod_revision)
+
+    def _change(self, parts: Parts, value: bytes | None, revision: int) -> None:
+        if self._tap is not None:
+            self._tap(parts, value)
+        try:
+            change(self.snapshot, parts, value, revision)
+        except BadRecord:
+            return
+        self._changed.add(parts)
+
+
+@asynccontextmanager
+async def following(store: Store, keys: Keys, names: Sequence[str]) -> AsyncIterator[LiveSnapshot]:
+    """Read these prefixes of `Keys` at one revision, then watch them. Raises StoreError."""
+    live = LiveSnapshot(await read_prefixes(store, keys, tuple(names)))
+    read = live.snapshot.revision
+    async with _background({name: live.follow(store, keys, name, read) for name in names}):
+        yield live
+
+
+@asynccontextmanager
+async def gathering(
+    store: Store, keys: Keys, names: Sequence[str], tap: Tap | None = None
+) -> AsyncIterator[LiveSnapshot]:
+    """Start with an empty snapshot and load each prefix in the background; `news` raises any errors."""
+    live = LiveSnapshot(Snapshot(), tap)
+    live.missing.update(names)
+    async with _background({name: live.gather(store, keys, name) for name in names}):
+        yield live
+
+
+@asynccontextmanager
+async def _background(loops: dict[str, Coroutine[None, None, None]]) -> AsyncIterator[None]:
+    tasks = [asyncio.create_task(loop, name=f"watch {name}") for name, loop in loops.items()]
+    try:
+        yield
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)

@@ -1,0 +1,1 @@
+"""Schemas and loading of node.yaml and gateway.yaml."""

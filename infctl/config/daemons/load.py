@@ -1,0 +1,47 @@
+"""Loads and validates node.yaml or gateway.yaml, reporting all problems at once."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TypeVar
+
+from infctl.config.sections.limits import LimitsPart, timer_problems
+from infctl.config.validation.check import Part, check
+from infctl.config.validation.yaml_source import Document, Problem, fail, parse, read_file
+
+C = TypeVar("C", bound=Part)
+
+
+def load_config(kind: type[C], path: str | Path) -> C:
+    """`kind` is NodeConfig or GatewayConfig. Raises ConfigError."""
+    made, _, problems = examine(kind, Path(path))
+    fail(problems)
+    assert made is not None
+    return made
+
+
+def examine(kind: type[C], path: Path) -> tuple[C | None, Document | None, list[Problem]]:
+    """Return the settings (None if invalid), the document (None if the file is empty) and all problems.
+
+    Raises ConfigError if the file is not YAML.
+    """
+    documents = parse(read_file(path), str(path))
+    if not documents:
+        return kind(), None, []
+    document = documents[0]
+    if len(documents) > 1:
+        return None, document, [documents[1].problem((), "a second document; this file must contain only one")]
+    made, problems = check(kind, document)
+    problems += _timers(document)
+    return (None if problems else made), document, problems
+
+
+def _timers(document: Document) -> list[Problem]:
+    """Check the constraints between timers, even if other keys are invalid."""
+    data = document.data.get("limits", {}) if isinstance(document.data, dict) else {}
+    if not isinstance(data, dict):
+        return []
+    known = {info.alias for info in LimitsPart.model_fields.values()}
+    numbers = {k: v for k, v in data.items() if k in known and isinstance(v, (int, float)) and not isinstance(v, bool)}
+    part, problems = check(LimitsPart, Document(document.file, numbers, document.line))
+    return timer_problems(document, part) if part is not None and not problems else []

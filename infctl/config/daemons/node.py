@@ -1,0 +1,67 @@
+"""The schema of node.yaml. Groups are not configured here: they are in etcd."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from pydantic import AfterValidator, Field
+
+from infctl.config.daemons.node_defaults import RUN_DIR, STATE_DIR, default_node_name
+from infctl.config.host_address import LOOPBACK, host_address
+from infctl.config.sections.gpu import GpuPart
+from infctl.config.sections.limits import LimitsPart
+from infctl.config.sections.read_api import ReadApiPart
+from infctl.config.sections.tls import EngineTlsPart, EtcdTlsPart
+from infctl.config.validation.check import Name, Part
+from infctl.config.validation.values import AbsolutePath, LogLevel
+from infctl.domain.model import Limits
+
+HostAddress = Annotated[str, AfterValidator(host_address)]
+
+
+class HubPart(Part):
+    """For models given as a Hugging Face id. Empty values leave the choice to huggingface_hub and its variables."""
+
+    cache_dir: AbsolutePath = ""
+    token_file: AbsolutePath = ""
+
+
+class CleanupPart(Part):
+    """How long the files of a deleted group stay on this host, and whether its engines' logs are removed too."""
+
+    after_seconds: float = Field(default=86_400, ge=1)
+    logs: bool = True
+
+
+class NodeConfig(Part):
+    """`infctl-noded --config`. Engines outlive the daemon unless `stop_groups_on_exit` is set.
+
+    Operators select nodes by `labels`. Engines listen on `address`; on loopback only local gateways reach them.
+    `container` groups the processes of a launch; `auto` picks the best available kind. Engines run as
+    `engine_user`, or without it as the daemon's own user.
+    """
+
+    api_version: Literal["infctl/v1"] = "infctl/v1"
+    kind: Literal["NodeConfig"] = "NodeConfig"
+    cluster: Name = "default"
+    node: Name = Field(default_factory=default_node_name)
+    labels: dict[Name, Name] = Field(default_factory=dict)
+    address: HostAddress = LOOPBACK
+    engine_tls: EngineTlsPart = Field(default_factory=EngineTlsPart)
+    endpoints: list[str] = Field(default_factory=list)
+    etcd_tls: EtcdTlsPart = Field(default_factory=EtcdTlsPart)
+    state_dir: str = STATE_DIR
+    run_dir: str = RUN_DIR
+    stop_groups_on_exit: bool = False
+    log_level: LogLevel = "info"
+    read_api: ReadApiPart = Field(default_factory=ReadApiPart)
+    hub: HubPart = Field(default_factory=HubPart)
+    container: Literal["auto", "systemd", "cgroup", "session"] = "auto"
+    engine_user: str = ""
+    cleanup: CleanupPart = Field(default_factory=CleanupPart)
+    gpu: GpuPart = Field(default_factory=GpuPart)
+    limits_: LimitsPart = Field(default_factory=LimitsPart, alias="limits")
+
+    @property
+    def limits(self) -> Limits:
+        return self.limits_.to_limits()

@@ -1,0 +1,1 @@
+"""Schemas and loading of Pool, Group, Policy and Drill documents."""

@@ -1,0 +1,188 @@
+"""Reads drill documents, including the built-in ones in `data/drills`.
+
+Each fault's act must fit its target, and a lasting fault must have a duration.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from importlib.resources import files
+from typing import Annotated, Any, Literal
+
+from pydantic import AfterValidator, Field
+
+from infctl.config.validation.check import Part, check, nearest
+from infctl.config.validation.values import Metadata, PlainText, Seconds, SomeSeconds
+from infctl.config.validation.yaml_source import Document, Problem, fail, parse
+from infctl.domain.drill import model as domain
+from infctl.domain.drill.model import WIRED, Act, Drill
+from infctl.domain.drill.model import Part as Target
+from infctl.domain.errors import NotFound
+
+_FOLDER = files("infctl.config").joinpath("data", "drills")
+
+FITS: dict[Act, frozenset[Target]] = {
+    Act.KILL: frozenset({Target.RANK, Target.WORKER, Target.GATEWAY, Target.DAEMON, Target.ETCD}),
+    Act.FREEZE: frozenset({Target.RANK, Target.WORKER, Target.GATEWAY, Target.ETCD, Target.KV_INDEX}),
+    Act.CUT: frozenset(WIRED),
+    Act.LEAVE: frozenset({Target.CLIENTS}),
+    Act.BURST: frozenset({Target.CLIENTS}),
+    Act.RESTART: frozenset({Target.GROUPS}),
+    Act.FULL_DISK: frozenset({Target.DAEMON}),
+    Act.XID_79: frozenset({Target.GPU}),
+}
+_LASTING = (Act.FREEZE, Act.CUT, Act.FULL_DISK, Act.XID_79)
+Errors = Literal["overloaded", "unavailable", "deadline", "cancelled", "not_recoverable"]
+
+
+def _act(text: str) -> str:
+    return _one_of(text, [str(act) for act in Act])
+
+
+def _part(text: str) -> str:
+    return _one_of(text, [str(part) for part in Target])
+
+
+def _one_of(text: str, known: list[str]) -> str:
+    if text not in known:
+        near = nearest(text, known)
+        raise ValueError(
+            f"unknown value {text!r}, " + (f"did you mean {near}?" if near else f"one of {', '.join(known)}")
+        )
+    return text
+
+
+class FaultPart(Part):
+    """The fault, its target, its start (seconds after traffic starts) and its duration."""
+
+    act: Annotated[str, AfterValidator(_act)]
+    part: Annotated[str, AfterValidator(_part)]
+    which: Literal["busy", "idle"] = "busy"
+    after_seconds: Seconds = 0.0
+    lasts_seconds: Seconds = 0.0
+    count: int = Field(default=1, ge=1, le=10_000)
+
+
+class TrafficPart(Part):
+    """New streams per second, tokens per stream, maximum concurrency, whether all go to one group, and extra words
+    in each prompt."""
+
+    per_second: SomeSeconds = 2.0
+    tokens: int = Field(default=60, ge=2, le=4096)
+    most: int = Field(default=16, ge=1, le=1000)
+    one_group: bool = False
+    prompt_words: int = Field(default=0, ge=0, le=100_000)
+
+
+class LimitsPart(Part):
+    """How many groups may be down at once, and the drill's timeout."""
+
+    groups: int = Field(default=1, ge=0)
+    seconds: SomeSeconds = 120.0
+
+
+class PromisePart(Part):
+    """What the verdict asserts: the longest pause, TTFT and time until all groups are ready, the allowed error types,
+    and how many streams may migrate."""
+
+    pause_seconds: SomeSeconds = 10.0
+    first_token_seconds: SomeSeconds = 10.0
+    ready_seconds: SomeSeconds = 60.0
+    errors: list[Errors] = Field(default_factory=list)
+    moved: int | None = Field(default=None, ge=0)
+
+
+class DrillPart(Part):
+    """`draw` faults are chosen by the seed; 0: all of them."""
+
+    title: Annotated[PlainText, Field(min_length=1, max_length=80)]
+    about: Annotated[PlainText, Field(min_length=1)]
+    faults: list[FaultPart] = Field(min_length=1, max_length=16)
+    draw: int = Field(default=0, ge=0)
+    traffic: TrafficPart = Field(default_factory=TrafficPart)
+    limits: LimitsPart = Field(default_factory=LimitsPart)
+    promise: PromisePart = Field(default_factory=PromisePart)
+
+
+class DrillDocument(Part):
+    """A drill."""
+
+    api_version: Literal["infctl/v1"]
+    kind: Literal["Drill"]
+    metadata: Metadata
+    spec: DrillPart
+
+
+def drill_problems(document: Document) -> list[Problem]:
+    """Find acts that do not fit their target, and lasting faults without a duration."""
+    spec = document.data.get("spec") if isinstance(document.data, dict) else None
+    faults = spec.get("faults") if isinstance(spec, dict) else None
+    found = []
+    for i, fault in enumerate(faults if isinstance(faults, list) else []):
+        act, part = (fault.get("act"), fault.get("part")) if isinstance(fault, dict) else (None, None)
+        if act not in set(Act) or part not in set(Target):
+            continue
+        if part not in FITS[Act(act)]:
+            fits = ", ".join(sorted(FITS[Act(act)]))
+            found.append(document.problem(("spec", "faults", i, "part"), f"{act} applies to {fits}, not {part}"))
+        elif act in _LASTING and not fault.get("lastsSeconds"):
+            found.append(document.problem(("spec", "faults", i, "act"), f"{act} needs a duration: set lastsSeconds"))
+    return found
+
+
+def read_drills(text: str, file: str) -> list[Drill]:
+    """Parse all drills in a text. Raises ConfigError listing every problem."""
+    made: list[Drill] = []
+    problems: list[Problem] = []
+    for document in parse(text, file):
+        found, wrong = check(DrillDocument, document)
+        problems += [*wrong, *drill_problems(document)]
+        if found is not None:
+            made.append(_drill(found))
+    fail(problems)
+    return made
+
+
+@lru_cache(maxsize=1)
+def shipped() -> dict[str, Drill]:
+    """Return the built-in drills by name, in file order."""
+    found: dict[str, Drill] = {}
+    for path in sorted(_FOLDER.iterdir(), key=lambda path: path.name):
+        for drill in read_drills(path.read_text(encoding="utf-8"), path.name):
+            found[drill.name] = drill
+    return found
+
+
+def find(name: str) -> Drill:
+    """Return a built-in drill. Raises NotFound."""
+    known = shipped()
+    if name not in known:
+        near = nearest(name, list(known))
+        raise NotFound(f"no drill {name!r}", hint=f"did you mean {near}?" if near else "infctl drill ls")
+    return known[name]
+
+
+def _drill(document: DrillDocument) -> Drill:
+    spec = document.spec
+
+    def values(part: Part) -> dict[str, Any]:
+        return {name.removesuffix("_seconds"): value for name, value in part.model_dump().items()}
+
+    faults = tuple(
+        domain.Fault(
+            Act(one.act), Target(one.part), domain.Which(one.which), one.after_seconds, one.lasts_seconds, one.count
+        )
+        for one in spec.faults
+    )
+    promise = values(spec.promise)
+    promise["errors"] = frozenset(spec.promise.errors)
+    return Drill(
+        document.metadata.name,
+        spec.title,
+        " ".join(spec.about.split()),
+        faults,
+        spec.draw,
+        domain.Traffic(**spec.traffic.model_dump()),
+        domain.Limits(**spec.limits.model_dump()),
+        domain.Expectations(**promise),
+    )

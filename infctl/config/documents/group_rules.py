@@ -1,0 +1,196 @@
+"""Constraints between the keys of a group: timers (R4), and errors that the engine reports only after loading.
+
+All violations are found in one pass, even if other keys are invalid: a rule skips unreadable values, and omitted keys
+take their defaults.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from pydantic import BaseModel
+
+from infctl.config.documents.group import GroupPart
+from infctl.config.validation.values import is_index
+from infctl.config.validation.yaml_source import Document, Path_, Problem
+from infctl.domain.engine import env as engine_env
+from infctl.domain.engine.flags import value_of
+
+# (key below spec, message, hint)
+Violation = tuple[Path_, str, str]
+
+
+class RawGroup:
+    """A group's unvalidated values: as written, else the default, else None."""
+
+    def __init__(self, document: Document) -> None:
+        spec = document.data.get("spec") if isinstance(document.data, dict) else None
+        self.spec: dict[str, Any] = spec if isinstance(spec, dict) else {}
+
+    def __call__(self, *path: str) -> Any:
+        value: Any = self.spec
+        for key in path:
+            if not isinstance(value, dict):
+                return None
+            if key not in value:
+                return _default(GroupPart, path)
+            value = value[key]
+        return value
+
+    def number(self, *path: str) -> float | None:
+        value = self(*path)
+        return value if isinstance(value, (int, float)) and not isinstance(value, bool) else None
+
+    def size(self, key: str) -> int | None:
+        value = self(key)
+        return value if isinstance(value, int) and not isinstance(value, bool) and value > 0 else None
+
+    def words(self, *path: str) -> list[str]:
+        value = self(*path)
+        return [v for v in value if isinstance(v, str)] if isinstance(value, list) else []
+
+    def hosts(self) -> list[tuple[Any, list[str]]]:
+        """Return (node, GPUs) for each host; unreadable values are None and empty."""
+        value = self("hosts")
+        hosts = [h if isinstance(h, dict) else {} for h in value] if isinstance(value, list) else []
+        return [(h.get("node"), [str(g) for g in h["gpus"]] if isinstance(h.get("gpus"), list) else []) for h in hosts]
+
+
+def _default(model: type[BaseModel], path: tuple[str, ...]) -> Any:
+    for name, info in model.model_fields.items():
+        if (info.alias or name) != path[0]:
+            continue
+        if len(path) > 1:
+            inner = info.annotation
+            return _default(inner, path[1:]) if isinstance(inner, type) and issubclass(inner, BaseModel) else None
+        return None if info.is_required() else info.get_default(call_default_factory=True)
+    return None
+
+
+def group_problems(document: Document) -> list[Problem]:
+    given = RawGroup(document)
+    rules = (_where, _engine, _ranks, _gpus, _restart, _drain, _environment)
+    return [document.problem(("spec", *key), text, hint) for rule in rules for key, text, hint in rule(given)]
+
+
+def _where(given: RawGroup) -> Iterator[Violation]:
+    if "node" in given.spec and "hosts" in given.spec:
+        yield (
+            ("node",),
+            "cannot be combined with hosts",
+            "node is shorthand for a single host: keep only one of the two",
+        )
+    elif not given("node") and not given("hosts"):
+        yield ("node",), "required, but missing", "or hosts, a list of nodes with their GPUs"
+    names = [node for node, _ in given.hosts()]
+    for i, name in enumerate(names):
+        if isinstance(name, str) and name in names[:i]:
+            yield ("hosts", i, "node"), f"node {name} is given twice", "one entry for each host, with all its GPUs"
+
+
+def _engine(given: RawGroup) -> Iterator[Violation]:
+    engine = given("engine")
+    if engine == "sglang" and not given("python"):
+        yield ("python",), "required with engine sglang", "the interpreter of SGLang's own environment"
+    if given("role") in ("prefill", "decode"):
+        if (given.size("dataParallel") or 1) > 1:
+            yield (
+                ("dataParallel",),
+                "a prefill or decode group must have one replica",
+                "make each replica a group of its own",
+            )
+        if len(given.hosts()) > 1:
+            yield ("hosts",), "a prefill or decode group must run on one host", ""
+    elif engine == "sim" and (given.size("dataParallel") or 1) > 1:
+        yield ("dataParallel",), "the simulated engine has one replica only", ""
+    if given("deterministic") is True and value_of(given.words("engineArgs"), "--speculative-algorithm") is not None:
+        # draft boundaries move when a stream is replayed, and seeded noise is keyed by them (SGLang 0.5.23)
+        yield (
+            ("deterministic",),
+            "speculative decoding in engineArgs makes a replayed stream sample differently",
+            "remove one of the two: exact continuation is not possible with both",
+        )
+
+
+def _ranks(given: RawGroup) -> Iterator[Violation]:
+    tp, ep = given.size("tensorParallel"), given.size("expertParallel")
+    if tp and ep and tp % ep:
+        yield ("expertParallel",), f"expertParallel ({ep}) must divide tensorParallel ({tp})", ""
+    hosts, dp = len(given.hosts()), given.size("dataParallel")
+    for key in ("maxRunning", "maxQueued"):
+        cap = given.number(key)
+        if cap is not None and dp and cap % dp:
+            yield (key,), f"{key} ({cap:g}) must be a multiple of dataParallel ({dp})", "each replica gets its share"
+    if hosts > 1 and dp and dp > 1:
+        yield (
+            ("dataParallel",),
+            "the engine cannot spread replicas over several hosts",
+            "make each replica a group of its own, or use --attn-dp-size in engineArgs",
+        )
+    ranks = _count(given)
+    if hosts > 1 and ranks and ranks % hosts:
+        yield ("hosts",), f"{ranks} ranks do not spread evenly over {hosts} hosts", ""
+
+
+def _count(given: RawGroup) -> int | None:
+    sizes = [given.size(key) for key in ("tensorParallel", "pipelineParallel", "dataParallel")]
+    return None if None in sizes else (sizes[0] or 1) * (sizes[1] or 1) * (sizes[2] or 1)
+
+
+def _gpus(given: RawGroup) -> Iterator[Violation]:
+    hosts, ranks = given.hosts(), _count(given)
+    named = [bool(gpus) for _, gpus in hosts]
+    for i, (_, gpus) in enumerate(hosts):
+        key = ("hosts", i, "gpus")
+        if not gpus:
+            if any(named):
+                yield key, "no GPUs are named here, but on another host they are", "name them on every host or on none"
+            continue
+        if len(set(gpus)) < len(gpus):
+            yield key, "a GPU is given twice", ""
+        if len({is_index(gpu) for gpu in gpus}) > 1:
+            yield key, "indexes and UUIDs are mixed", "prefer UUIDs: indexes shift when a GPU drops out"
+        if ranks and ranks % len(hosts) == 0 and len(gpus) != ranks // len(hosts):
+            yield key, f"GPUs: {len(gpus)}, ranks here: {ranks // len(hosts)}", "one GPU for each rank"
+
+
+def _restart(given: RawGroup) -> Iterator[Violation]:
+    first, most = given.number("restart", "firstDelaySeconds"), given.number("restart", "maxDelaySeconds")
+    interval = given.number("restart", "intervalSeconds")
+    if first is not None and most is not None and first > most:
+        yield (
+            ("restart", "firstDelaySeconds"),
+            f"firstDelaySeconds ({first:g}) must not exceed maxDelaySeconds ({most:g})",
+            "",
+        )
+    if most is not None and interval is not None and most >= interval:
+        yield (
+            ("restart", "maxDelaySeconds"),
+            f"maxDelaySeconds ({most:g}) must be shorter than intervalSeconds ({interval:g})",
+            "otherwise failures expire during the backoff, and a crash loop never stops",
+        )
+
+
+def _drain(given: RawGroup) -> Iterator[Violation]:
+    hand_over, deadline = given.number("drain", "handOverSeconds"), given.number("drain", "deadlineSeconds")
+    grace = given.number("drain", "killGraceSeconds")
+    if grace is not None and deadline is not None and grace >= deadline:
+        yield (
+            ("drain", "killGraceSeconds"),
+            f"killGraceSeconds ({grace:g}) must be shorter than deadlineSeconds ({deadline:g})",
+            "SIGTERM comes that long before the deadline, SIGKILL at it",
+        )
+    elif hand_over is not None and deadline is not None and grace is not None and hand_over >= deadline - grace:
+        yield (
+            ("drain", "handOverSeconds"),
+            f"handOverSeconds ({hand_over:g}) must come before SIGTERM at {deadline - grace:g} s",
+            "that is deadlineSeconds - killGraceSeconds",
+        )
+
+
+def _environment(given: RawGroup) -> Iterator[Violation]:
+    env = given("env")
+    for name in env if isinstance(env, dict) else ():
+        if why := engine_env.refusal(str(name)):
+            yield ("env", str(name)), why, ""

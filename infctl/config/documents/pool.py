@@ -1,0 +1,72 @@
+"""The schema of a Pool document: the model name, routing policy, disruption and recovery budgets, and the canary.
+
+A configured canary answer must have exactly as many tokens as the canary requests.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Literal
+
+from pydantic import Field
+
+from infctl.config.validation.check import Part
+from infctl.config.validation.values import Metadata, PlainText, ServedModel
+from infctl.config.validation.yaml_source import Document, Problem
+
+_TOKENS = 8
+_CANARY = ("spec", "canary")
+
+
+class CanaryPart(Part):
+    """The test prompt that every launch must answer correctly; `answer` optionally gives the expected token ids."""
+
+    prompt: Annotated[PlainText, Field(min_length=1)] = "The quick brown fox jumps over"
+    tokens: int | None = Field(default=None, ge=1, le=64)
+    answer: list[Annotated[int, Field(ge=0)]] = Field(default_factory=list, max_length=64)
+    revision: str = ""
+
+    @property
+    def asked(self) -> int:
+        return self.tokens or len(self.answer) or _TOKENS
+
+
+class BudgetsPart(Part):
+    """Limits on concurrent voluntary disruptions and on recovery work."""
+
+    disruptions: int = Field(default=1, ge=0)
+    recovery_tokens: int = Field(default=0, ge=0)
+
+
+class PoolPart(Part):
+    model: ServedModel
+    aliases: list[ServedModel] = Field(default_factory=list, max_length=64)
+    min_ready: int = Field(default=1, ge=0)
+    routing: Literal["cache-aware", "least-loaded"] = "cache-aware"
+    seed_requests: bool = False
+    budgets: BudgetsPart = Field(default_factory=BudgetsPart)
+    canary: CanaryPart = Field(default_factory=CanaryPart)
+
+
+class PoolDocument(Part):
+    api_version: Literal["infctl/v1"]
+    kind: Literal["Pool"]
+    metadata: Metadata
+    spec: PoolPart
+
+
+def pool_problems(document: Document) -> list[Problem]:
+    """Check the constraints between a pool's keys, even if other keys are invalid."""
+    data: Any = document.data
+    for key in _CANARY:
+        data = data.get(key) if isinstance(data, dict) else None
+    if not isinstance(data, dict):
+        return []
+    answer, tokens = data.get("answer"), data.get("tokens")
+    found = []
+    if isinstance(answer, list) and answer and isinstance(tokens, int) and len(answer) != tokens:
+        message = f"has {len(answer)} token ids, but the canary requests {tokens}"
+        found.append(document.problem((*_CANARY, "answer"), message, "omit tokens, or make the two agree"))
+    if data.get("revision") and not answer:
+        found.append(document.problem((*_CANARY, "revision"), "has no effect without an answer",
+                                      "set canary.answer, or remove canary.revision"))  # fmt: skip
+    return found

@@ -1,0 +1,1 @@
+"""Schemas of the sections of node.yaml and gateway.yaml."""

@@ -1,0 +1,37 @@
+"""The `gpu` section of node.yaml: GPU monitoring."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Literal
+
+from pydantic import BeforeValidator, Field
+
+from infctl.config.validation.check import Part
+from infctl.config.validation.values import AbsolutePath
+
+
+def _word(value: Any) -> Any:
+    """Convert back the booleans that YAML makes of a bare on or off."""
+    return ("on" if value else "off") if isinstance(value, bool) else value
+
+
+Watch = Annotated[Literal["auto", "on", "off"], BeforeValidator(_word)]
+Canary = Annotated[Literal["auto", "off"], BeforeValidator(_word)]
+
+
+class GpuPart(Part):
+    """`watch: auto` monitors GPUs if the PCI bus has an NVIDIA GPU. `kernel_log` is a device, pipe or socket that
+    returns one kernel record per read. `nvml_library` overrides the path of libnvidia-ml.so.1. `canary: auto` tests a
+    GPU with the group's torch before its first launch and after an incident. The other settings belong to the
+    checks before a launch."""
+
+    watch: Watch = "auto"
+    kernel_log: AbsolutePath = "/dev/kmsg"
+    nvml_library: AbsolutePath = ""
+    sample_seconds: Annotated[float, Field(ge=1.0, le=60.0)] = 5.0
+    canary: Canary = "auto"
+    canary_seconds: Annotated[float, Field(ge=1.0, le=3600.0)] = 60.0
+    foreign_memory_mib: Annotated[int, Field(ge=0)] = 1024
+    unowned_memory_mib: Annotated[int, Field(ge=0)] = 2048
+    require_nvml: bool = True
+    require_fabric: bool = True

@@ -1,0 +1,1 @@
+"""Access settings, API keys, tokens and TLS files."""

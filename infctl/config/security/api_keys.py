@@ -1,0 +1,108 @@
+"""Reads the gateways' keys file: each API key's SHA-256, principal and limits.
+
+Invariants: the file never contains a key, is not world-writable, and has one entry per digest.
+"""
+
+from __future__ import annotations
+
+import re
+import stat
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Annotated, Literal
+
+from pydantic import AfterValidator, BeforeValidator, Field
+
+from infctl.config.validation.check import Name, Part, check
+from infctl.config.validation.yaml_source import Document, Problem, fail, parse, read_file
+from infctl.domain.api_key import ApiKey, KeyLimits
+from infctl.domain.errors import ConfigError
+
+NOBODY = "anyone"  # the principal of anonymous clients
+
+
+def _someone(name: str) -> str:
+    if name == NOBODY:
+        raise ValueError(f"{NOBODY!r} is reserved for anonymous clients")
+    return name
+
+
+def _digest(given: object) -> str:
+    """Validate a digest without echoing it: an invalid value may be the key itself."""
+    if not isinstance(given, str) or not re.fullmatch("([0-9a-f]{64})?", given):
+        raise ValueError("expected the sha256 of a key: 64 digits of 0-9a-f")
+    return given
+
+
+def _moment(text: str) -> str:
+    seconds(text)
+    return text
+
+
+def seconds(text: str) -> float:
+    """Parse a time into epoch seconds; a bare date means midnight UTC. Raises ValueError."""
+    try:
+        found = datetime.fromisoformat(text)
+    except ValueError:
+        raise ValueError(f"expected a time like 2027-01-31 or 2027-01-31T12:00:00Z, not {text!r}") from None
+    return (found if found.tzinfo else found.replace(tzinfo=UTC)).timestamp()
+
+
+class KeyPart(Part):
+    """One key or, without `sha256`, the client certificate whose CN is `name`."""
+
+    name: Annotated[Name, AfterValidator(_someone)]
+    sha256: Annotated[str, BeforeValidator(_digest)] = ""
+    operator: bool = False
+    requests_per_minute: int = Field(default=0, ge=0)
+    tokens_per_minute: int = Field(default=0, ge=0)
+    concurrent: int = Field(default=0, ge=0)
+    models: list[str] = Field(default_factory=list)
+    expires: Annotated[str, AfterValidator(_moment)] | None = None
+
+    def key(self) -> ApiKey:
+        limits = KeyLimits(self.requests_per_minute, self.tokens_per_minute, self.concurrent, frozenset(self.models))
+        expires = max(1.0, seconds(self.expires)) if self.expires else 0.0  # 0 is never
+        return ApiKey(self.name, bytes.fromhex(self.sha256), self.operator, limits, expires)
+
+
+class KeysDocument(Part):
+    api_version: Literal["infctl/v1"] = "infctl/v1"
+    kind: Literal["ApiKeys"] = "ApiKeys"
+    keys: list[KeyPart] = Field(default_factory=list)
+
+
+def load_keys(path: Path) -> list[ApiKey]:
+    """Load the file. Raises ConfigError listing every problem."""
+    text = read_file(path)
+    mode = stat.S_IMODE(path.stat().st_mode)
+    if mode & 0o002:
+        raise ConfigError(
+            f"keys file {path} is world-writable (mode {mode:04o})", reason="KeysExposed", hint="chmod 640 it"
+        )
+    return read_keys(text, str(path))
+
+
+def read_keys(text: str, file: str) -> list[ApiKey]:
+    """Raises ConfigError."""
+    documents = parse(text, file)
+    if len(documents) > 1:
+        fail([documents[1].problem((), "a second document; this file must contain only one")])
+    if not documents:
+        return []
+    made, problems = check(KeysDocument, documents[0])
+    fail(problems)
+    assert made is not None
+    fail(_twice(made, documents[0]))
+    return [part.key() for part in made.keys]
+
+
+def _twice(made: KeysDocument, document: Document) -> list[Problem]:
+    """Find duplicate entries for a key or a certificate."""
+    seen: dict[str, int] = {}
+    found = []
+    for i, part in enumerate(made.keys):
+        if (first := seen.setdefault(part.sha256 or part.name, i)) != i:
+            what = "this key" if part.sha256 else f"the certificate of {part.name}"
+            found.append(document.problem(("keys", i), f"{what} already has an entry: keys[{first}]"))
+    return found

@@ -1,0 +1,80 @@
+"""Generates API keys and adds them to the keys file.
+
+The key is shown once. The file gets only its SHA-256 and keeps all existing lines.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import secrets
+from dataclasses import dataclass
+from pathlib import Path
+
+from infctl.config.replace_file import replace_file
+from infctl.config.security.api_keys import read_keys, seconds
+from infctl.config.validation.yaml_source import read_file
+from infctl.domain.errors import ConfigError, UsageError
+from infctl.domain.ids import check_name
+
+PREFIX = "sk-infctl-"  # lets secret scanners recognise the key
+_HEAD = "apiVersion: infctl/v1\nkind: ApiKeys\nkeys:\n"
+
+
+@dataclass(frozen=True, slots=True)
+class NewKey:
+    """`entry` is YAML, one item of `keys:`."""
+
+    key: str
+    entry: str
+
+
+def new_key(name: str, *, operator: bool = False, expires: str = "") -> NewKey:
+    """Generate a key. Raises UsageError for an invalid name or expiry."""
+    check_name(name)
+    key = PREFIX + secrets.token_urlsafe(32)
+    lines = [f"- name: {name}", f"  sha256: {hashlib.sha256(key.encode()).hexdigest()}"]
+    if operator:
+        lines.append("  operator: true")
+    if expires:
+        try:
+            seconds(expires)
+        except ValueError as error:
+            raise UsageError(f"--expires: {error}") from None
+        lines.append(f'  expires: "{expires}"')
+    made = NewKey(key, "\n".join(lines) + "\n")
+    read_keys(_HEAD + made.entry, "the new entry")
+    return made
+
+
+def add_entry(path: Path, entry: str) -> None:
+    """Append an entry, creating the file if needed. Raises ConfigError, leaving the file unchanged."""
+    path = Path(os.path.realpath(path))
+    text = read_file(path) if path.exists() else ""
+    before = read_keys(text, str(path))
+    indent = _indent(text)
+    changed = (text.rstrip("\n") + "\n" if before else _HEAD) + "".join(
+        f"{indent}{line}\n" for line in entry.splitlines()
+    )
+    if not before and text.strip():
+        raise _by_hand(path, entry)
+    try:
+        whole = read_keys(changed, str(path)) == [*before, *read_keys(_HEAD + entry, "the new entry")]
+    except ConfigError:
+        whole = False
+    if not whole:
+        raise _by_hand(path, entry)
+    replace_file(path, changed)
+
+
+def _indent(text: str) -> str:
+    """Return the indentation of the last list item."""
+    items = [line for line in text.splitlines() if line.lstrip().startswith("- name:")]
+    return items[-1][: len(items[-1]) - len(items[-1].lstrip())] if items else ""
+
+
+def _by_hand(path: Path, entry: str) -> ConfigError:
+    return ConfigError(
+        f"{path}: cannot append the entry to this file",
+        hint="create the key without --keys-file and add its entry by hand",
+    )

@@ -1,0 +1,57 @@
+"""Tests certificates with an in-memory handshake.
+
+An expired certificate or a wrong CA, name or usage is thus reported where it is configured, not by every peer.
+"""
+
+from __future__ import annotations
+
+import ssl
+
+from infctl.domain.errors import ConfigError
+from infctl.domain.tls_failure import ANOTHER_NAME, explain
+from infctl.ports.tls import TlsFiles
+
+_ROUNDS = 10  # a handshake takes three
+
+
+def try_files(files: TlsFiles, name: str, what: str, *, mutual: bool = False) -> None:
+    """Check that a client trusting `files.ca` accepts the certificate for `name`; with `mutual`, a server too.
+
+    Raises ConfigError starting with `what`.
+    """
+    assert files.cert is not None and files.ca is not None
+    try:
+        server = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=files.ca)
+        client = ssl.create_default_context(cafile=files.ca)
+        server.load_cert_chain(files.cert, files.key)
+        if mutual:
+            server.verify_mode = ssl.CERT_REQUIRED
+            client.load_cert_chain(files.cert, files.key)
+        _shake_hands(server, client, name)
+    except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
+        known = explain(str(error), str(files.cert))
+        if known is None:
+            raise ConfigError(f"{what}: {files.cert}: {error}") from None
+        message = f"{what}: {known.message}"
+        if known.reason == ANOTHER_NAME:
+            message += f": {name} is expected"
+        raise ConfigError(message, reason=known.reason, hint=known.hint) from None
+
+
+def _shake_hands(server: ssl.SSLContext, client: ssl.SSLContext, name: str) -> None:
+    """Run the handshake. Raises ssl.SSLError from whichever side rejects it."""
+    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    open_ = [
+        client.wrap_bio(back, there, server_hostname=name),
+        server.wrap_bio(there, back, server_side=True),
+    ]
+    for _ in range(_ROUNDS):
+        for side in tuple(open_):
+            try:
+                side.do_handshake()
+            except ssl.SSLWantReadError:
+                continue
+            open_.remove(side)
+        if not open_:
+            return
+    raise ssl.SSLError("the handshake did not complete")

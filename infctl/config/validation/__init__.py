@@ -1,0 +1,1 @@
+"""YAML parsing and validation with file, line and key in every error."""

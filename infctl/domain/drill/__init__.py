@@ -1,0 +1,1 @@
+"""Plans fault drills and judges their results."""

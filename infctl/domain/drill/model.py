@@ -1,0 +1,142 @@
+"""The definition of a drill: its faults, its traffic, its limits and its expectations."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from enum import StrEnum
+
+
+class Act(StrEnum):
+    """The kind of fault."""
+
+    KILL = "kill"
+    FREEZE = "freeze"
+    LEAVE = "leave"  # clients close their connections
+    BURST = "burst"  # more simultaneous requests than capacity
+    RESTART = "restart"  # rolling restart, like `infctl restart`
+    FULL_DISK = "full-disk"
+    CUT = "cut"  # silently drop all traffic
+    XID_79 = "xid-79"  # tell the daemon that a GPU fell off the bus
+
+
+class Part(StrEnum):
+    """The target of a fault."""
+
+    RANK = "rank"
+    WORKER = "worker"  # every process of a group
+    GPU = "gpu"  # of one rank of a group
+    GATEWAY = "gateway"
+    DAEMON = "daemon"
+    KV_INDEX = "kv-index"  # the block hashes that a daemon serves to gateways
+    HOST = "host"  # a node and everything on it
+    ETCD = "etcd"
+    WORKER_ETCD = "worker-etcd"  # a node's link to etcd
+    GATEWAY_ETCD = "gateway-etcd"
+    TO_WORKER = "gateway-to-worker"  # requests from gateways to a group
+    FROM_WORKER = "worker-to-gateway"  # and its responses
+    CLIENTS = "clients"
+    GROUPS = "groups"
+
+
+class Which(StrEnum):
+    """Selects the target with the most or the fewest running streams."""
+
+    BUSY = "busy"
+    IDLE = "idle"
+
+
+# these need network links that only a drill's own cluster has
+WIRED = frozenset({Part.HOST, Part.WORKER_ETCD, Part.GATEWAY_ETCD, Part.TO_WORKER, Part.FROM_WORKER})
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """Injected `after` seconds of traffic and reverted after `lasts` seconds, which restarts what was killed.
+
+    `count` is the number of clients that disconnect, or of requests in a burst.
+    """
+
+    act: Act
+    part: Part
+    which: Which = Which.BUSY
+    after: float = 0.0
+    lasts: float = 0.0
+    count: int = 1
+
+    def __str__(self) -> str:
+        return f"{self.act} {self.part}"
+
+
+@dataclass(frozen=True, slots=True)
+class Traffic:
+    """`per_second` new streams of `tokens` tokens each, up to `most` at once; with `one_group`, all to one group."""
+
+    per_second: float = 2.0
+    tokens: int = 60
+    most: int = 16
+    one_group: bool = False
+    prompt_words: int = 0  # added to each prompt, so that its prefix counts in routing
+
+
+@dataclass(frozen=True, slots=True)
+class Limits:
+    """The blast radius: how many groups may be down at once, and the drill's timeout."""
+
+    groups: int = 1
+    seconds: float = 120.0
+
+
+@dataclass(frozen=True, slots=True)
+class Expectations:
+    """What the verdict asserts in addition to the fixed checks. Times are seconds.
+
+    `pause`: the longest gap in a stream. `first_token`: the longest TTFT. `ready`: until all groups are ready again.
+    `errors`: allowed error types. `moved`: the most streams that may migrate (None: any). `timed`: enforce the times.
+    `exact`: output must match an uninterrupted run. `alone`: the cluster has no other clients.
+    """
+
+    pause: float = 10.0
+    first_token: float = 10.0
+    ready: float = 60.0
+    errors: frozenset[str] = frozenset()
+    moved: int | None = None
+    timed: bool = True
+    exact: bool = True
+    alone: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class Drill:
+    """`draw` faults are chosen by the seed; 0: all of them, in order."""
+
+    name: str
+    title: str
+    about: str
+    faults: tuple[Fault, ...]
+    draw: int = 0
+    traffic: Traffic = Traffic()
+    limits: Limits = Limits()
+    promise: Expectations = Expectations()
+
+    @property
+    def wired(self) -> bool:
+        """Whether the drill cuts network links."""
+        return any(fault.part in WIRED for fault in self.faults)
+
+
+def untimed(drill: Drill) -> Drill:
+    """Adapt a drill to a shared machine: check results, not timing."""
+    limits = replace(drill.limits, seconds=3 * drill.limits.seconds)
+    return replace(drill, limits=limits, promise=replace(drill.promise, timed=False))
+
+
+def for_slow_engine(drill: Drill) -> Drill:
+    """Adapt a drill to a real engine on CPU, which starts slowly, serves few requests and is not batch-invariant."""
+    traffic = replace(drill.traffic, per_second=min(1.0, drill.traffic.per_second), most=min(4, drill.traffic.most))
+    limits = replace(drill.limits, seconds=900.0)
+    return replace(drill, traffic=traffic, limits=limits, promise=replace(drill.promise, timed=False, exact=False))
+
+
+def for_live(drill: Drill, *, exact: bool) -> Drill:
+    """Adapt a drill to a cluster that has other clients."""
+    return replace(drill, promise=replace(drill.promise, exact=exact, alone=False))

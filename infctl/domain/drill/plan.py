@@ -1,0 +1,296 @@
+"""Chooses the targets of a drill's faults and how to revert them. The same cluster layout gives the same plan.
+
+Invariants: a plan affects only what it names; it is refused if it would exceed the drill's limits or the cluster has
+nothing to fail over to; reverting a fault that was never injected is harmless, so rollback is safe at any step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from enum import StrEnum
+
+from infctl.domain.drill.daemon_fault import DaemonFault, DaemonFaultKind
+from infctl.domain.drill.model import Act, Drill, Fault, Part, Which
+
+
+@dataclass(frozen=True, slots=True)
+class Process:
+    """A process, identified by pid and start time (clock ticks since boot)."""
+
+    title: str
+    pid: int
+    start: int
+
+
+@dataclass(frozen=True, slots=True)
+class Gpu:
+    name: str
+    node: str
+    pci: str
+
+
+@dataclass(frozen=True, slots=True)
+class Group:
+    """A running group. `processes` includes the ranks, `gpus` are the monitored ones, and `lines` are its links from
+    gateways that can be cut."""
+
+    name: str
+    launch: str
+    ready: bool
+    streams: int = 0
+    ranks: tuple[Process, ...] = ()
+    processes: tuple[Process, ...] = ()
+    gpus: tuple[Gpu, ...] = ()
+    node: str = ""
+    lines: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Gateway:
+    """`lines` are its links to etcd that can be cut."""
+
+    name: str
+    process: Process
+    streams: int = 0
+    lines: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Node:
+    """A host and its daemon; `lines` are its links to etcd that can be cut."""
+
+    name: str
+    daemon: Process
+    lines: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterLayout:
+    """`allows`: the policy lets daemons inject faults. `live`: we do not own the processes, so daemons must."""
+
+    groups: tuple[Group, ...] = ()
+    gateways: tuple[Gateway, ...] = ()
+    etcd: tuple[Process, ...] = ()
+    daemon: Process | None = None
+    nodes: tuple[Node, ...] = ()
+    allows: bool = False
+    live: bool = False
+
+
+UP, DOWN = "up", "down"  # directions on a link: client to server, and back
+
+
+class Undo(StrEnum):
+    """How a fault is reverted."""
+
+    NOTHING = "nothing"
+    THAW = "thaw"  # resume the stopped processes
+    START = "start"  # restart the killed processes
+    MAKE_ROOM = "make-room"
+    MEND = "mend"  # restore the links
+    POWER = "power"  # restart the host
+    BY_ITSELF = "by-itself"  # the daemon reverts it, even if the drill dies
+
+
+@dataclass(frozen=True, slots=True)
+class Hit:
+    """A fault with its targets. It should replace `launches` and disconnect the clients of `gateways`.
+
+    `moves`: it proves something only if `streams` are running. `lines` are cut in the directions `ways`. The endpoints
+    of the groups `unlisted` must leave the store before the fault is reverted.
+    """
+
+    fault: Fault
+    what: str
+    processes: tuple[Process, ...] = ()
+    groups: tuple[str, ...] = ()
+    launches: tuple[str, ...] = ()
+    gateways: tuple[str, ...] = ()
+    moves: bool = False
+    streams: int = 0
+    undo: Undo = Undo.NOTHING
+    order: DaemonFault | None = None  # for the daemon that injects it
+    lines: tuple[str, ...] = ()
+    ways: tuple[str, ...] = (UP, DOWN)
+    unlisted: tuple[str, ...] = ()
+
+    @property
+    def renews(self) -> bool:
+        """Whether the restarted daemon must publish every endpoint again."""
+        return self.fault.part is Part.DAEMON and self.fault.act is Act.KILL
+
+
+@dataclass(frozen=True, slots=True)
+class PlanRefusal:
+    """Why a fault cannot be injected, with a hint."""
+
+    why: str
+    hint: str = ""
+
+
+# the faults allowed in a live cluster
+LIVE = frozenset({(Act.KILL, Part.RANK), (Act.KILL, Part.WORKER), (Act.XID_79, Part.GPU), (Act.LEAVE, Part.CLIENTS)})
+NOT_ALLOWED = PlanRefusal("the cluster's policy does not allow drills", "infctl policy edit: spec.drills.enabled")
+NO_LINES = PlanRefusal("this cluster has no network links that a drill can cut", "infctl drill run NAME --fresh")
+
+
+def drawn(drill: Drill, seed: int) -> tuple[Fault, ...]:
+    """Return the faults of one run: all of them, or a selection and order derived from the seed."""
+    if not drill.draw:
+        return drill.faults
+    left, chosen = list(drill.faults), []
+    for _ in range(min(drill.draw, len(left))):
+        seed, at = divmod(seed, len(left))
+        chosen.append(left.pop(at))
+    return tuple(chosen)
+
+
+def aim(fault: Fault, scene: ClusterLayout, most_groups: int) -> Hit | PlanRefusal:
+    """Choose the targets of a fault."""
+    if scene.live and (fault.act, fault.part) not in LIVE:
+        return PlanRefusal(f"{fault} is only allowed in a disposable cluster", "infctl drill run NAME --fresh")
+    match fault.part:
+        case Part.RANK | Part.WORKER | Part.GPU:
+            return _at_group(fault, scene, most_groups)
+        case Part.TO_WORKER | Part.FROM_WORKER | Part.WORKER_ETCD | Part.HOST:
+            return _at_lines(fault, scene, most_groups)
+        case Part.KV_INDEX:
+            return _at_kv_index(fault, scene)
+        case Part.GATEWAY_ETCD:
+            return _off_etcd(fault, scene)
+        case Part.GATEWAY:
+            return _at_gateway(fault, scene)
+        case Part.ETCD:
+            return _at_etcd(fault, scene)
+        case Part.DAEMON if scene.daemon is None:
+            return PlanRefusal("no node daemon runs here")
+        case Part.DAEMON:
+            assert scene.daemon is not None
+            undo = Undo.MAKE_ROOM if fault.act is Act.FULL_DISK else _undo(fault)
+            return Hit(fault, "the node daemon", (scene.daemon,), undo=undo)
+        case Part.CLIENTS:
+            return Hit(fault, f"{fault.count} client{'s' if fault.count > 1 else ''}")
+        case Part.GROUPS:
+            groups = tuple(group.name for group in scene.groups)
+            if len(groups) < 2:
+                return PlanRefusal("a rolling restart needs at least two groups")
+            hit = Hit(fault, f"{len(groups)} groups, one after the other", groups=groups)
+            return replace(hit, launches=tuple(group.launch for group in scene.groups))
+
+
+def _undo(fault: Fault) -> Undo:
+    return Undo.THAW if fault.act is Act.FREEZE else Undo.START
+
+
+def _at_group(fault: Fault, scene: ClusterLayout, most: int) -> Hit | PlanRefusal:
+    ready = [group for group in scene.groups if group.ready]
+    down = len(scene.groups) - len(ready)
+    if down + 1 > most:
+        return PlanRefusal(
+            f"{down} group{' is' if down == 1 else 's are'} not ready, and one more would exceed the drill's limit",
+            "infctl get groups",
+        )
+    if len(ready) < 2:
+        return PlanRefusal("no other group is ready to take over the streams", "infctl get groups")
+    order = sorted(ready, key=lambda group: (group.streams, group.name))
+    group = order[-1] if fault.which is Which.BUSY else order[0]
+    moves = fault.which is Which.BUSY
+    if fault.part is Part.GPU:
+        if not group.gpus:
+            return PlanRefusal(f"no GPU of group/{group.name} is monitored", "infctl dev up --gpus")
+        if not scene.allows:
+            return NOT_ALLOWED
+        gpu = group.gpus[-1]
+        wish = DaemonFault(DaemonFaultKind.XID_79, f"gpu/{gpu.name}", gpu.node, gpu.pci, seconds=fault.lasts)
+        hit = Hit(fault, f"gpu/{gpu.name} of group/{group.name}", (), (group.name,), (group.launch,))
+        return replace(hit, moves=moves, streams=group.streams, undo=Undo.BY_ITSELF, order=wish)
+    if scene.live and not scene.allows:
+        return NOT_ALLOWED
+    if scene.live:
+        made = DaemonFaultKind.KILL_RANK if fault.part is Part.RANK else DaemonFaultKind.KILL_WORKER
+        what = f"{'one rank' if fault.part is Part.RANK else 'every rank'} of group/{group.name}"
+        hit = Hit(fault, what, (), (group.name,), (group.launch,), moves=moves, streams=group.streams)
+        return replace(hit, order=DaemonFault(made, f"group/{group.name}", group.node, launch=group.launch))
+    if not group.ranks:
+        return PlanRefusal(f"the processes of group/{group.name} were not found")
+    whole = fault.part is Part.WORKER
+    struck = group.processes if whole else group.ranks[-1:]
+    what = f"all {len(struck)} processes of group/{group.name}" if whole else f"{struck[0].title} of group/{group.name}"
+    undo = Undo.THAW if fault.act is Act.FREEZE else Undo.NOTHING
+    return Hit(fault, what, struck, (group.name,), (group.launch,), (), moves, group.streams, undo)
+
+
+def _at_kv_index(fault: Fault, scene: ClusterLayout) -> Hit | PlanRefusal:
+    group = max((one for one in scene.groups if one.ready), key=lambda one: (one.streams, one.name), default=None)
+    if group is None:
+        return PlanRefusal("no group is ready", "infctl get groups")
+    if not scene.allows:
+        return NOT_ALLOWED
+    order = DaemonFault(
+        DaemonFaultKind.PAUSE_KV_INDEX, f"group/{group.name}", group.node, launch=group.launch, seconds=fault.lasts
+    )
+    return Hit(fault, f"the KV feeds of node/{group.node}", undo=Undo.BY_ITSELF, order=order)
+
+
+def _at_lines(fault: Fault, scene: ClusterLayout, most: int) -> Hit | PlanRefusal:
+    """Plan a network cut of the busiest group or of its node."""
+    found = _at_group(replace(fault, part=Part.WORKER), scene, most)
+    if isinstance(found, PlanRefusal):
+        return found
+    group = next(group for group in scene.groups if group.name in found.groups)
+    node = next((node for node in scene.nodes if node.name == group.node), None)
+    if not group.lines or node is None or not node.lines:
+        return NO_LINES
+    hit = Hit(fault, f"gateways from group/{group.name}", lines=group.lines, undo=Undo.MEND)
+    hit = replace(hit, moves=True, streams=group.streams)
+    there = [one for one in scene.groups if one.node == node.name]
+    match fault.part:
+        case Part.TO_WORKER:
+            return replace(hit, ways=(UP,))
+        case Part.FROM_WORKER:
+            return replace(hit, what=f"group/{group.name} from gateways", ways=(DOWN,))
+        case Part.WORKER_ETCD:
+            names = tuple(one.name for one in there if one.ready)
+            return replace(hit, what=f"node/{node.name} from etcd", lines=node.lines, unlisted=names)
+    if len(there) == len(scene.groups):
+        return PlanRefusal(f"every group runs on node/{node.name}, so none could take over the streams")
+    processes = (node.daemon, *(process for one in there for process in one.processes))
+    return replace(
+        hit,
+        what=f"node/{node.name} and everything on it",
+        processes=processes,
+        groups=tuple(one.name for one in there),
+        launches=tuple(one.launch for one in there),
+        lines=(*node.lines, *(line for one in there for line in one.lines)),
+        undo=Undo.POWER,
+    )
+
+
+def _off_etcd(fault: Fault, scene: ClusterLayout) -> Hit | PlanRefusal:
+    found = _at_gateway(fault, scene)
+    if isinstance(found, PlanRefusal):
+        return found
+    gateway = next(gateway for gateway in scene.gateways if gateway.name in found.gateways)
+    if not gateway.lines:
+        return NO_LINES
+    what = f"gateway/{gateway.name} from etcd"
+    return Hit(fault, what, moves=True, streams=gateway.streams, lines=gateway.lines, undo=Undo.MEND)
+
+
+def _at_gateway(fault: Fault, scene: ClusterLayout) -> Hit | PlanRefusal:
+    if len(scene.gateways) < 2:
+        return PlanRefusal("there is no other gateway to take over the streams", "infctl dev up --gateways 2")
+    gateway = max(scene.gateways, key=lambda one: (one.streams, one.name))
+    hit, name = (gateway.process,), gateway.name
+    return Hit(fault, f"gateway/{name}", hit, (), (), (name,), True, gateway.streams, _undo(fault))
+
+
+def _at_etcd(fault: Fault, scene: ClusterLayout) -> Hit | PlanRefusal:
+    if fault.act is Act.KILL and len(scene.etcd) < 3:
+        return PlanRefusal("etcd would lose quorum without this member", "infctl dev up --etcd 3")
+    if not scene.etcd:
+        return PlanRefusal("no etcd of this cluster runs here")
+    hit: Sequence[Process] = scene.etcd if fault.act is Act.FREEZE else scene.etcd[:1]
+    what = f"{hit[0].title}" if len(hit) == 1 else f"all {len(hit)} members of etcd"
+    return Hit(fault, what, tuple(hit), undo=_undo(fault))

@@ -1,0 +1,195 @@
+"""Computes a drill's verdict from its recorded observations.
+
+A check that could not be made fails, and so does a fault without a visible effect. Time limits are extended by the
+measured scheduling lag of the recording machine.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+
+from infctl.domain.drill.model import Act, Expectations
+from infctl.domain.drill.plan import Hit
+
+
+@dataclass(frozen=True, slots=True)
+class RequestResult:
+    """One request as its client saw it; `at` and `end` are seconds into the drill.
+
+    `ended` is `done`, `error` or `refused` (before any token; both with a `type`), `left` (the client disconnected) or
+    `cut`. `wrong` lists position and digest mismatches. `differs` is the first token that differs from an uninterrupted
+    run (-1: none); `compared`: such a run was available.
+    """
+
+    number: int
+    at: float
+    end: float
+    ended: str
+    type: str = ""
+    stream: str = ""
+    gateway: str = ""
+    tokens: int = 0
+    lost: int = 0
+    repeated: int = 0
+    wrong: tuple[str, ...] = ()
+    compared: bool = False
+    differs: int = -1
+    first: float | None = None
+    pause: float = 0.0
+    pauses: tuple[tuple[float, float], ...] = ()
+    recomputed: int = 0
+    came_back: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Observations:
+    """The input of a verdict. `late` is the recorder's worst scheduling lag in seconds.
+
+    `ready_after`: seconds from the end of the last fault until all groups were ready (None: never). `replaced` and
+    `kept`: the launches from before the drill. `left`: leftovers of ended launches. `busy`: engine requests after the
+    last client (None: unknown). `felt`: each fault's observed effect. `undone`: what could not be reverted.
+    """
+
+    answers: Sequence[RequestResult]
+    hits: Sequence[Hit]
+    tokens: int = 60
+    late: float = 0.0
+    ready_after: float | None = None
+    replaced: frozenset[str] = frozenset()
+    kept: frozenset[str] = frozenset()
+    left: tuple[str, ...] = ()
+    busy: int | None = None
+    felt: tuple[str, ...] = ()
+    undone: tuple[str, ...] = ()
+    stopped: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Check:
+    """One assertion, its result and the observed value."""
+
+    name: str
+    holds: bool
+    seen: str
+    detail: tuple[str, ...] = ()
+    effect: bool = False  # it checks that a fault took effect
+
+
+_MOST = 5  # examples for one failed check
+
+
+def judge(promise: Expectations, facts: Observations) -> list[Check]:
+    """Run all checks, in display order."""
+    checks = [Check("the drill ran to completion", not facts.stopped, facts.stopped or "yes")]
+    if facts.stopped:  # the other checks would be meaningless
+        return [*checks, Check("all faults were reverted", not facts.undone, "; ".join(facts.undone) or "yes")]
+    for hit, felt in zip(facts.hits, facts.felt, strict=True):
+        checks.append(replace(_effect(hit, felt, facts), effect=True))
+    checks += [
+        *_tokens(promise, facts),
+        *_ends(promise, facts),
+        *_moves(promise, facts),
+        *_times(promise, facts),
+        *_after(promise, facts),
+    ]
+    return checks
+
+
+def _effect(hit: Hit, felt: str, facts: Observations) -> Check:
+    """Check that the fault had an observable effect."""
+    name = f"{hit.fault} took effect"
+    if hit.launches:
+        gone = [launch for launch in hit.launches if launch in facts.replaced]
+        moved = sum(answer.recomputed > 0 for answer in facts.answers)
+        holds = len(gone) == len(hit.launches) and (moved > 0 or not hit.moves)
+        return Check(name, holds, f"{len(gone)} of {len(hit.launches)} launches replaced, {moved} streams moved")
+    if hit.gateways:
+        back = sum(answer.came_back > 0 for answer in facts.answers)
+        return Check(name, back > 0, f"{back} clients had to reconnect")
+    if hit.fault.act is Act.LEAVE:
+        left = sum(answer.ended == "left" for answer in facts.answers)
+        return Check(name, left >= hit.fault.count, f"{left} clients disconnected mid-stream")
+    if hit.fault.act is Act.BURST:
+        refused = sum(answer.ended == "refused" for answer in facts.answers)
+        return Check(name, refused > 0, f"{refused} of {len(facts.answers)} requests were rejected")
+    return Check(name, bool(felt), felt or "no effect was observed")
+
+
+def _tokens(promise: Expectations, facts: Observations) -> Iterator[Check]:
+    lost = sum(answer.lost for answer in facts.answers)
+    repeated = sum(answer.repeated for answer in facts.answers)
+    wrong = [f"request {a.number}: {text}" for a in facts.answers for text in a.wrong]
+    seen = f"{sum(a.tokens for a in facts.answers)} tokens, {lost} lost, {repeated} repeated"
+    yield Check("no token is lost or repeated", not (lost or repeated or wrong), seen, tuple(wrong[:_MOST]))
+    if not promise.exact:
+        return
+    compared = [answer for answer in facts.answers if answer.compared]
+    other = [a for a in compared if a.differs >= 0]
+    detail = tuple(f"request {a.number} ({a.stream}) differs from token {a.differs} onward" for a in other[:_MOST])
+    seen = f"{len(compared) - len(other)} of {len(compared)} equal"
+    yield Check("output matches an uninterrupted run", bool(compared) and not other, seen, detail)
+
+
+def _ends(promise: Expectations, facts: Observations) -> Iterator[Check]:
+    counts: dict[str, int] = {}
+    for answer in facts.answers:
+        word = f"{answer.ended} {answer.type}".strip()
+        counts[word] = counts.get(word, 0) + 1
+    short = [a for a in facts.answers if a.ended == "done" and a.tokens != facts.tokens]
+    bad = [a for a in facts.answers if a.ended == "cut" or (a.type and a.type not in promise.errors)]
+    detail = [f"request {a.number} ended as {a.ended} {a.type} after {a.tokens} tokens" for a in [*bad, *short]]
+    seen = ", ".join(f"{count} {word}" for word, count in sorted(counts.items())) or "no request"
+    allowed = f" or {', '.join(sorted(promise.errors))}" if promise.errors else ""
+    done = any(answer.ended == "done" for answer in facts.answers)
+    yield Check(f"every request completes{allowed}", done and not detail, seen, tuple(detail[:_MOST]))
+
+
+def _moves(promise: Expectations, facts: Observations) -> Iterator[Check]:
+    """Check the limit on migrations: a drained worker should finish its own streams."""
+    if promise.moved is None:
+        return
+    moved = [answer for answer in facts.answers if answer.recomputed]
+    detail = tuple(f"request {a.number} had {a.recomputed} tokens recomputed" for a in moved[:_MOST])
+    name = "no stream migrates" if not promise.moved else f"at most {promise.moved} streams migrate"
+    yield Check(name, len(moved) <= promise.moved, f"{len(moved)} moved", detail)
+
+
+def _times(promise: Expectations, facts: Observations) -> Iterator[Check]:
+    if not promise.timed:
+        yield from _told(facts)
+        return
+    slack = f" + {facts.late:.1f} s of local scheduling lag" if facts.late >= 0.1 else ""
+    pause = max((answer.pause for answer in facts.answers), default=0.0)
+    yield Check(f"no pause over {promise.pause:g} s{slack}", pause <= promise.pause + facts.late, f"{pause:.2f} s")
+    waits = [answer.first - answer.at for answer in facts.answers if answer.first is not None]
+    first = max(waits, default=0.0)
+    name = f"TTFT at most {promise.first_token:g} s{slack}"
+    yield Check(name, bool(waits) and first <= promise.first_token + facts.late, f"{first:.2f} s")
+    after = facts.ready_after
+    name = f"every group ready within {promise.ready:g} s{slack}"
+    yield Check(name, after is not None and after <= promise.ready + facts.late, _seconds(after))
+
+
+def _told(facts: Observations) -> Iterator[Check]:
+    """Report times without enforcing limits; recovery itself is still required."""
+    pause = max((answer.pause for answer in facts.answers), default=0.0)
+    yield Check("longest pause (not enforced)", True, f"{pause:.2f} s")
+    waits = [answer.first - answer.at for answer in facts.answers if answer.first is not None]
+    yield Check("every group is ready again", facts.ready_after is not None, _seconds(facts.ready_after))
+    yield Check("a first token arrived", bool(waits), f"after {max(waits, default=0.0):.2f} s at worst")
+
+
+def _seconds(after: float | None) -> str:
+    return "never" if after is None else f"{after:.1f} s"
+
+
+def _after(promise: Expectations, facts: Observations) -> Iterator[Check]:
+    expected = {launch for hit in facts.hits for launch in hit.launches}
+    others = sorted(facts.replaced - expected)
+    yield Check("nothing else was restarted", not others, f"{len(facts.kept)} kept", tuple(others))
+    if promise.alone:
+        busy = "not known" if facts.busy is None else f"{facts.busy} requests"
+        yield Check("no orphaned request on an engine", facts.busy == 0, busy)
+    yield Check("ended launches left nothing behind", not facts.left, f"{len(facts.left)} left", facts.left[:_MOST])
+    yield Check("all faults were reverted", not facts.undone, "; ".join(facts.undone) or "yes")

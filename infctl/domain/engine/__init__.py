@@ -1,0 +1,1 @@
+"""Knowledge about SGLang's flags, environment, settings and model files."""

@@ -1,0 +1,173 @@
+"""Engine flags that a group may not set: those that infctl sets itself, and those that break recovery.
+
+Documents are checked when they are read. The daemon checks again before each launch, because another version may have
+written the spec. All other flags are passed through.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+_TLS = "use engineTls in node.yaml"
+
+# Flags that infctl sets, with the alternative or the reason. A second value would silently win or lose.
+OURS = {
+    "--model-path": "use spec.modelPath",
+    "--model": "use spec.modelPath",
+    "--served-model-name": "the pool sets the model name",
+    "--weight-version": "use spec.revision",
+    "--context-length": "use spec.contextLength",
+    "--enable-deterministic-inference": "use spec.deterministic, which is reported to clients",
+    "--host": "engines listen on the address in node.yaml",
+    "--port": "use spec.port",
+    "--tp-size": "use spec.tensorParallel",
+    "--tensor-parallel-size": "use spec.tensorParallel",
+    "--pp-size": "use spec.pipelineParallel",
+    "--pipeline-parallel-size": "use spec.pipelineParallel",
+    "--dp-size": "use spec.dataParallel",
+    "--data-parallel-size": "use spec.dataParallel",
+    "--ep-size": "use spec.expertParallel",
+    "--expert-parallel-size": "use spec.expertParallel",
+    "--ep": "use spec.expertParallel",
+    "--nnodes": "use spec.hosts",
+    "--node-rank": "it follows from the order of spec.hosts",
+    "--dist-init-addr": "each launch gets a new rendezvous address",
+    "--nccl-init-addr": "each launch gets a new rendezvous address",
+    "--nccl-port": "each launch picks it from the group's port range",
+    "--base-gpu-id": "use spec.hosts[].gpus",
+    "--gpu-id-step": "use spec.hosts[].gpus",
+    "--disaggregation-mode": "use spec.role",
+    "--disaggregation-bootstrap-port": "each launch picks it from the group's port range",
+    "--max-running-requests": "use spec.maxRunning",
+    "--max-running-requests-cap": "use spec.maxRunning",
+    "--max-queued-requests": "use spec.maxQueued",
+    "--config": "the daemon writes its own config file, which holds the keys",
+    "--api-key": "each launch gets a new key, which is never passed as an argument",
+    "--admin-api-key": "each launch gets a new key, which is never passed as an argument",
+    "--ssl-keyfile": _TLS,
+    "--ssl-certfile": _TLS,
+    "--ssl-ca-certs": _TLS,
+    "--ssl-keyfile-password": "use engineTls in node.yaml, with a key that has no password",
+    "--enable-ssl-refresh": _TLS,
+}
+
+_ELASTIC = "the engine would continue with fewer ranks, but a dead rank must end the launch"
+_GRPC = "gateways use the HTTP API, and this opens a second entry point"
+_NO_TEXT = "it does not stream text token by token, so there is no committed prefix to resume from"
+
+BREAKS = {
+    # frames and requests
+    "--incremental-streaming-output": "frames must be cumulative: the committed prefix is checked in each",
+    "--skip-tokenizer-init": "frames would carry no text and stop strings would not work",
+    "--enable-custom-logit-processor": "it runs code that a client sends",
+    "--allow-auto-truncate": "it silently shortens a replayed prompt",
+    "--preferred-sampling-params": "the engine would add parameters that a gateway neither knows nor replays",
+    "--enable-watermark": "the watermark depends on request history that a replay does not have",
+    "--tokenizer-path": "gateways check the digest of spec.tokenizer, and the engine would read another one",
+    "--is-embedding": _NO_TEXT,
+    "--encoder-only": _NO_TEXT,
+    "--dllm-algorithm": _NO_TEXT,
+    # state that dies with one worker
+    "--enable-streaming-session": "its state lives in one worker and cannot be replayed",
+    "--enable-session-radix-cache": "its state lives in one worker and cannot be replayed",
+    "--enable-response-store": "stored responses live in one worker and are lost with it",
+    # access to the engine
+    "--tokenizer-worker-num": "with more than one, keys are not checked and aborts get lost",
+    "--smg-grpc-mode": _GRPC,
+    "--grpc-mode": _GRPC,
+    "--grpc-port": _GRPC,
+    "--sidecar": _GRPC,
+    "--sidecar-args": _GRPC,
+    "--smg-http-sidecar-port": _GRPC,
+    "--grpc-http-sidecar-port": _GRPC,
+    "--enable-http2": "it uses another HTTP server, without the abort and shutdown behaviour that recovery needs",
+    "--fastapi-root-path": "the daemon and gateways use fixed paths",
+    # processes, start and restart
+    "--use-ray": "ranks must be children of the launch so that their exits are detected",
+    "--gated-launch-port": "nothing opens the gate, so the launch would never load",
+    "--enable-dp-attention": "it changes what spec.dataParallel means; use --attn-dp-size",
+    "--elastic-ep-backend": _ELASTIC,
+    "--elastic-ep-join-mode": _ELASTIC,
+    "--elastic-ep-join-rank-offset": _ELASTIC,
+    "--elastic-ep-initial-size": _ELASTIC,
+    "--elastic-ep-scale-timeout": _ELASTIC,
+    "--enable-elastic-expert-backup": _ELASTIC,
+    "--max-ep-size": _ELASTIC,
+    "--enable-pd-role-switch": "the role of a group is spec.role, and gateways route by it",
+    "--checkpoint-engine-wait-weights-before-ready": "infctl pushes no weights, and pushed weights have no revision",
+    "--checkpoint-prepare-on-startup": "the engine would wait for a restore that never comes",
+    "--delete-ckpt-after-loading": "the next launch would find no model",
+    "--help": "the engine would print its help and exit",
+}
+
+_SHORT = {"-h": "--help"}
+
+
+def flag_name(argument: str) -> str:
+    """Normalise `--Some_flag=3` to `--Some-flag`; return "" for anything but a long flag."""
+    return argument.split("=", 1)[0].replace("_", "-") if argument.startswith("--") else ""
+
+
+def spells(argument: str, flag: str) -> bool:
+    """Check whether the argument is `flag` in any spelling. The engine accepts every unambiguous prefix."""
+    name = flag_name(argument)
+    return len(name) > len("--") and flag.startswith(name)
+
+
+def meanings(argument: str) -> list[str]:
+    """Return the flags of `OURS` and `BREAKS` that the argument may stand for; several if it is ambiguous.
+
+    A flag wins over those that it is a prefix of, which older engines may not have.
+    """
+    found = [flag for flag in (*OURS, *BREAKS) if spells(_SHORT.get(argument, argument), flag)]
+    return [flag for flag in found if not any(other != flag and flag.startswith(other) for other in found)]
+
+
+def refusal(argument: str) -> str:
+    """Return why the argument is rejected, or ""."""
+    if flag_name(argument) == "--":
+        return "-- would turn every flag after it into a value"
+    for flag in meanings(argument):
+        given = argument.split("=", 1)[0]
+        meant = "" if flag == flag_name(given) else f" ({flag})"
+        why = f"is set by infctl: {OURS[flag]}" if flag in OURS else f"breaks recovery: {BREAKS[flag]}"
+        return f"{given}{meant} {why}"
+    return ""
+
+
+def refused(arguments: Sequence[str]) -> list[tuple[int, str]]:
+    """Return the index and reason of each rejected argument."""
+    return [(i, why) for i, argument in enumerate(arguments) if (why := refusal(argument))]
+
+
+def rewritten(arguments: Sequence[str], flag: str, change: Callable[[str], str]) -> list[str]:
+    """Return the arguments with `change` applied to each value of `flag`."""
+    result = list(arguments)
+    for i, argument in enumerate(arguments):
+        name, equals, value = argument.partition("=")
+        if spells(argument, flag):
+            if equals:
+                result[i] = f"{name}={change(value)}"
+            elif i + 1 < len(arguments):
+                result[i + 1] = change(arguments[i + 1])
+    return result
+
+
+def values_of(arguments: Sequence[str], flag: str) -> list[str]:
+    """Return all values of a flag; as in the engine, its last occurrence wins."""
+    found: list[str] = []
+    here = False
+    for argument in arguments:
+        if argument.startswith("--"):
+            if here := spells(argument, flag):
+                found = [argument.split("=", 1)[1]] if "=" in argument else []
+        elif here:
+            found.append(argument)
+    return found
+
+
+def value_of(arguments: Sequence[str], flag: str) -> str | None:
+    """Return a flag's value: "" if it has none, None if the flag is absent."""
+    if not any(spells(argument, flag) for argument in arguments):
+        return None
+    return next(iter(values_of(arguments, flag)), "")

@@ -1,0 +1,60 @@
+"""Parses Hugging Face ids in `modelPath`, and selects the model files that SGLang reads."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+
+from infctl.domain.engine.flags import value_of
+
+_NAME = r"\w(?:[\w.-]{0,94}\w)?"
+_ID = re.compile(rf"({_NAME}/{_NAME})(?:@(\w[\w./-]{{0,127}}))?", re.ASCII)
+_COMMIT = re.compile(r"[0-9a-f]{40}")
+
+# SGLang loads the first of these that matches any file at the top of the model's folder.
+_WEIGHTS = ("*.safetensors", "*.bin", "*.pt", "*.gguf")
+_MISTRAL = "consolidated*.safetensors"  # a second copy of the weights, in Mistral's own layout
+_WEIGHTS_OF_FORMAT = {"pt": "*.pt", "npcache": "*.bin", "gguf": "*.gguf", "mistral": _MISTRAL}
+_TRAINING_STATE = ("training_args.bin", "optimizer.bin", "optimizer.pt", "scheduler.pt", "scaler.pt")
+_SUPPORT = (".json", ".txt", ".model", ".tiktoken", ".jinja", ".py", ".yaml", ".spm")
+
+
+@dataclass(frozen=True, slots=True)
+class Repo:
+    """A model on the hub. `ref` is a branch, a tag or a commit."""
+
+    id: str
+    ref: str = "main"
+
+    def __str__(self) -> str:
+        return f"{self.id}@{self.ref}"
+
+    @property
+    def pinned(self) -> bool:
+        return _COMMIT.fullmatch(self.ref) is not None
+
+
+def repo_of(model_path: str, engine_args: Sequence[str] = ()) -> Repo | None:
+    """Parse `owner/name[@ref]`; return None for anything else. SGLang's `--revision` is the default ref."""
+    found = _ID.fullmatch(model_path)
+    if found is None or ".." in model_path:
+        return None
+    return Repo(found[1], found[2] or value_of(engine_args, "--revision") or "main")
+
+
+def weight_files(names: Collection[str], load_format: str = "") -> list[str]:
+    """Select the files that SGLang loads weights from, given its `--load-format`."""
+    top = sorted(name for name in names if "/" not in name and name not in _TRAINING_STATE)
+    for pattern in (_WEIGHTS_OF_FORMAT.get(load_format, ""), *_WEIGHTS):
+        if found := [name for name in top if fnmatchcase(name, pattern)]:
+            return [name for name in found if not fnmatchcase(name, _MISTRAL)] or found
+    return []
+
+
+def needed_files(names: Collection[str], load_format: str = "") -> list[str]:
+    """Select what to download: configuration, tokenizer, templates and code, then one copy of the weights."""
+    nearby = (name for name in names if "/" not in name.removeprefix("additional_chat_templates/"))
+    support = sorted(name for name in nearby if name.endswith(_SUPPORT) or name.startswith("tokenizer."))
+    return [*support, *weight_files(names, load_format)]

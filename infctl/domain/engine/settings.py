@@ -1,0 +1,73 @@
+"""Derives an engine's token limit and cache salt from its resolved settings (SGLang's `/server_info`)."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+Settings = Mapping[str, Any]
+
+PROMPT_MARGIN = 6  # SGLang's longest prompt is this much shorter than its longest request
+_EAGLE = ("EAGLE", "EAGLE3", "FROZEN_KV_MTP")
+_ADAPTIVE_RESERVE = 64  # 0.5.23 does not report how far adaptive speculation may raise its draft length
+
+_SHARED_KV = (
+    "hicache_storage_backend",
+    "enable_lmcache",
+    "enable_flexkv",
+    "enable_unified_cache_external_linker",
+    "radix_cache_backend",
+)
+# Settings that change the values or the layout of KV. They are matched by word, so that new ones are covered too.
+_SHAPES_KV = re.compile(
+    r"dtype|quant|rope|override_args|_layout$|page_size|loop|modelopt|engram_config"
+    r"|^(version|context_length|load_format|model_impl|model_loader_extra_config|custom_weight_loader|forward_hooks"
+    r"|mm_process_config|kt_method|kt_weight_path|lora_target_modules|speculative_algorithm|speculative_draft_model_.*)$"
+)
+
+
+def token_limit(settings: Settings) -> int:
+    """Return the most tokens, prompt and output together, that the engine takes in one request; 0 if it does not say.
+
+    SGLang derives `max_req_input_len` from the smaller of its context and its KV pool. In 1.0.1, which also reports
+    `max_req_len`, that already excludes the tokens reserved for EAGLE's drafts; in 0.5.23 it does not.
+    """
+    longest_prompt = _count(settings, "max_req_input_len")
+    if not longest_prompt:
+        return 0
+    limit = longest_prompt + PROMPT_MARGIN
+    room = _count(settings, "max_req_len") or limit
+    if "max_req_len" not in settings:
+        limit -= _draft_reserve(settings)
+    # The scheduler rounds a prompt up to whole pages and keeps one page free; it silently cuts the output to fit.
+    pool = max(_count(settings, "max_total_num_tokens"), room)
+    return max(1, min(limit, pool - 2 * max(0, _count(settings, "page_size") - 1)))
+
+
+def _draft_reserve(settings: Settings) -> int:
+    if settings.get("speculative_algorithm") not in _EAGLE:
+        return 0
+    tree = _count(settings, "speculative_eagle_topk") * _count(settings, "speculative_num_steps")
+    adaptive = _ADAPTIVE_RESERVE if settings.get("speculative_adaptive") else 0
+    return max(tree, _count(settings, "speculative_num_draft_tokens"), adaptive)
+
+
+def _count(settings: Settings, name: str) -> int:
+    value = settings.get(name)
+    return value if isinstance(value, int) else 0
+
+
+def shares_kv(settings: Settings) -> bool:
+    """Check whether the engine keeps KV in storage that outlives it or that other engines read."""
+    return any(settings.get(name) for name in _SHARED_KV)
+
+
+def cache_salt(settings: Settings, contents: Sequence[str]) -> str:
+    """Digest everything that the engine's KV depends on. `contents` are the digests of its weights and adapters."""
+    shaping = {name: value for name, value in settings.items() if _SHAPES_KV.search(name)}
+    # 0.5.23 describes the stored objects per rank; what matters in that description follows from the other settings.
+    shaping.pop("hicache_object_layout", None)
+    return hashlib.sha256(json.dumps([contents, shaping], sort_keys=True).encode()).hexdigest()[:32]

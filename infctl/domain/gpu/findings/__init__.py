@@ -1,0 +1,1 @@
+"""The state machine that opens, settles and closes GPU findings."""

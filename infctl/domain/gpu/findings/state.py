@@ -1,0 +1,252 @@
+"""The state of a host's GPU findings, and the operations that open, merge and close them.
+
+Invariants: there is one open finding per (GPU, key); a repeat is counted and never lowers its severity; all tables are
+bounded, and minor findings are evicted first; `time` never decreases; tables in `Findings` are never mutated.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from typing import Any, TypeVar
+
+from infctl.domain.gpu import events as ev
+from infctl.domain.gpu.findings.model import Finding, Source
+from infctl.domain.gpu.kernel.line import KernelLine
+from infctl.domain.gpu.sample import GpuSample
+from infctl.domain.gpu.types import FaultClass
+from infctl.domain.gpu.xid.meaning import XidMeaning
+from infctl.domain.ids import base32
+
+MOST_OPEN, MOST_CLOSED, MOST_COUNTERS, MOST_PIDS, MOST_NAMES, MOST_GPUS = 512, 256, 4096, 32, 256, 256
+LONGEST = 1024  # characters kept of a line
+OTHERS = ("", -1)  # the overflow key of the counters
+LATEST = 1e11  # epoch seconds; later values are invalid
+BESIDE = 60.0  # seconds between a fault and its follow-ups
+
+K = TypeVar("K")
+V = TypeVar("V")
+MeaningOf = Callable[[KernelLine], XidMeaning]
+
+
+@dataclass(frozen=True, slots=True)
+class Pending:
+    """A finding that awaits the driver's verdict. `table` is its class without one, `floor` its minimum class.
+
+    `follow`: a verdict of "none" may lower it; `none`: that verdict has arrived. `asks`: when to query again.
+    `stopped`: routing was stopped for it.
+    """
+
+    finding: str
+    table: FaultClass
+    follow: bool
+    since: float
+    due: float
+    asks: tuple[float, ...]
+    stopped: bool
+    floor: FaultClass = FaultClass.IGNORE
+    none: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Findings:
+    """`offset` is epoch time minus `time`. By PCI address: `gpus` (latest sample), `seen` (last response, epoch),
+    `bursts` (application fault times) and `needs_canary` (the level that must pass).
+
+    By (pci, check): `bad` (since when, and the value) and `good` (consecutive good samples). `told`: processes and GPUs
+    already judged for an application fault. `strangers`: unknown pids of such faults. `settled_at`: when a finding was
+    judged, and its catalogue class. `unresolved`: events whose UUID is not known yet.
+    """
+
+    node: str
+    boot_id: str
+    period: float = 5.0
+    time: float = 0.0
+    last_now: float | None = None
+    offset: float = 0.0
+    serial: int = 0
+    wake_at: float | None = None
+    swept_at: float = 0.0
+    open: dict[str, Finding] = field(default_factory=dict)
+    closed: tuple[Finding, ...] = ()
+    pending: dict[str, Pending] = field(default_factory=dict)
+    settled_at: dict[str, tuple[float, FaultClass]] = field(default_factory=dict)
+    unresolved: tuple[ev.DeviceEvent, ...] = ()
+    gpus: dict[str, GpuSample] = field(default_factory=dict)
+    seen: dict[str, float] = field(default_factory=dict)
+    uuids: dict[str, str] = field(default_factory=dict)
+    bad: dict[tuple[str, str], tuple[float, str]] = field(default_factory=dict)
+    good: dict[tuple[str, str], int] = field(default_factory=dict)
+    workers: tuple[tuple[str, int, str], ...] = ()
+    told: dict[str, float] = field(default_factory=dict)
+    strangers: dict[int, tuple[str, float]] = field(default_factory=dict)
+    bursts: dict[str, tuple[float, ...]] = field(default_factory=dict)
+    suspects: dict[str, tuple[float, bool]] = field(default_factory=dict)
+    needs_canary: dict[str, int] = field(default_factory=dict)
+    canary_asked: dict[str, int] = field(default_factory=dict)
+    counters: dict[tuple[str, int], int] = field(default_factory=dict)
+    lost_part: tuple[str, float] = ("", 0.0)
+    records_lost: int = 0
+    warned: dict[str, str] = field(default_factory=dict)
+    reader_up: bool = True
+    monitor_up: bool = True
+    silent: bool = False
+
+    @property
+    def epoch(self) -> float:
+        return self.time + self.offset
+
+    def of(self, pci: str, key: str) -> Finding | None:
+        return next((f for f in self.open.values() if f.pci == pci and f.key == key), None)
+
+    def pcis(self) -> tuple[str, ...]:
+        """Return every GPU known from a sample or a worker."""
+        return tuple(sorted({*self.gpus, *(pci for pci, _, _ in self.workers if pci)}))
+
+
+class Transition:
+    """A step in progress: the state and the effects so far."""
+
+    def __init__(self, state: Findings, meaning_of: MeaningOf) -> None:
+        self.state = state
+        self.meaning_of = meaning_of
+        self.effects: list[ev.GpuEffect] = []
+
+    def change(self, **fields: Any) -> None:
+        self.state = replace(self.state, **fields)
+
+    def say(self, effect: ev.GpuEffect) -> None:
+        if effect not in self.effects:
+            self.effects.append(effect)
+
+    def put(self, finding: Finding) -> None:
+        self.change(open={**self.state.open, finding.id: finding})
+
+    def warn(self, kind: str, pci: str, message: str) -> None:
+        """Emit a warning unless it repeats the last one of this kind for this GPU."""
+        name = f"{kind} {pci}"
+        if self.state.warned.get(name) == message:
+            return
+        self.change(warned=bounded({**self.state.warned, name: message}, MOST_NAMES))
+        self.say(ev.Warn(kind, pci, message))
+
+    def unwarn(self, kind: str, pci: str = "") -> None:
+        name = f"{kind} {pci}"
+        if name in self.state.warned:
+            self.change(warned={k: v for k, v in self.state.warned.items() if k != name})
+
+
+def bounded(table: dict[K, V], most: int) -> dict[K, V]:
+    """Drop the oldest entries of `table` in place; pass a copy."""
+    while len(table) > most:
+        del table[next(iter(table))]
+    return table
+
+
+def moment(at: float, otherwise: float) -> float:
+    """Return `at` if it is a plausible timestamp, else `otherwise`."""
+    if math.isfinite(at) and 0.0 <= at < LATEST:
+        return at
+    return min(max(otherwise, 0.0), LATEST)
+
+
+def heavier(one: FaultClass, other: FaultClass) -> FaultClass:
+    return one if one.weight >= other.weight else other
+
+
+def observe(turn: Transition, seen: Finding, *, pid: int | None = None) -> tuple[Finding, bool]:
+    """Merge `seen` into the open finding with its GPU and key, or open one; return it and whether it is new.
+
+    Emits `Worsened` if the class rises. If the table is full, the finding may be returned without being stored.
+    """
+    at = moment(seen.first_at, turn.state.epoch)
+    pids = (pid,) if pid is not None else ()
+    evidence = seen.evidence[:LONGEST]
+    before = turn.state.of(seen.pci, seen.key)
+    if before is None:
+        made = replace(
+            seen,
+            id=_name(turn, at),
+            evidence=evidence,
+            first_at=at,
+            last_at=at,
+            boot_id=turn.state.boot_id,
+            count=max(1, seen.count),
+            pids=pids,
+        )
+        return made, _open(turn, made)
+    merged = replace(
+        before,
+        fault_class=heavier(before.fault_class, seen.fault_class),
+        last_at=max(before.last_at, at),
+        count=before.count + max(1, seen.count),
+        pids=before.pids if set(pids) <= set(before.pids) else (*before.pids, *pids)[-MOST_PIDS:],
+        latest=evidence if evidence != before.evidence else before.latest,
+        cause=before.cause or seen.cause,
+        caused_by=before.caused_by if before.caused_by is not None else seen.caused_by,
+        replayed=before.replayed and seen.replayed,
+        lost=before.lost or seen.lost,
+        blocks_start=before.blocks_start or seen.blocks_start,
+    )
+    turn.put(merged)
+    if merged.fault_class is not before.fault_class:
+        turn.say(ev.Worsened(merged.id, before.fault_class))
+    return merged, False
+
+
+def finding(pci: str, key: str, fault_class: FaultClass, evidence: str, at: float, **more: Any) -> Finding:
+    """Build an observation for `observe`."""
+    source = more.pop("source", Source.KERNEL_LOG)
+    return Finding("", pci, key, fault_class, source, evidence, at, at, "", **more)
+
+
+def count(turn: Transition, pci: str, number: int, times: int) -> None:
+    counters = dict(turn.state.counters)
+    name = (pci, number)
+    if name not in counters and len(counters) >= MOST_COUNTERS - 1:
+        name = OTHERS
+    counters[name] = counters.get(name, 0) + max(1, times)
+    turn.change(counters=counters)
+
+
+def shelve(turn: Transition, gone: Finding, why: str) -> Finding:
+    """Move a finding to the closed ones and drop its bookkeeping."""
+    state = turn.state
+    done = replace(gone, closed_at=state.epoch, closed_why=why[:LONGEST], settled=True)
+    turn.change(
+        open={k: v for k, v in state.open.items() if k != gone.id},
+        pending={k: v for k, v in state.pending.items() if k != gone.id},
+        settled_at={k: v for k, v in state.settled_at.items() if k != gone.id},
+        unresolved=tuple(e for e in state.unresolved if gone.pci or f"xid-{e.xid}" != gone.key),
+        closed=(*state.closed, done)[-MOST_CLOSED:],
+    )
+    turn.say(ev.Closed(gone.id, why[:LONGEST]))
+    return done
+
+
+def _name(turn: Transition, at: float) -> str:
+    """Make a finding id that sorts by time; the serial breaks ties."""
+    turn.change(serial=turn.state.serial + 1)
+    return f"gpu-{base32(int(at * 1000).to_bytes(8, 'big')[2:], 10)}-{turn.state.serial}"
+
+
+def _open(turn: Transition, made: Finding) -> bool:
+    state = turn.state
+    if len(state.open) >= MOST_OPEN:
+        light = [f for f in (*state.open.values(), made) if not _heavy(f)]
+        if not light:
+            turn.warn("too-many-findings", "", f"{MOST_OPEN} severe findings are open: {made.key} is dropped")
+            return False
+        gone = min(light, key=lambda f: (f.fault_class.weight, f.last_at))
+        if gone is made:
+            turn.warn("too-many-findings", "", f"{MOST_OPEN} findings are open: minor ones are dropped")
+            return False
+        shelve(turn, gone, f"more than {MOST_OPEN} findings are open")
+    turn.put(made)
+    turn.say(ev.Opened(made.id, made.replayed))
+    return True
+
+
+def _heavy(one: Finding) -> bool:
+    return one.fault_class.holds or one.blocks_start or not one.settled

@@ -1,0 +1,1 @@
+"""Parses the GPU driver's messages in the kernel log."""

@@ -1,0 +1,80 @@
+"""Parses driver messages that have no Xid: a lost GPU, a required reset, a version mismatch.
+
+All other driver lines, such as register dumps and boot messages, are ignored.
+"""
+
+from __future__ import annotations
+
+import re
+
+from infctl.domain.gpu.kernel.line import KernelLine, LineKind
+from infctl.domain.gpu.kernel.xid import MOST_TEXT, made
+from infctl.domain.gpu.types import normal_pci
+
+NVRM = "NVRM: "
+SUPPRESSED = "callbacks suppressed"
+LOST = "fallen off the bus"
+
+_ADDRESS = r"(?:PCI:)?((?:[0-9a-fA-F]{1,8}:)?[0-9a-fA-F]{1,2}:[0-9a-fA-F]{1,2}(?:\.[0-9a-fA-F])?)(?![:.]?[0-9a-fA-F])"
+_GPU = re.compile(rf"(?:The NVIDIA )?GPU (?:at )?{_ADDRESS}:?\s{{0,8}}", re.ASCII)
+_INSIDE = re.compile(rf"\bGPU (?:at )?{_ADDRESS}", re.ASCII)
+_PART1 = re.compile(rf"The NVIDIA GPU {_ADDRESS}\s*", re.ASCII)
+_INSTANCE = re.compile(r"GPU([0-9]{1,4}) ", re.ASCII)
+_UUID = re.compile(
+    r"GPU-[0-9a-fA-F]{8}-[0-9a-fA-F]{4}-[0-9a-fA-F]{4}-[0-9a-fA-F]{4}-[0-9a-fA-F]{12}(?![0-9a-fA-F-])", re.ASCII
+)
+# the rate limit names the function that it silenced, not the driver
+_DRIVER = re.compile(r"NVRM|\bnv_|\bnvidia|\b_nv[0-9]", re.ASCII)
+
+_WORDS = (
+    (LOST, LineKind.GPU_LOST),
+    ("RmInitAdapter failed", LineKind.INIT_FAIL),
+    ("rm_init_adapter failed", LineKind.INIT_FAIL),
+    ("NV_ERR_RESET_REQUIRED", LineKind.RESET_HINT),
+    ("need to be reset", LineKind.RESET_HINT),
+    ("needs to be reset", LineKind.RESET_HINT),
+    ("knvlinkUpdatePostRxDetectLinkMask", LineKind.NVLINK_HINT),
+    ("knvlinkDiscoverPostRxDetLinks", LineKind.NVLINK_HINT),
+)
+
+
+def hint(text: str, at: int = 0) -> KernelLine | None:
+    """Parse the driver message whose `NVRM: ` starts at `at`."""
+    begin = at + len(NVRM)
+    for words, kind in _WORDS:
+        if text.find(words, begin) >= 0:
+            return _hint(kind, text[begin : begin + MOST_TEXT])
+    if text.startswith("API mismatch", begin):
+        return made(LineKind.API_MISMATCH, text=text[begin : begin + MOST_TEXT].rstrip())
+    if text.startswith("GPU at ", begin):
+        return _uuid(text[begin : begin + MOST_TEXT])
+    if text.startswith("The NVIDIA GPU ", begin) and (part := _PART1.fullmatch(text, begin)):
+        return made(LineKind.LOST_PART1, pci=normal_pci(part[1]))
+    return None
+
+
+def suppressed(text: str) -> KernelLine | None:
+    """Parse the kernel's notice that it rate-limited the driver's messages."""
+    if _DRIVER.search(text[:MOST_TEXT]) is None:
+        return None
+    return made(LineKind.SUPPRESSED, text=text[:MOST_TEXT].strip())
+
+
+def _hint(kind: LineKind, text: str) -> KernelLine:
+    pci, instance = "", None
+    if found := _GPU.match(text):
+        pci, text = normal_pci(found[1]), text[found.end() :]
+    elif found := _INSTANCE.match(text):
+        instance, text = int(found[1]), text[found.end() :]
+    if not pci and (found := _INSIDE.search(text)):
+        pci = normal_pci(found[1])
+    # join a multi-line record
+    return made(kind, pci=pci, text=" ".join(text.split()), instance=instance)
+
+
+def _uuid(text: str) -> KernelLine | None:
+    found = _GPU.match(text)
+    uuid = _UUID.match(text, found.end()) if found else None
+    if found is None or uuid is None:
+        return None
+    return made(LineKind.UUID_MAP, pci=normal_pci(found[1]), uuid="GPU-" + uuid[0][4:].lower())

@@ -1,0 +1,128 @@
+"""Parses Xid lines of the GPU driver and SXid lines of the NVSwitch driver.
+
+Invariants: pid, name and the comma after the number are optional; unknown numbers are kept; parsing takes linear time,
+because every repetition in a pattern is bounded or matches a single class.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import field, fields, make_dataclass
+from functools import lru_cache
+from typing import Any
+
+from infctl.domain.gpu.kernel.line import KernelLine, LineKind, Severity
+from infctl.domain.gpu.kernel.nvlink import NVLINK5, nvlink_parts
+from infctl.domain.gpu.types import normal_pci
+
+XID = "NVRM: Xid ("
+SXID = "nvidia-nvswitch"
+MOST_TEXT = 1024
+_MOST_NAME = 64
+_RECOVERY = 154
+
+# number: 32 bits at most, followed by a comma, a space or nothing
+_NUMBER = r"\)[ \t]{0,4}:[ \t]{0,4}([0-9]{1,10})(?![^\s,])"
+_XID = re.compile(
+    rf"NVRM: Xid \(([^()]{{1,64}}){_NUMBER}(?:,\s{{0,8}}pid=([^,\s]*))?(?:,\s{{0,8}}name=([^,\n]*))?[,\s]{{0,8}}(.*)",
+    re.ASCII,
+)
+_SXID = re.compile(rf"nvidia-nvswitch([0-9]{{1,4}}): SXid \(([^()]{{1,64}}){_NUMBER},?\s{{0,8}}(.*)", re.ASCII)
+_SXID_TEXT = re.compile(r"(non-?fatal|fatal|correctable)\b,?\s{0,8}(.*)", re.ASCII | re.IGNORECASE)
+_LINK = re.compile(r"Link\s{1,4}(-?[0-9]{1,4})\b,?\s{0,8}(.*)", re.ASCII)
+_DETAILS = ("Severity ", "Data {")
+
+_PLACE = re.compile(
+    r"([0-9A-Za-z:.]{1,32})(?:[ ]{1,4}GPU-I:([0-9]{1,4}))?(?:[ ]{1,4}GPU-CI:([0-9]{1,4}))?[ ]{0,4}", re.ASCII
+)
+_ACTION = re.compile(r"(?:from (0x[0-9a-f]{1,8})\b(?: ?\([^()]{0,64}\))? )?to (0x[0-9a-f]{1,8})\b", re.IGNORECASE)
+_CAUSE = re.compile(r"caused by previous Xid ([0-9]{1,10})\s{0,8}$", re.ASCII)
+
+# Building this frozen dataclass takes 4 µs, longer than the rest of the parse. So fill a mutable twin with the same
+# slots, then switch its class.
+_Draft: Any = make_dataclass(
+    "_Draft", [(f.name, Any, field(default=f.default)) for f in fields(KernelLine)], slots=True
+)  # `kind` has no default there, and is always given
+
+
+def made(kind: LineKind, **parts: Any) -> KernelLine:
+    line = _Draft(kind, **parts)
+    line.__class__ = KernelLine
+    return line  # type: ignore[no-any-return]
+
+
+@lru_cache(maxsize=512)
+def _place(inside: str) -> tuple[str, int | None, int | None]:
+    """Return address, GPU instance and compute instance. An unreadable address is "": the fault still counts."""
+    found = _PLACE.fullmatch(inside)
+    if found is None:
+        return "", None, None
+    pci, gi, ci = found.groups()
+    return normal_pci(pci), int(gi) if gi else None, int(ci) if ci else None
+
+
+def _pid(text: str | None) -> int | None:
+    """Parse a pid; return None for `<unknown>`, `'N/A'` and other non-numbers."""
+    return int(text) if text and text.isdigit() and text.isascii() and len(text) <= 10 else None
+
+
+def xid_line(text: str, at: int = 0) -> KernelLine | None:
+    """Parse the line whose `NVRM: Xid (` starts at `at`."""
+    found = _XID.match(text, at)
+    if found is None:
+        return None
+    inside, number, pid, name, rest = found.groups()
+    pci, gi, ci = _place(inside)
+    xid = int(number)
+    if len(rest) > MOST_TEXT:
+        rest = rest[:MOST_TEXT]
+    rest = rest.rstrip()
+    line = _Draft(LineKind.XID, pci, xid, rest)
+    if pid:
+        line.pid = _pid(pid)
+    if name and "<unknown>" not in name:
+        line.process = name.strip()[:_MOST_NAME]
+    if gi is not None:
+        line.gi, line.ci = gi, ci
+    if "caused by" in rest and (cause := _CAUSE.search(rest)):
+        line.caused_by = int(cause[1])
+    if xid in NVLINK5:
+        _add_nvlink(line, rest)
+    elif xid == _RECOVERY and (action := _ACTION.search(rest)):
+        before, after = action.groups()
+        line.action = (int(before, 16) if before else -1, int(after, 16))
+    line.__class__ = KernelLine
+    return line  # type: ignore[no-any-return]
+
+
+def _add_nvlink(line: Any, text: str) -> None:
+    parts = nvlink_parts(text)
+    if parts is None:
+        return
+    line.unit, line.severity, line.link, line.injected = parts.unit, parts.severity, parts.link, parts.injected
+    line.registers = parts.registers
+    if parts.registers:
+        line.subcode = parts.registers[0] >> 20 & 0x3F
+    if len(parts.registers) > 1:
+        line.status = parts.registers[1]
+
+
+def sxid_line(text: str, at: int = 0) -> KernelLine | None:
+    """Parse the line whose `nvidia-nvswitch` starts at `at`. A detail record is not a second fault."""
+    found = _SXID.match(text, at)
+    if found is None:
+        return None
+    switch, inside, number, rest = found.groups()
+    severity, link = None, None
+    rest = rest[:MOST_TEXT].rstrip()
+    if rest.startswith(_DETAILS):
+        severity = Severity.DETAIL
+    elif word := _SXID_TEXT.match(rest):
+        severity = Severity(word[1].lower().replace("-", ""))
+        rest = word[2]
+        if behind := _LINK.match(rest):
+            link, rest = int(behind[1]), behind[2]
+    return made(
+        LineKind.SXID, pci=_place(inside)[0], xid=int(number), text=rest, severity=severity, link=link,
+        switch=int(switch),
+    )  # fmt: skip

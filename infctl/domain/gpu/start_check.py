@@ -1,0 +1,179 @@
+"""Decides whether a group may start on the GPUs that it requests.
+
+An unknown state blocks the start. The reason names the GPU, the cause and the setting that lifts the check.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from infctl.domain.gpu import devices
+from infctl.domain.gpu.checks import fabric_troubles
+from infctl.domain.gpu.devices import Device
+from infctl.domain.gpu.findings.model import Finding
+from infctl.domain.gpu.sample import GpuSample, NodeSample
+from infctl.domain.gpu.status import GpuView
+from infctl.domain.gpu.types import GpuState, normal_pci
+
+MIB = 1 << 20
+_UNREPORTED = 1024 * MIB  # assumed for a process if the driver reports no memory use at all
+_ABSENT = (9, 12)  # NVML return codes: no driver, no library
+NVML, FABRIC, CANARY, WATCH = "gpu.requireNvml: false", "gpu.requireFabric: false", "gpu.canary: off", "gpu.watch: off"
+
+
+@dataclass(frozen=True, slots=True)
+class StartRules:
+    """The settings of the checks, in bytes.
+
+    `visible` is the CUDA_VISIBLE_DEVICES that engines inherit. `other_accelerators`: the host has non-NVIDIA ones.
+    """
+
+    foreign_memory: int = 1024 * MIB
+    unowned_memory: int = 2048 * MIB
+    require_nvml: bool = True
+    require_fabric: bool = True
+    visible: str | None = None
+    other_accelerators: bool = False
+
+
+DEFAULTS = StartRules()
+
+
+def lifted_by(why: str, setting: str) -> str:
+    return f"{why} (to skip this check, set {setting} in node.yaml)"
+
+
+def unmonitored(sample: NodeSample | None, rules: StartRules, *, fresh: bool = True) -> bool:
+    """Check whether NVML tells nothing about the GPUs, and groups may start nevertheless."""
+    if sample is None or not fresh:
+        return not rules.require_nvml
+    absent = sample.error in _ABSENT or not (sample.error or sample.gpus)
+    return (absent and rules.other_accelerators) or (not rules.require_nvml and (absent or bool(sample.error)))
+
+
+def chosen(sample: NodeSample, wanted: Sequence[str], ranks: int, rules: StartRules) -> list[Device]:
+    """Return the devices that a group's ranks will use here, without those that do not exist."""
+    if not wanted:
+        return devices.by_default(sample.gpus, rules.visible)[:ranks]
+    return [one for name in wanted if (one := devices.named(sample.gpus, name))]
+
+
+def refuse(
+    views: Sequence[GpuView],
+    sample: NodeSample | None,
+    wanted: Sequence[str],
+    *,
+    ranks: int = 1,
+    ours: frozenset[int] = frozenset(),
+    several: bool = False,
+    fresh: bool = True,
+    rules: StartRules = DEFAULTS,
+) -> str:
+    """Return why the group may not start, or "" if it may.
+
+    `wanted`: indexes, UUIDs or PCI addresses; if empty, the first `ranks` visible GPUs. `ours`: allowed pids.
+    `several`: the group spans GPUs. `fresh`: the sample is recent.
+    """
+    if unmonitored(sample, rules, fresh=fresh):
+        return _held(views, wanted)
+    if sample is None or not fresh:
+        return lifted_by("no fresh sample of the GPUs, so their state is unknown", NVML)
+    if sample.error:
+        return lifted_by(f"NVML cannot be used ({sample.error}): {sample.error_text or 'no error text'}", NVML)
+    if not sample.gpus:
+        return lifted_by("NVML reports no GPU on this host", NVML)
+    for name in wanted:
+        if devices.named(sample.gpus, name) is None:
+            there = ", ".join(map(str, devices.every(sample.gpus)))
+            return f"GPU {name} is not on this host: it has {there} (correct spec.hosts[].gpus, or set {WATCH})"
+    used = chosen(sample, wanted, ranks, rules)
+    if not used:
+        return f"the daemon's CUDA_VISIBLE_DEVICES={rules.visible!r} names no GPU (unset it, or set spec.hosts[].gpus)"
+    by_pci = {view.pci: view for view in views}
+    for device in used:
+        if used.count(device) > 1:
+            return f"{device} is requested twice (correct {'spec.hosts[].gpus' if wanted else 'CUDA_VISIBLE_DEVICES'})"
+        fabric = rules.require_fabric and (several or len(used) > 1)
+        why = _unhealthy(device.gpu, by_pci.get(normal_pci(device.gpu.pci)), fabric, rules)
+        if why := why or occupied(device, rules, ours) or (_fabric(device.gpu) if fabric else ""):
+            return f"{device}: {why}"
+    return ""
+
+
+def broken(gpu: GpuSample) -> str:
+    """Return why the driver rules the GPU out, or ""."""
+    if gpu.error:
+        words = {15: "it is lost", 16: "it needs a reset"}
+        return words.get(gpu.error, f"NVML return code {gpu.error}")
+    return f"the driver requests recovery action {gpu.recovery_action}" if gpu.recovery_action else ""
+
+
+def occupied(device: Device, rules: StartRules = DEFAULTS, ours: frozenset[int] = frozenset()) -> str:
+    """Return what holds too much of the device's memory, or ""."""
+    part = device.mig or device.gpu
+    owners, unified = part.owners or (), device.gpu.unified_memory
+    # unified memory also holds the page cache, and pages that no process needs stay in use until one asks for them
+    rest = None if part.memory_used is None or unified else part.memory_used - sum(one.memory or 0 for one in owners)
+    strangers = [one for one in owners if one.pid not in ours]
+    foreign = sum(one.memory or 0 for one in strangers)
+    if any(one.memory is None for one in strangers):
+        foreign += _UNREPORTED if rest is None else rest
+    if strangers and foreign >= rules.foreign_memory:
+        largest = sorted(strangers, key=lambda one: -(one.memory or 0))[:4]
+        named = ", ".join(f"{one.pid} with {_gib(one.memory)}" if one.memory else str(one.pid) for one in largest)
+        return lifted_by(f"process {named} is still using it", f"gpu.foreignMemoryMib above {foreign // MIB}")
+    if rest is not None and rest > rules.unowned_memory and all(one.memory is not None for one in owners):
+        why = f"{_gib(rest)} of its memory is in use, but by no visible process"
+        return lifted_by(why, f"gpu.unownedMemoryMib above {rest // MIB}")
+    return ""
+
+
+def _gib(size: int) -> str:
+    return f"{size / 2**30:.1f} GiB"
+
+
+def _held(views: Sequence[GpuView], wanted: Sequence[str]) -> str:
+    """Describe a known fault of these GPUs, for when there is no sample."""
+    names = {name.strip().lower() for name in wanted}
+    for view in views:
+        if not names or names & {str(view.index), view.uuid.lower()}:
+            for one in view.findings:
+                if one.fault_class.holds:
+                    return f"GPU {view.uuid or view.pci}: {_open(one)}"
+    return ""
+
+
+def _unhealthy(gpu: GpuSample, view: GpuView | None, fabric: bool, rules: StartRules) -> str:
+    if why := broken(gpu):
+        return lifted_by(why, WATCH)
+    for one in view.findings if view else ():
+        if fabric if one.key == "fabric" else one.fault_class.holds or not one.settled or one.blocks_start:
+            return _open(one)
+    if rules.require_nvml:
+        if view is None:
+            return lifted_by("it has not been sampled yet", NVML)
+        if view.state is GpuState.UNKNOWN:
+            return lifted_by("no fresh sample", NVML)
+        if gpu.left_alone:
+            return lifted_by("it has not been queried since its fault and must be checked first", NVML)
+    if view is not None and view.needs_canary:
+        return lifted_by(f"a level {view.needs_canary} canary must pass first", CANARY)
+    return ""
+
+
+def _open(one: Finding) -> str:
+    why = f"{one.key} is open ({one.fault_class}): {one.evidence[:160]}"
+    if one.key == "fabric":
+        return lifted_by(why, FABRIC)
+    setting = CANARY if one.key == "canary" else WATCH
+    return f"{why} (infctl gpu clear closes it; {setting} in node.yaml turns this check off)"
+
+
+def _fabric(gpu: GpuSample) -> str:
+    if gpu.fabric_state in (None, 0):
+        return ""
+    if gpu.fabric_state != 3:
+        return lifted_by(f"its NVLink fabric is not complete (state {gpu.fabric_state})", FABRIC)
+    troubles = fabric_troubles(gpu.fabric_health or 0, gpu.fabric_summary)
+    return lifted_by(f"NVLink fabric: {', '.join(troubles)}", FABRIC) if troubles else ""

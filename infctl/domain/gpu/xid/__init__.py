@@ -1,0 +1,1 @@
+"""Classifies Xid and SXid errors."""

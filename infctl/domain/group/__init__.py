@@ -1,0 +1,1 @@
+"""A worker group's life cycle and health."""

@@ -1,0 +1,67 @@
+"""Tracks an engine's heartbeat and its ranks that a signal has stopped (R6).
+
+The timestamps come from the engine's clock, so they are only compared with each other. A failed poll counts as no
+progress, but one proves nothing: idle engines beat about once a second, and a paused daemon sees one stale timestamp.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+STOPPED_SECONDS = 10.0
+
+
+@dataclass(frozen=True, slots=True)
+class Heartbeat:
+    """`stall` seconds without progress, over at least two polls, make the engine suspect."""
+
+    stall: float
+    stamps: tuple[float, ...] = ()
+    moved_at: float | None = None
+    unmoved: int = 0
+    why: str = ""
+
+    def polled(self, stamps: tuple[float, ...] | None, now: float, why: str = "") -> Heartbeat:
+        """Update with one poll's timestamps, or None and the reason without an answer. All ranks must have advanced."""
+        if stamps and _all_moved(stamps, self.stamps):
+            return replace(self, stamps=stamps, moved_at=now, unmoved=0, why="")
+        return replace(
+            self,
+            moved_at=now if self.moved_at is None else self.moved_at,
+            unmoved=self.unmoved + 1,
+            why=why or "/v1/loads: the scheduler's timestamp does not advance",
+        )
+
+    def suspect(self, now: float) -> bool:
+        return self.unmoved >= 2 and self.moved_at is not None and now - self.moved_at >= self.stall
+
+    def evidence(self, now: float) -> str:
+        still = now - self.moved_at if self.moved_at is not None else 0.0
+        return f"no engine progress for {still:.1f} s ({self.why})"
+
+
+def _all_moved(now: tuple[float, ...], before: tuple[float, ...]) -> bool:
+    return len(now) != len(before) or all(a != b for a, b in zip(now, before, strict=True))
+
+
+@dataclass(frozen=True, slots=True)
+class StoppedRanks:
+    """Ranks, as (title, CPU time), that have been in state T and have used no CPU since `since`."""
+
+    ranks: tuple[tuple[str, int], ...] = ()
+    since: float = 0.0
+
+    def seen(self, ranks: tuple[tuple[str, int], ...], now: float) -> StoppedRanks:
+        """Update with the ranks that are stopped now. One that ran in between, as under a CPU limiter, starts over."""
+        still = tuple(rank for rank in self.ranks if rank in ranks)
+        return StoppedRanks(still, self.since) if still else StoppedRanks(ranks, now)
+
+    @property
+    def titles(self) -> str:
+        return ", ".join(title for title, _ in self.ranks)
+
+    def evidence(self, now: float) -> str:
+        """Describe the stopped ranks once they prove a hang; "" before that."""
+        if not self.ranks or now - self.since < STOPPED_SECONDS:
+            return ""
+        return f"stopped by a signal for {now - self.since:.0f} s: {self.titles}"

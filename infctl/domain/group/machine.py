@@ -1,0 +1,417 @@
+"""State machine for a worker group, run by its owner's daemon: `step(state, event, now) -> (state, effects)`.
+
+    IDLE ──spec──▶ CLAIMING ──claimed──▶ SPAWNING ──▶ LOADING ──▶ CANARY ──▶ PUBLISHING ──▶ READY
+                      ▲                     │            │          │            │            │
+                      │                     └────────────┴──── death, refusal ───┴────────────┤
+                      └── timer ── BACKOFF ◀── all gone ── ENDING ◀───────────────────────────┘
+                                                 │ not wanted any more
+                                                 └──▶ IDLE            too many tries ──▶ FAILED
+
+Invariants, for any order of events: the generation never decreases; events of other launches are ignored; an endpoint
+is published only after the canary and with all ranks alive; a crash emits the kill and the fault notice in one step, so
+neither waits for the other; an unavailable store kills nothing (R5); a suspect launch keeps its streams and its
+endpoint, which is marked accordingly.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from infctl.domain.causes import Cause, explains, traits
+from infctl.domain.group import events as ev
+from infctl.domain.group.events import GroupEffect, GroupEvent
+from infctl.domain.group.health_events import MAY_BE_BUSY, Reason
+from infctl.domain.group.restart import Failures, GiveUp, RestartPolicy, verdict, what_clears
+from infctl.domain.group.state import ALIVE, Group, Phase
+from infctl.domain.model import EndpointState
+
+__all__ = ["ALIVE", "STORE_RETRY", "Group", "Phase", "RestartPolicy", "step"]
+
+STORE_RETRY = 0.5
+
+Step = tuple[Group, tuple[GroupEffect, ...]]
+
+
+def step(group: Group, event: GroupEvent, now: float) -> Step:
+    """Return the next state and its effects. An event that does not apply changes nothing."""
+    match event:
+        case ev.SpecApplied(digest):
+            return _spec(group, digest)
+        case ev.SpecDeleted(reason):
+            return _unwanted(group, reason)
+        case ev.GroupHeld(reason):
+            return (replace(group, wanted=""), ()) if group.phase in ALIVE else _unwanted(group, reason)
+        case ev.LaunchFound(launch) if group.phase is Phase.IDLE and launch:
+            return _found(group, event, now)
+        case ev.LaunchAdopted(launch) if group.phase is Phase.IDLE and launch:
+            return _adopted(group, event)
+        case ev.LeaseHeld(lease):
+            return _lease_held(group, lease)
+        case ev.LeaseEnded():
+            return replace(group, leased=False, kept_lease=0), ()
+        case ev.LaunchClaimed(launch, generation):
+            if generation <= group.generation:
+                return group, ()
+            if group.phase is not Phase.CLAIMING:
+                return _superseded(group, launch, generation, now)
+            claimed = replace(
+                group,
+                launch=launch,
+                generation=generation,
+                phase=Phase.SPAWNING,
+                gone=False,
+                reclaim=False,
+                kept_lease=0,
+                running=group.wanted,
+                ready_at=None,
+                doubt="",
+                doubt_why="",
+                published="",
+                device="",
+            )
+            return claimed, (
+                ev.SpawnLaunch(launch),
+                ev.SetTimer("load", launch, group.policy.load_deadline),
+                ev.Announce("launch.claimed", launch, f"generation {generation}"),
+            )
+        case ev.TimerFired(name, launch):
+            return _timer(group, name, launch, now)
+        case ev.ClaimRefused(launch, why) if group.phase is Phase.CLAIMING:
+            return group, (ev.SetTimer("claim", "", STORE_RETRY), ev.Announce("claim.refused", launch, why))
+        case ev.StoreFailed("ClaimLaunch", _) | ev.ClaimDeferred() if group.phase is Phase.CLAIMING:
+            return group, (ev.SetTimer("claim", "", STORE_RETRY),)
+    if isinstance(event, ev.ClaimDeferred) or event.launch != group.launch or not group.launch:
+        return group, ()
+    return _of_launch(group, event, now)
+
+
+def _of_launch(group: Group, event: GroupEvent, now: float) -> Step:
+    """Handle an event of the current launch."""
+    launch = group.launch
+    match event:
+        case ev.Spawned() if group.phase is Phase.SPAWNING:
+            return replace(group, phase=Phase.LOADING), (ev.AwaitLoad(launch),)
+        case ev.EngineLoaded(_, ranks) if group.phase is Phase.LOADING:
+            return replace(group, phase=Phase.CANARY), (
+                ev.RunCanary(launch),
+                ev.SetTimer("canary", launch, group.policy.canary_deadline),
+                ev.Announce("engine.loaded", launch, f"{ranks} ranks"),
+            )
+        case ev.CanaryPassed() if group.phase is Phase.CANARY:
+            passed = replace(group, phase=Phase.PUBLISHING)
+            return passed, _register(passed)
+        case ev.EndpointPublished(_, generation, state) if _publishable(group) and generation == group.generation:
+            return _published(group, state, now) if not group.reclaim else (group, ())
+        case ev.HealthDoubted(_, reason, why) if _publishable(group) and (reason, why) != (
+            group.doubt,
+            group.doubt_why,
+        ):
+            doubted = replace(group, doubt=reason, doubt_why=why)
+            # the endpoint also says whether a rank is stopped, which can change while it stays suspect
+            flips = (reason == Reason.RANK_STOPPED) != (group.doubt == Reason.RANK_STOPPED)
+            writes = _publish(doubted) if flips and group.phase is Phase.READY else _republish(doubted)
+            return doubted, (*writes, ev.Announce("group.doubted", launch, f"{reason}: {why}"))
+        case ev.HealthTrusted() if _publishable(group) and group.doubt:
+            trusted = replace(group, doubt="", doubt_why="")
+            return trusted, (*_republish(trusted), ev.Announce("group.trusted", launch, f"{group.doubt} has cleared"))
+        case ev.DeviceDoubted(_, why, fault) if group.phase in ALIVE and why and why != group.device:
+            doubted = replace(group, device=why)
+            return doubted, (*_republish(doubted), ev.Announce("group.doubted", launch, f"device: {why}", fault))
+        case ev.DeviceTrusted() if group.phase in ALIVE and group.device:
+            trusted = replace(group, device="")
+            return trusted, (*_republish(trusted), ev.Announce("group.trusted", launch, "its GPUs are healthy again"))
+        case ev.DeviceFailed() if group.phase in ALIVE:
+            return _device_end(group, event, now)
+        case ev.DeviceFailed(_, cause) if explains(cause, group.end_reason):
+            return _explained(group, event)
+        case ev.GenerationClaimed(_, generation) if _publishable(group) and generation > group.generation:
+            # also when ready: an endpoint below the stored generation is ignored
+            raised = replace(group, phase=Phase.PUBLISHING, generation=generation, reclaim=False)
+            return raised, _publish(raised)
+        case ev.GenerationRaised(_, generation) if group.phase in ALIVE and generation > group.generation:
+            raised = replace(group, reclaim=True)
+            if not _publishable(group):
+                return raised, ()  # registered again after its canary
+            raised = replace(raised, phase=Phase.PUBLISHING)
+            return raised, _register(raised)
+        case ev.ClaimRefused(_, why) if group.phase in ALIVE:
+            return _end(group, now, Cause.REFUSED, why)
+        case ev.ClaimRefused() if group.fault_pending:
+            # the store has another launch or already has the notice: nothing is left to remove
+            return _settle(replace(group, fault_pending=False), now)
+        case ev.StoreFailed("PublishEndpoint" | "ClaimGeneration", _) if _publishable(group):
+            return group, (ev.SetTimer("publish", launch, STORE_RETRY),)
+        case ev.StoreFailed("RunCanary", _) if group.phase is Phase.CANARY:
+            # the store could not supply the expected answer, which is not the engine's fault (R5)
+            return group, (
+                ev.SetTimer("recheck", launch, STORE_RETRY),
+                ev.SetTimer("canary", launch, group.policy.canary_deadline),
+            )
+        case ev.StoreFailed("WriteFault", _) if group.fault_pending:
+            return group, (ev.SetTimer("fault", launch, STORE_RETRY),)
+        case ev.SpawnFailed(_, why, cause) if group.phase in ALIVE:
+            return _end(group, now, cause, why)
+        case ev.CanaryFailed(_, why) if group.phase is Phase.CANARY or _publishable(group):
+            return _end(group, now, Cause.CANARY_FAILED, why)
+        case ev.ProcessExited(_, pid, title, status, cause) if group.phase in ALIVE:
+            evidence = f"{title} (pid {pid}) ended" + (f": {status}" if status else "")
+            if group.device and traits(cause).unexplained:
+                # the GPU is only suspect: it may be cleared, and the next launch may crash the same way
+                ended, effects = _end(group, now, Cause.DEVICE, f"{group.device}; {evidence}")
+                return replace(ended, own=(*ended.own, now)), effects
+            return _end(group, now, cause, evidence)
+        case ev.HangConfirmed(_, evidence) if group.phase in ALIVE:
+            return _end(group, now, Cause.HANG, evidence)
+        case ev.LaunchDrained(_, reason, grace) if group.phase in ALIVE:
+            return _planned_end(group, reason, grace)
+        case ev.FaultSeen(_, reason) if group.phase in ALIVE:
+            ended, effects = _end(group, now, reason, "fault notice by another member")
+            # the notice already exists; only kill
+            return replace(ended, fault_pending=False), tuple(e for e in effects if not isinstance(e, ev.WriteFault))
+        case ev.FaultWritten() if group.fault_pending:
+            return _settle(replace(group, fault_pending=False), now)
+        case ev.LaunchGone() if group.phase is Phase.ENDING and not group.gone:
+            return _settle(replace(group, gone=True), now)
+        case ev.LaunchGone() if group.phase in ALIVE:
+            ended, effects = _end(group, now, Cause.CRASH, "every process is gone")
+            return replace(ended, gone=True), effects
+    return group, ()
+
+
+def _spec(group: Group, digest: str) -> Step:
+    wanted = replace(group, wanted=digest)
+    if digest and group.phase in (Phase.IDLE, Phase.FAILED) and (digest != group.wanted or group.phase is Phase.IDLE):
+        return _claim(replace(wanted, failures=(), vain=(), own=(), gave_up=""))
+    return wanted, ()
+
+
+def _unwanted(group: Group, reason: str) -> Step:
+    unwanted = replace(group, wanted="")
+    if group.phase in ALIVE:
+        return _planned_end(group, reason, group.policy.kill_deadline)
+    if group.phase is Phase.ENDING:
+        return unwanted, ()
+    return replace(unwanted, phase=Phase.IDLE), ()
+
+
+def _planned_end(group: Group, reason: str, grace: float) -> Step:
+    """Emit SIGTERM and the notice in one step; this does not count as a failure."""
+    ending = replace(
+        group,
+        wanted="",
+        phase=Phase.ENDING,
+        end_reason=reason,
+        end_evidence="planned",
+        fault_pending=True,
+        gone=False,
+    )
+    return ending, (
+        ev.StopLaunch(group.launch, grace),
+        ev.WriteFault(group.launch, reason, "planned"),
+        ev.Announce("group.stopping", group.launch, reason),
+    )
+
+
+def _found(group: Group, found: ev.LaunchFound, now: float) -> Step:
+    """End an unusable launch from before a daemon restart. The restart itself does not count as a failure."""
+    failures = _failures(group).with_end(group.policy, found.reason, now, 0.0)
+    ending = replace(
+        group,
+        launch=found.launch,
+        generation=max(group.generation, found.generation),
+        phase=Phase.ENDING,
+        fault_pending=True,
+        gone=False,
+        end_reason=found.reason,
+        end_evidence=found.evidence,
+        failures=failures.at,
+        vain=failures.vain,
+        own=failures.own,
+    )
+    return ending, (
+        ev.KillLaunch(found.launch, found.reason),
+        ev.WriteFault(found.launch, found.reason, found.evidence),
+        ev.Announce("launch.found", found.launch, f"{found.reason}: {found.evidence}"),
+    )
+
+
+def _adopted(group: Group, found: ev.LaunchAdopted) -> Step:
+    """Continue an adopted launch. Publish nothing until the lease shows whether its registration is still valid."""
+    adopted = replace(
+        group,
+        launch=found.launch,
+        generation=max(group.generation, found.generation),
+        phase=Phase.PUBLISHING if found.checked else Phase.LOADING,
+        gone=False,
+        running=found.digest,
+        kept_lease=found.lease,
+    )
+    said = ev.Announce("launch.adopted", found.launch, f"generation {adopted.generation}")
+    if not found.checked:
+        return adopted, (
+            ev.AwaitLoad(found.launch),
+            ev.SetTimer("load", found.launch, group.policy.load_deadline),
+            said,
+        )
+    if not group.leased:
+        return adopted, (said,)
+    return replace(adopted, reclaim=True), (ev.ClaimGeneration(found.launch, adopted.generation), said)
+
+
+def _lease_held(group: Group, lease: int) -> Step:
+    held = replace(group, leased=True)
+    if group.phase is Phase.CLAIMING and not group.leased:
+        return held, (ev.ClaimLaunch(group.generation),)
+    if _publishable(group) and not group.leased:
+        again = replace(held, phase=Phase.PUBLISHING)
+        if lease and lease == group.kept_lease:
+            return again, _register(again)
+        # the endpoint expired with the old lease, but the launch kept running (R7)
+        return replace(again, reclaim=True), (ev.ClaimGeneration(group.launch, group.generation),)
+    return held, ()
+
+
+def _publishable(group: Group) -> bool:
+    return group.phase in (Phase.PUBLISHING, Phase.READY)
+
+
+def _standing(group: Group) -> str:
+    """Return the state that the endpoint should have."""
+    if group.device:
+        return EndpointState.UNFIT
+    if not group.doubt:
+        return EndpointState.READY
+    return EndpointState.SUSPECT if group.doubt in MAY_BE_BUSY else EndpointState.UNFIT
+
+
+def _publish(group: Group) -> tuple[GroupEffect, ...]:
+    return (ev.PublishEndpoint(group.launch, group.generation, _standing(group)),) if group.leased else ()
+
+
+def _register(group: Group) -> tuple[GroupEffect, ...]:
+    """Publish the endpoint, or first claim a new generation if the current one is no longer valid."""
+    if group.reclaim and group.leased:
+        return (ev.ClaimGeneration(group.launch, group.generation),)
+    return _publish(group)
+
+
+def _republish(group: Group) -> tuple[GroupEffect, ...]:
+    """Rewrite a published endpoint whose state is out of date."""
+    stands = group.phase is Phase.READY and group.published != _standing(group)
+    return _publish(group) if stands else ()
+
+
+def _published(group: Group, state: str, now: float) -> Step:
+    ready_at = now if group.ready_at is None else group.ready_at
+    ready = replace(group, phase=Phase.READY, published=state, ready_at=ready_at)
+    if ready == group:
+        return group, ()
+    said = ev.Announce("endpoint.published", group.launch, f"generation {group.generation}, {state}")
+    return ready, (said, *_republish(ready))
+
+
+def _superseded(group: Group, launch: str, generation: int, now: float) -> Step:
+    """Handle a stale claim: the store now registers a launch that will never run."""
+    raised = replace(group, generation=generation)
+    if group.phase in ALIVE and launch != group.launch:
+        return _end(raised, now, Cause.SUPERSEDED, f"the store registers {launch}")
+    return raised, ()
+
+
+def _claim(group: Group) -> Step:
+    claiming = replace(group, phase=Phase.CLAIMING)
+    return claiming, (ev.ClaimLaunch(group.generation),) if group.leased else ()
+
+
+def _failures(group: Group) -> Failures:
+    return Failures(group.failures, group.vain, group.own)
+
+
+def _ended(group: Group, now: float, reason: str, evidence: str) -> Group:
+    served = now - group.ready_at if group.ready_at is not None else 0.0
+    failures = _failures(group).with_end(group.policy, reason, now, served)
+    return replace(
+        group,
+        phase=Phase.ENDING,
+        fault_pending=True,
+        gone=False,
+        end_reason=reason,
+        end_evidence=evidence,
+        failures=failures.at,
+        vain=failures.vain,
+        own=failures.own,
+    )
+
+
+def _device_end(group: Group, failed: ev.DeviceFailed, now: float) -> Step:
+    """End the launch for a GPU fault. The group stays wanted; its GPUs are checked before the next claim."""
+    launch, why = group.launch, f"{failed.cause}: {failed.evidence}"
+    end = ev.StopLaunch(launch, failed.grace) if failed.grace > 0 else ev.KillLaunch(launch, failed.cause)
+    return _ended(group, now, failed.cause, failed.evidence), (
+        end,
+        ev.WriteFault(launch, failed.cause, failed.evidence, failed.fault_id),
+        ev.Announce("launch.failed", launch, why),
+    )
+
+
+def _explained(group: Group, failed: ev.DeviceFailed) -> Step:
+    """Correct the notice and the failure count when a GPU fault is reported after the exit that it caused (R8)."""
+    last, what = group.failures[-1:], traits(failed.cause)
+    explained = replace(
+        group,
+        end_reason=failed.cause,
+        end_evidence=failed.evidence,
+        fault_pending=True,
+        failures=group.failures[:-1],
+        own=(*group.own, *last) if what.own_budget else group.own,
+    )
+    return explained, (ev.WriteFault(group.launch, failed.cause, failed.evidence, failed.fault_id),)
+
+
+def _end(group: Group, now: float, reason: str, evidence: str) -> Step:
+    """End the launch: emit the kill and the notice in one step."""
+    ending = _ended(group, now, reason, evidence)
+    return ending, (
+        ev.KillLaunch(group.launch, reason),
+        ev.WriteFault(group.launch, reason, evidence),
+        ev.Announce("launch.failed", group.launch, f"{reason}: {evidence}"),
+    )
+
+
+def _settle(group: Group, now: float) -> Step:
+    """Once the launch is gone and its notice is written, go idle, back off or give up."""
+    if group.phase is not Phase.ENDING or not group.gone or group.fault_pending:
+        return group, ()
+    if not group.wanted:
+        return replace(group, phase=Phase.IDLE), (ev.Announce("group.stopped", group.launch, group.end_reason),)
+    match verdict(group.policy, _failures(group), group.launch, group.end_reason):
+        case GiveUp(why):
+            gave_up = f"gave up after {why}; {what_clears(group.name)}"
+            last = f"{group.end_reason}: {group.end_evidence}"
+            return replace(group, phase=Phase.FAILED, gave_up=gave_up), (
+                ev.Announce("group.failed", group.launch, f"{gave_up}; last failure: {last}"),
+            )
+        case again:
+            return replace(group, phase=Phase.BACKOFF), (ev.SetTimer("relaunch", "", again.delay),)
+
+
+def _timer(group: Group, name: str, launch: str, now: float) -> Step:
+    if name == "relaunch" and group.phase is Phase.BACKOFF:
+        return _claim(group) if group.wanted else (replace(group, phase=Phase.IDLE), ())
+    if name == "claim" and group.phase is Phase.CLAIMING and group.leased:
+        return group, (ev.ClaimLaunch(group.generation),)
+    if not launch or launch != group.launch:
+        return group, ()
+    if name == "load" and group.phase in (Phase.SPAWNING, Phase.LOADING):
+        return _end(group, now, Cause.LOAD_TIMEOUT, f"not loaded after {group.policy.load_deadline:g} s")
+    if name == "canary" and group.phase is Phase.CANARY:
+        return _end(group, now, Cause.CANARY_FAILED, f"no answer within {group.policy.canary_deadline:g} s")
+    if name == "recheck" and group.phase is Phase.CANARY:
+        return group, (ev.RunCanary(launch),)
+    if name == "publish" and group.phase is Phase.PUBLISHING:
+        return group, _register(group)
+    if name == "publish":
+        return group, _republish(group)
+    if name == "fault" and group.fault_pending:
+        return group, (ev.WriteFault(launch, group.end_reason, group.end_evidence),)
+    return group, ()

@@ -1,0 +1,106 @@
+"""Restart policy: backoff between launches, and when to give up.
+
+Invariants: a planned stop is not a failure; a long healthy run clears earlier failures; causes that a restart rarely
+fixes get fewer attempts. The jitter is derived from the launch id, so the module needs no random source.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from zlib import crc32
+
+from infctl.domain.causes import Recovery, traits
+
+
+@dataclass(frozen=True, slots=True)
+class RestartPolicy:
+    """Allows `attempts` restarts per `interval` seconds, but `change_attempts` for causes that need a change.
+
+    `own_attempts` applies to causes with a separate budget (`Traits.own_budget`).
+    """
+
+    first_delay: float = 2.0
+    max_delay: float = 60.0
+    attempts: int = 5
+    interval: float = 600.0
+    load_deadline: float = 900.0
+    canary_deadline: float = 60.0
+    kill_deadline: float = 30.0
+    change_attempts: int = 2
+    own_attempts: int = 5
+    jitter: float = 0.2
+    good_life: float = 300.0
+
+    def delay(self, failures: int, chance: float = 0.5) -> float:
+        """Return the backoff after `failures` recent failures: doubling from `first_delay`, up to `max_delay`.
+
+        `chance` (0…1) selects the jitter, which is centred on the delay.
+        """
+        plain = min(self.max_delay, self.first_delay * 2.0 ** min(max(0, failures - 1), 16))
+        return min(self.max_delay, plain * (1.0 + self.jitter * (chance - 0.5)))
+
+
+@dataclass(frozen=True, slots=True)
+class Failures:
+    """Times of recent failures, oldest first. `vain` is the subset that needs a change; `own` has a separate budget."""
+
+    at: tuple[float, ...] = ()
+    vain: tuple[float, ...] = ()
+    own: tuple[float, ...] = ()
+
+    def with_end(self, policy: RestartPolicy, reason: str, now: float, served: float) -> Failures:
+        """Record the end of a launch that was ready for `served` seconds."""
+        what = traits(reason)
+        if served >= policy.good_life:
+            recent = Failures()
+        else:
+            recent = Failures(
+                tuple(t for t in self.at if now - t < policy.interval),
+                tuple(t for t in self.vain if now - t < policy.interval),
+                tuple(t for t in self.own if now - t < policy.interval),
+            )
+        if what.recovery is Recovery.NONE:
+            return recent
+        if what.own_budget:
+            return replace(recent, own=(*recent.own, now))
+        vain = (*recent.vain, now) if what.recovery is Recovery.CHANGE else recent.vain
+        return Failures((*recent.at, now), vain, recent.own)
+
+
+@dataclass(frozen=True, slots=True)
+class Again:
+    delay: float
+
+
+@dataclass(frozen=True, slots=True)
+class GiveUp:
+    why: str
+
+
+def verdict(policy: RestartPolicy, failures: Failures, launch: str, reason: str = "") -> Again | GiveUp:
+    """Decide what to do after `launch` has ended for `reason`."""
+    if traits(reason).recovery is Recovery.NEVER:
+        return GiveUp("an error that a restart would repeat")
+    vain = len(failures.vain)
+    if vain > min(policy.attempts, policy.change_attempts):
+        return GiveUp(f"{_ends(vain)} within {policy.interval:g} s that a restart does not fix")
+    count, own = len(failures.at), len(failures.own)
+    if count > policy.attempts:
+        return GiveUp(f"{_ends(count)} within {policy.interval:g} s")
+    if own > policy.own_attempts:
+        return GiveUp(f"{_ends(own)} caused by a GPU within {policy.interval:g} s")
+    return Again(policy.delay(count + own, chance(launch)))
+
+
+def _ends(count: int) -> str:
+    return f"{count} failure" if count == 1 else f"{count} failures"
+
+
+def what_clears(group: str) -> str:
+    """Return the hint for a group that is no longer restarted."""
+    return f"run `infctl restart group/{group}` or change its spec to start it again"
+
+
+def chance(name: str) -> float:
+    """Hash a name to a number in [0, 1)."""
+    return crc32(name.encode()) / 2.0**32

@@ -1,0 +1,1 @@
+"""Rules for operator actions: drains, intents, bulk operations and objectives."""

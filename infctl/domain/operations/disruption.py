@@ -1,0 +1,52 @@
+"""Disruption budget: decides whether one more group of a pool may be drained.
+
+A group that is not serving may always be drained. Groups that are being drained count as gone, and each drainer records
+itself by compare-and-swap, so concurrent drains cannot exceed the budget.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Set
+from dataclasses import dataclass
+from enum import StrEnum
+
+from infctl.domain.model import Role
+
+
+class Rule(StrEnum):
+    """Why a voluntary disruption has to wait."""
+
+    MIN_READY = "MinReady"
+    BUDGET = "DisruptionBudget"
+
+
+@dataclass(frozen=True, slots=True)
+class DisruptionBlock:
+    rule: Rule
+    why: str
+
+
+def strength(roles: Iterable[str]) -> int:
+    """Count complete workers: a prefill and a decode group together make one."""
+    count = Counter(roles)
+    return count[Role.UNIFIED] + min(count[Role.PREFILL], count[Role.DECODE])
+
+
+def judge(
+    group: str, *, pool: str, min_ready: int, budget: int, ready: Set[str], disrupted: Set[str], below_min: bool = False
+) -> DisruptionBlock | None:
+    """Return what blocks the drain of `group`, or None.
+
+    `disrupted` are the groups being drained. `below_min`: the operator allows the pool to fall below its minimum.
+    """
+    if group not in ready:
+        return None
+    others = disrupted - {group}
+    if len(others) >= max(1, budget):
+        names = ", ".join(f"group/{name}" for name in sorted(others))
+        return DisruptionBlock(Rule.BUDGET, f"pool/{pool} allows {max(1, budget)} disrupted at once: {names}")
+    left = len(ready - others - {group})
+    if left < min_ready and not below_min:
+        return DisruptionBlock(Rule.MIN_READY, f"pool/{pool} needs {min_ready} ready, {left} would be left")
+    return None

@@ -1,0 +1,245 @@
+"""State machine for draining one launch: `step(state, event, now) -> (state, effects)`.
+
+    ASKING ──▶ WITHDRAWING ──▶ SEEING ──▶ FINISHING ──▶ STOPPING ──▶ (RELAUNCHING ──▶) OVER
+      │             │             │            │           ▲
+      │             └─────────────┴── undrain ─┴─▶ RETURNING ──▶ OVER
+      └── undrain, or the stop instant: nothing was touched ──▶ OVER
+
+Invariants, for any order of events: a launch is stopped only when no gateway can route to it and the engine is idle, or
+at the stop time (R4); a launch whose endpoint could not be withdrawn is not stopped (R5); the deadline covers all
+waits; a drain can be undone until the stop; a permission is released exactly once; OVER is final.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from enum import StrEnum
+
+from infctl.domain.operations import drain_events as ev
+from infctl.domain.operations.drain_events import DrainEffect, DrainEvent, GatewayLoad
+
+STORE_RETRY = 0.5
+RECOUNT = 1.0  # an idle scheduler rewrites its counts about once a second
+ASK_AGAIN = 5.0  # the rules' inputs are watched, except for an expired node lease
+
+
+class Stage(StrEnum):
+    ASKING = "asking"
+    WITHDRAWING = "withdrawing"
+    SEEING = "seeing"
+    FINISHING = "finishing"
+    RETURNING = "returning"
+    STOPPING = "stopping"
+    RELAUNCHING = "relaunching"
+    OVER = "over"
+
+
+class Result(StrEnum):
+    DRAINED = "drained"
+    RESTARTED = "restarted"
+    UNDRAINED = "undrained"
+    FAILED = "failed"
+
+
+BEFORE_STOP = frozenset({Stage.ASKING, Stage.WITHDRAWING, Stage.SEEING, Stage.FINISHING})
+_COUNTED = frozenset({Stage.SEEING, Stage.FINISHING})
+
+
+@dataclass(frozen=True, slots=True)
+class DrainSchedule:
+    """Seconds from the start of a drain to hand-over, SIGTERM and SIGKILL, which is the deadline (R4)."""
+
+    hand_over: float
+    stop: float
+    kill: float
+
+    @staticmethod
+    def of(deadline: float, hand_over: float = 120.0, grace: float = 30.0) -> DrainSchedule:
+        """Fit the schedule into `deadline`, shortening grace and hand-over if necessary."""
+        deadline = max(0.0, deadline)
+        stop = deadline - min(grace, deadline / 2)
+        return DrainSchedule(min(hand_over, stop / 2), stop, deadline)
+
+
+@dataclass(frozen=True, slots=True)
+class Drain:
+    """One drain. Times use the clock of `now`; `began` may be long past for a resumed drain.
+
+    `cut` counts streams that the stop interrupted. `relaunch` is the timeout for the start after a restart. `gave_up`:
+    the drain is rolling itself back. `late`: the hand-over was due before the endpoint was withdrawn.
+    """
+
+    group: str
+    began: float
+    instants: DrainSchedule
+    restart: bool = False
+    at_once: bool = False
+    relaunch: float = 960.0
+    stage: Stage = Stage.ASKING
+    launch: str = ""
+    permitted: bool = False
+    blocked: str = ""
+    rule: str = ""
+    revision: int = 0
+    gateways: tuple[GatewayLoad, ...] | None = None
+    requests: int | None = None
+    idle_stamps: tuple[float, ...] = ()
+    handed_over: bool = False
+    late: bool = False
+    gave_up: bool = False
+    cut: int = 0
+    result: Result | None = None
+    why: str = ""
+
+    @property
+    def streams(self) -> int:
+        """The remaining streams: the larger of the gateways' and the engine's counts, both of which lag."""
+        return max(sum(g.streams for g in self.gateways or ()), self.requests or 0)
+
+
+Step = tuple[Drain, tuple[DrainEffect, ...]]
+
+
+def step(drain: Drain, event: DrainEvent, now: float) -> Step:
+    """Return the next state and its effects. An event that does not apply changes nothing."""
+    if drain.stage is Stage.OVER:
+        # release a permission that arrived too late
+        return drain, (ev.GiveBackPermission(),) if isinstance(event, ev.Permitted) else ()
+    match event:
+        case ev.Began(launch, serving, ending) if drain.stage is Stage.ASKING and not drain.launch:
+            return _begin(replace(drain, launch=launch), serving, ending, now)
+        case ev.Permitted() if drain.stage is Stage.ASKING:
+            return _withdraw(replace(drain, permitted=True, blocked="", rule=""))
+        case ev.Permitted() if not drain.permitted:
+            return drain, (ev.GiveBackPermission(),)
+        case ev.Blocked(rule, why) if drain.stage is Stage.ASKING:
+            return replace(drain, blocked=why, rule=rule), (ev.SetTimer("ask", ASK_AGAIN),)
+        case ev.RulesChanged() if drain.stage is Stage.ASKING and drain.blocked:
+            return drain, (ev.AskPermission(),)
+        case ev.Withdrawn(revision) if drain.stage is Stage.WITHDRAWING:
+            seeing = replace(drain, stage=Stage.SEEING, revision=revision, handed_over=drain.late)
+            hand_over = (ev.HandOver(drain.launch),) if drain.late else ()
+            return _look(seeing, (ev.CountEngine(drain.launch), *hand_over), now)
+        case ev.GatewaysTold(gateways):
+            return _look(replace(drain, gateways=gateways), (), now)
+        case ev.EngineCounted() if drain.stage in _COUNTED:
+            return _counted(drain, event, now)
+        case ev.StoreFailed(what):
+            return drain, (ev.SetTimer(what, STORE_RETRY),)
+        case ev.UndrainAsked(by) if drain.stage is Stage.ASKING:
+            return _finish(drain, Result.UNDRAINED, f"by {by}, before anything was changed")
+        case ev.UndrainAsked(by) if drain.stage in BEFORE_STOP:
+            return replace(drain, stage=Stage.RETURNING, why=f"by {by}"), (ev.Return(drain.launch),)
+        case ev.Returned() if drain.stage is Stage.RETURNING:
+            return _finish(drain, Result.FAILED if drain.gave_up else Result.UNDRAINED, drain.why)
+        case ev.LaunchEnded(why):
+            return _ended(drain, why)
+        case ev.GroupReady(launch) if drain.stage is Stage.RELAUNCHING and launch != drain.launch:
+            return _finish(drain, Result.RESTARTED, f"launch {launch}")
+        case ev.GroupFailed(why) if drain.stage is Stage.RELAUNCHING:
+            return _finish(drain, Result.FAILED, f"the group failed to restart: {why}")
+        case ev.TimerFired(name):
+            return _timer(drain, name, now)
+    return drain, ()
+
+
+def _begin(drain: Drain, serving: bool, ending: bool, now: float) -> Step:
+    timers = (
+        ev.HoldGroup(),
+        ev.SetTimer("hand-over", max(0.0, drain.began + drain.instants.hand_over - now)),
+        ev.SetTimer("stop", max(0.0, drain.began + drain.instants.stop - now)),
+    )
+    if not drain.launch:
+        ended, effects = _ended(drain, "nothing ran")
+        return ended, (ev.HoldGroup(), *effects)
+    if ending:
+        return replace(drain, stage=Stage.STOPPING), timers[:1]
+    if drain.at_once or not serving:
+        stopping, effects = _stop(drain, now)
+        return stopping, (ev.HoldGroup(), *effects)
+    return drain, (*timers, ev.AskPermission())
+
+
+def _withdraw(drain: Drain) -> Step:
+    return replace(drain, stage=Stage.WITHDRAWING), (ev.Withdraw(drain.launch),)
+
+
+def _look(drain: Drain, also: tuple[DrainEffect, ...], now: float) -> Step:
+    """Advance once every live gateway has seen the drain; from then on no new streams arrive."""
+    known = drain.gateways is not None and all(g.revision >= drain.revision for g in drain.gateways)
+    if drain.stage is Stage.SEEING and known:
+        return replace(drain, stage=Stage.FINISHING, idle_stamps=()), also
+    if drain.stage is Stage.FINISHING and any(g.streams for g in drain.gateways or ()):
+        return replace(drain, idle_stamps=()), also
+    return drain, also
+
+
+def _counted(drain: Drain, event: ev.EngineCounted, now: float) -> Step:
+    counted = replace(drain, requests=event.requests)
+    again = (ev.SetTimer("count", RECOUNT),)
+    busy = event.requests != 0 or not event.stamps or any(g.streams for g in drain.gateways or ())
+    if drain.stage is not Stage.FINISHING or busy:
+        return replace(counted, idle_stamps=()), again
+    if not drain.idle_stamps or len(drain.idle_stamps) != len(event.stamps):
+        return replace(counted, idle_stamps=event.stamps), again
+    if all(a != b for a, b in zip(drain.idle_stamps, event.stamps, strict=True)):
+        # every scheduler reported idle at two different times
+        return _stop(counted, now)
+    return counted, again
+
+
+def _stop(drain: Drain, now: float) -> Step:
+    """Stop the launch; this cannot be undone."""
+    grace = drain.instants.kill - drain.instants.stop
+    left = drain.began + drain.instants.kill - now
+    stopping = replace(drain, stage=Stage.STOPPING, cut=drain.streams)
+    return stopping, (ev.StopLaunch(drain.launch, 0.0 if drain.at_once else max(0.0, min(grace, left))),)
+
+
+def _ended(drain: Drain, why: str) -> Step:
+    if drain.stage is Stage.RELAUNCHING:
+        return drain, ()
+    early = drain.stage in (*BEFORE_STOP, Stage.RETURNING) and drain.launch
+    note = f"its launch exited during the drain: {why}" if early else ("" if drain.launch else why)
+    if drain.stage is Stage.RETURNING:
+        return _finish(drain, Result.FAILED if drain.gave_up else Result.UNDRAINED, f"{drain.why}; {note}")
+    cut = drain.streams if early else drain.cut
+    if drain.restart:
+        # the permission is kept until the group serves again
+        again = replace(drain, stage=Stage.RELAUNCHING, cut=cut, why=note)
+        return again, (ev.Relaunch(), ev.SetTimer("relaunch", drain.relaunch))
+    return _finish(replace(drain, cut=cut), Result.DRAINED, note)
+
+
+def _finish(drain: Drain, result: Result, why: str) -> Step:
+    over = replace(drain, stage=Stage.OVER, result=result, why=why, permitted=False)
+    return over, (*((ev.GiveBackPermission(),) if drain.permitted else ()), ev.Finish())
+
+
+def _timer(drain: Drain, name: str, now: float) -> Step:
+    match name, drain.stage:
+        case "ask" | "AskPermission", Stage.ASKING:
+            return drain, (ev.AskPermission(),)
+        case "Withdraw", Stage.WITHDRAWING:
+            return drain, (ev.Withdraw(drain.launch),)
+        case "HandOver", Stage.SEEING | Stage.FINISHING:
+            return drain, (ev.HandOver(drain.launch),)
+        case "Return", Stage.RETURNING:
+            return drain, (ev.Return(drain.launch),)
+        case "count", Stage.SEEING | Stage.FINISHING:
+            return drain, (ev.CountEngine(drain.launch),)
+        case "hand-over", Stage.SEEING | Stage.FINISHING if not drain.handed_over:
+            return replace(drain, handed_over=True), (ev.HandOver(drain.launch),)
+        case "hand-over", Stage.ASKING | Stage.WITHDRAWING:
+            # defer it until the endpoint is draining, or new requests would replace the migrated ones
+            return replace(drain, late=True), ()
+        case "stop", Stage.ASKING:
+            return _finish(drain, Result.FAILED, f"{drain.rule or 'Store'}: {drain.blocked or 'no answer in time'}")
+        case "stop", Stage.WITHDRAWING:
+            why = "Store: the endpoint could not be withdrawn in time"
+            return replace(drain, stage=Stage.RETURNING, gave_up=True, why=why), (ev.Return(drain.launch),)
+        case "stop", Stage.SEEING | Stage.FINISHING:
+            return _stop(drain, now)
+        case "relaunch", Stage.RELAUNCHING:
+            return _finish(drain, Result.FAILED, f"not ready {drain.relaunch:g} s after it was stopped")
+    return drain, ()

@@ -1,0 +1,56 @@
+"""Forecasts which streams of a drained group will finish, migrate or be interrupted.
+
+The forecast is conservative: every stream uses its whole token limit, and other groups take only what fits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from infctl.domain.operations.drain import DrainSchedule
+
+
+@dataclass(frozen=True, slots=True)
+class RunningStream:
+    """Age in seconds, token limit (`asked`; 0: unknown), prompt tokens, and seconds `left` until its deadline."""
+
+    age: float
+    asked: int
+    prompt: int
+    left: float
+    movable: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Forecast:
+    """Stream counts by outcome. `replayed`: tokens to prefill again; `room`: free slots in other groups."""
+
+    finish: int = 0
+    move: int = 0
+    cut: int = 0
+    replayed: int = 0
+    room: int = 0
+
+
+def forecast(streams: Sequence[RunningStream], instants: DrainSchedule, tokens: int, room: int) -> Forecast:
+    """Forecast a drain. `tokens` is the streams' total output so far, which gives their speed."""
+    ages = sum(stream.age for stream in streams)
+    speed = tokens / ages if ages > 0 else 0.0
+    finish = move = cut = replayed = 0
+
+    def ends(stream: RunningStream) -> float:
+        rest = (stream.asked - speed * stream.age) / speed if speed and stream.asked else stream.left
+        return max(0.0, min(rest, stream.left))
+
+    for stream in sorted(streams, key=ends):
+        if ends(stream) <= instants.hand_over:
+            finish += 1
+        elif stream.movable and move < room:
+            move += 1
+            replayed += stream.prompt + round(speed * stream.age)
+        elif ends(stream) <= instants.stop:
+            finish += 1
+        else:
+            cut += 1
+    return Forecast(finish, move, cut, replayed, room)

@@ -1,0 +1,1 @@
+"""Extracts reasoning and tool calls from streamed output."""

@@ -1,0 +1,248 @@
+"""Parses tool calls from streamed output.
+
+The result does not depend on chunking, so a migrated or re-read stream yields the same calls. As in SGLang, calls of
+unknown tools are dropped and truncated calls are emitted as far as they go. Whitespace before a call is dropped.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Container
+from dataclasses import dataclass, field
+from functools import cache
+
+from infctl.domain.parsing.partial_json import CallObject, JsonValue
+from infctl.domain.parsing.tool_formats import ToolFormat
+
+LONGEST_NAME = 200
+_NAME = re.compile(r"(?:functions\.)?(.*?)(?::\d+)?", re.DOTALL)  # Kimi appends a call counter to the name
+
+
+@dataclass(slots=True)
+class CallDelta:
+    """An increment of call `index`; the name comes once, first. `offset` is its place in the delta's content."""
+
+    index: int
+    name: str = ""
+    arguments: str = ""
+    offset: int = 0
+
+
+@dataclass(slots=True)
+class Delta:
+    """An increment of the parsed output."""
+
+    reasoning: str = ""
+    content: str = ""
+    calls: list[CallDelta] = field(default_factory=list)
+
+    def add(self, later: Delta) -> None:
+        self.reasoning += later.reasoning
+        done = 0
+        for call in later.calls:
+            self.content += later.content[done : call.offset]
+            self.call(call.index, call.name, call.arguments)
+            done = call.offset
+        self.content += later.content[done:]
+
+    def call(self, index: int, name: str = "", arguments: str = "") -> None:
+        """Append to call `index`, starting it if it is new."""
+        if not self.calls or self.calls[-1].index != index:
+            self.calls.append(CallDelta(index, offset=len(self.content)))
+        self.calls[-1].name += name
+        self.calls[-1].arguments += arguments
+
+
+@cache
+def _marks(form: ToolFormat) -> re.Pattern[str] | None:
+    marks = form.openings + form.fillers
+    return re.compile("|".join(map(re.escape, marks))) if marks else None
+
+
+def overlap(text: str, mark: str) -> int:
+    """Return how many characters at the end of `text` could be the start of `mark`."""
+    for size in range(min(len(mark) - 1, len(text)), 0, -1):
+        if text.endswith(mark[:size]):
+            return size
+    return 0
+
+
+class ToolCallParser:
+    """Parses content without reasoning; `names` are the available tools.
+
+    `deferred` collects the text that only the engine can parse, from the first opening marker. With `single`,
+    everything after the first call is dropped.
+    """
+
+    __slots__ = ("_array", "_form", "_gap", "_names", "_object", "_shown", "_state", "_text", "_unmarked", "_value",
+                 "count", "deferred", "single")  # fmt: skip
+
+    def __init__(self, form: ToolFormat, names: Container[str], *, single: bool = False) -> None:
+        self.single = single
+        self.count = 0  # calls started
+        self.deferred = ""
+        self._form = form
+        self._names = names
+        self._text = ""  # not parsed yet
+        self._gap = ""  # text before a possible call, emitted if it is not one
+        self._array = False
+        self._unmarked = False  # a call without an opening marker
+        self._object = CallObject()
+        self._shown = False  # whether the current call has been emitted
+        self._value = JsonValue()
+        self._state: Callable[[Delta], bool] = self._begin if form.ours else self._plain
+        if not form.openings and not form.ours:
+            self._state = self._defer
+
+    @property
+    def complete(self) -> int:
+        """The number of calls whose arguments have ended."""
+        return self.count - (self._shown and self._state in (self._before_value, self._in_value, self._in_object))
+
+    def feed(self, text: str, out: Delta) -> None:
+        self._text += text
+        while self._text and self._state(out):
+            pass
+
+    def finish(self, out: Delta) -> None:
+        """Flush at the end: an incomplete call opening is content, unless calls preceded it."""
+        if self._state == self._in_object and self._unmarked and not self._shown:
+            out.content += self._gap
+        elif self._state in (self._plain, self._begin) and not self.count:
+            out.content += self._text
+        self._text = self._gap = ""
+
+    # states: each consumes from `_text` and returns whether parsing can continue
+    def _begin(self, out: Delta) -> bool:
+        """Handle the first character: some models start a call without a marker."""
+        self._unmarked = self._form.bare and self._text[0] in "{["
+        self._state = self._call if self._unmarked else self._plain
+        return True
+
+    def _plain(self, out: Delta) -> bool:
+        text, marks = self._text, _marks(self._form)
+        found = marks.search(text) if marks else None
+        if found is None:
+            keep = max((overlap(text, mark) for mark in self._form.openings + self._form.fillers), default=0)
+            shown = text[: len(text) - keep].rstrip()
+            out.content += shown
+            self._text = text[len(shown) :]
+            return False
+        shown = text[: found.start()].rstrip()
+        out.content += shown
+        if found[0] in self._form.openings:
+            self._gap, self._unmarked = text[len(shown) : found.end()], False
+            self._state = self._call if self._form.ours else self._defer
+            if not self._form.ours:
+                self._text = text[found.start() :]
+                return True
+        self._text = text[found.end() :]
+        return True
+
+    def _defer(self, out: Delta) -> bool:
+        self.deferred += self._text
+        self._text = ""
+        return False
+
+    def _call(self, out: Delta) -> bool:
+        """Parse the start of a call."""
+        text, form = self._text.lstrip(), self._form
+        if not text:
+            return False
+        if form.separator == "," and text[0] in "[]":
+            self._array = text[0] == "["
+            self._gap += self._text[: len(self._text) - len(text) + 1]
+            self._text = text[1:]
+            if not self._array:
+                self._state = self._plain
+            return True
+        if text[0] == "{":
+            self._gap += self._text[: len(self._text) - len(text)]
+            self._text = text
+            self._object, self._shown = CallObject(), False
+            self._state = self._in_object
+            return True
+        end = text.find(form.after_name) if form.after_name else -1
+        if 0 <= end <= LONGEST_NAME:
+            self._named(text[:end].rpartition(form.before_name or "\0")[2].strip(), out)
+            self._text = text[end + len(form.after_name) :]
+            return True
+        if form.after_name and end < 0 and len(text) < LONGEST_NAME + len(form.after_name):
+            return False
+        return self._no_call(out)
+
+    def _no_call(self, out: Delta) -> bool:
+        out.content += self._gap
+        self._gap = ""
+        self._state = self._plain
+        return True
+
+    def _named(self, word: str, out: Delta) -> None:
+        """Handle a name that precedes its arguments."""
+        short = _NAME.fullmatch(word)
+        name = word if word in self._names or short is None else short[1]
+        self._shown = self._form.any_name or name in self._names
+        if self._shown:
+            self._tell(name, out)
+        self._value = JsonValue()
+        self._state = self._before_value
+
+    def _tell(self, name: str, out: Delta) -> None:
+        out.call(self.count, name)
+        self.count += 1
+
+    def _before_value(self, out: Delta) -> bool:
+        self._text = self._text.lstrip()
+        if self._text:
+            self._state = self._in_value
+        return True
+
+    def _in_value(self, out: Delta) -> bool:
+        value, before = self._value, self._value.held
+        end = value.take(self._text, 0)
+        fresh = before + self._text[:end]
+        if self._shown:
+            out.call(self.count - 1, arguments=fresh[: len(fresh) - len(value.held)])
+        self._text = self._text[end:]
+        return value.done and self._ended()
+
+    def _in_object(self, out: Delta) -> bool:
+        call = self._object
+        end = call.take(self._text, 0)
+        if self._unmarked and not self._shown:
+            self._gap += self._text[:end]
+        self._text = self._text[end:]
+        if not self._shown and call.name in self._names and not (self._unmarked and call.other):
+            self._shown = True
+            self._tell(str(call.name), out)
+        if self._shown:
+            if fresh := call.arguments():
+                out.call(self.count - 1, arguments=fresh)
+        elif self._unmarked and (call.done or call.other or call.name is not None):
+            return self._no_call(out)
+        return call.done and self._ended()
+
+    def _ended(self) -> bool:
+        self._gap = ""
+        if self.single and self.count:
+            self._state = self._discard
+        else:
+            self._state = self._more if self._array or self._form.separator == ";" else self._plain
+        return True
+
+    def _discard(self, out: Delta) -> bool:
+        self._text = ""
+        return False
+
+    def _more(self, out: Delta) -> bool:
+        """Parse the separator between calls in a list."""
+        text = self._text.lstrip()
+        if not text:
+            return False
+        if text[0] == self._form.separator:
+            self._text, self._state = text[1:], self._call
+        elif text[0] == "]" and self._array:
+            self._text, self._state, self._array = text[1:], self._plain, False
+        else:
+            self._state = self._plain
+        return True

@@ -1,0 +1,40 @@
+"""Builds the JSON schema that forces a tool call (`tool_choice`), as SGLang does."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from infctl.domain.parsing.tool_schema import parameters_of
+
+
+def schema_of_calls(tools: Sequence[dict[str, Any]], *, several: bool) -> dict[str, Any]:
+    """Return the schema for a list of calls, limited to one unless `several`. Raises ValueError.
+
+    `$defs` move to the root, where each tool's references resolve.
+    """
+    functions = [(tool["function"]["name"], parameters_of(tool["function"])) for tool in tools]
+    schema: dict[str, Any] = {
+        "type": "array",
+        "minItems": 1,
+        "items": {"type": "object", "anyOf": [_call(*function) for function in functions]},
+    }
+    if not several:
+        schema["maxItems"] = 1
+    definitions: dict[str, Any] = {}
+    for _, parameters in functions:
+        own = parameters.get("$defs")
+        for name, found in own.items() if isinstance(own, dict) else ():
+            if definitions.setdefault(name, found) != found:
+                raise ValueError(f"two tools define {name!r} differently")
+    return {**schema, "$defs": definitions} if definitions else schema
+
+
+def _call(name: str, parameters: dict[str, Any]) -> dict[str, Any]:
+    return {
+        "properties": {
+            "name": {"type": "string", "enum": [name]},
+            "parameters": parameters or {"type": "object", "properties": {}},
+        },
+        "required": ["name", "parameters"],
+    }

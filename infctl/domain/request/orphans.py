@@ -1,0 +1,59 @@
+"""Decides whether an engine request is orphaned: its gateway is gone and no other took it over.
+
+Invariants: a request whose record changed owner, term or id is left alone; nothing is aborted before the takeover
+window ends; a gateway that still responds is not gone, whatever the store says (R5); only full-length ids are aborted,
+because engines abort by prefix.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from enum import StrEnum
+
+from infctl.domain.ids import is_stream_id
+from infctl.domain.request.phases import RUNNING
+
+_EPOCH = re.compile("[0-9a-f]{12}")
+
+
+class OrphanAction(StrEnum):
+    LEAVE = "leave"
+    WAIT = "wait"
+    ABORT = "abort"
+
+
+@dataclass(frozen=True, slots=True)
+class EngineWork:
+    """A stream's live attempt, as stored in its record."""
+
+    stream: str
+    owner: str
+    term: int
+    state: str
+    rid: str
+    launch: str
+
+
+def exact(work: EngineWork) -> bool:
+    """Check that the engine request id belongs to this stream and has its full length."""
+    stream, dash, epoch = work.rid.rpartition("-")
+    return dash == "-" and stream == work.stream and is_stream_id(stream) and _EPOCH.fullmatch(epoch) is not None
+
+
+def judge(
+    left: EngineWork, recorded: EngineWork | None, *, since: float, now: float, window: float, back: bool, answers: bool
+) -> OrphanAction:
+    """Compare the record `left` when the gateway vanished at `since` with the one `recorded` now (None: expired).
+
+    `back`: the same incarnation is registered again. `answers`: it just responded to a probe. Times are seconds.
+    """
+    if not exact(left) or left.state not in RUNNING or back:
+        return OrphanAction.LEAVE
+    if recorded is not None and (recorded.owner, recorded.term, recorded.rid) != (left.owner, left.term, left.rid):
+        return OrphanAction.LEAVE
+    if recorded is not None and recorded.state not in RUNNING:
+        return OrphanAction.LEAVE
+    if now < since + window or answers:
+        return OrphanAction.WAIT
+    return OrphanAction.ABORT

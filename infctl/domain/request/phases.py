@@ -1,0 +1,22 @@
+"""The phases of a request, importable without its state machine."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+
+class Phase(StrEnum):
+    ADMITTED = "ADMITTED"
+    PREFILLING = "PREFILLING"
+    TRANSFERRING = "TRANSFERRING"
+    DECODING = "DECODING"
+    MIGRATING = "MIGRATING"
+    CANCELLING = "CANCELLING"
+    COMPLETED = "COMPLETED"
+    CANCELLED = "CANCELLED"
+    FAILED = "FAILED"
+
+
+TERMINAL = frozenset({Phase.COMPLETED, Phase.CANCELLED, Phase.FAILED})
+ON_WORKER = frozenset({Phase.PREFILLING, Phase.TRANSFERRING, Phase.DECODING})
+RUNNING = ON_WORKER | {Phase.ADMITTED, Phase.MIGRATING}

@@ -1,0 +1,74 @@
+"""Identifies a request that crashes engines, without failing the requests that ran beside it (R8).
+
+A stream gets a *mark* for each unexplained crash of its engine. With one mark it resumes normally, since most crashes
+are unrelated to requests (ADR 7). With two it is tried in a small cohort, with three alone. A crash during a trial is
+blamed only on the streams on trial.
+
+Invariant: a request that always crashes its engine within a trial is found by the fourth crash, and no other request
+gets more than three marks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from math import isqrt
+
+COHORT = 8  # or the square root of the number of suspects, which balances cohorts and solo runs
+TRIED = 2  # marks
+ALONE = 3
+PROOF = 8  # tokens required beyond the previous run
+SLOT = 0.5  # seconds; a gateway's report reaches its peers in half of that
+TURNS = 8  # further gateways share slots, to bound the wait
+LONG = 64  # cap on the previous run's length, since others wait for their trial
+
+
+@dataclass(frozen=True, slots=True)
+class Blame:
+    """The `marks` after a crash; `guilty` is the stream whose solo run crashed, or ""."""
+
+    marks: Mapping[str, int]
+    guilty: str = ""
+
+
+def blame(marks: Mapping[str, int], aboard: Iterable[str], on_trial: Iterable[str], elsewhere: int = 0) -> Blame:
+    """Assign marks for an unexplained crash. `on_trial` is a subset of `aboard`.
+
+    `elsewhere` counts other gateways' streams on trial on that engine.
+    """
+    suspects = tuple(on_trial) or (() if elsewhere else tuple(aboard))
+    after = {**marks, **{stream: marks.get(stream, 0) + 1 for stream in suspects}}
+    alone = len(suspects) == 1 and not elsewhere and marks.get(suspects[0], 0) >= ALONE
+    return Blame(after, suspects[0] if alone else "")
+
+
+def may_board(marks: int, on_trial: Iterable[int], suspects: int) -> bool:
+    """Check whether a stream may join a worker whose streams on trial have the given marks.
+
+    `suspects` counts all streams that need a trial.
+    """
+    others = tuple(on_trial)
+    if marks < TRIED or not others:
+        return True
+    return marks < ALONE and max(others) < ALONE and len(others) < max(COHORT, isqrt(suspects))
+
+
+def turn(now: float, number: int, gateways: int) -> float:
+    """Return the seconds until gateway `number` (from 0) may start trials; 0.0 means now.
+
+    Gateways take turns, so that each knows the others' trials when it picks a worker. `now` is wall-clock time, which
+    must agree between gateways to a fraction of a slot.
+    """
+    turns = min(gateways, TURNS)
+    if turns <= 1:
+        return 0.0
+    since = (now / SLOT - number % turns) % turns
+    return 0.0 if since < 0.5 else (turns - since) * SLOT
+
+
+def proven(said: int, before: int) -> bool:
+    """Check whether a stream on trial has produced enough more tokens than in its crashed run to be cleared.
+
+    It resumes where that run ended, so a content-dependent crash recurs soon.
+    """
+    return said >= min(before, LONG) + PROOF

@@ -1,0 +1,39 @@
+"""Estimates how long a prefill can keep a worker silent.
+
+A scheduler reports only between steps, and one step can prefill for seconds. The rate comes from the worker's own
+counters; until they give one, the worker is assumed to be slow.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+CHUNK = 16384  # tokens: the most that engines prefill in one step
+LONG = 1024  # tokens: below this the fixed cost of a step dominates
+MOST = 15.0  # seconds
+DOUBT = 1.5
+
+
+@dataclass(frozen=True, slots=True)
+class PrefillRate:
+    """The worker's prefill counters at the last measurement, and the seconds for `each` token."""
+
+    tokens: float = 0.0
+    seconds: float = 0.0
+    each: float = 1 / 2000
+
+    @property
+    def rate(self) -> float | None:
+        """Tokens per second; None until measured."""
+        return 1.0 / self.each if self.tokens >= LONG and self.each > 0 else None
+
+    def looked(self, tokens: float, seconds: float) -> PrefillRate:
+        """Update with a new reading of the counters."""
+        more = tokens - self.tokens
+        if 0 <= more < LONG:
+            return self
+        return PrefillRate(tokens, seconds, max(0.0, seconds - self.seconds) / more if more > 0 else self.each)
+
+    def step(self, waiting: int) -> float:
+        """Return the longest time that one step may take while `waiting` prompt tokens are pending."""
+        return min(MOST, DOUBT * self.each * min(waiting, CHUNK))

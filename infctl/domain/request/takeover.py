@@ -1,0 +1,55 @@
+"""Decides which gateway continues a stream when its client reconnects to a gateway other than the owner.
+
+Invariants: an owner that responds keeps its streams, whatever the store says; silence alone takes nothing from an owner
+with a live lease. A refused connection means that the owner is gone, so takeover is immediate. If that was wrong, the
+higher term still fences the old owner (R3), which wastes work but loses no token.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from enum import StrEnum
+from typing import TypeVar
+
+T = TypeVar("T")
+
+
+class OwnerProbe(StrEnum):
+    """The result of probing the owner's peer address."""
+
+    OWNER = "owner"  # the process that wrote the record, and it has the stream
+    WITHOUT = "without"  # that process, but it has released the stream
+    ANOTHER = "another"  # another incarnation: a restarted owner or an unrelated process
+    REFUSED = "refused"
+    SILENCE = "silence"
+
+
+class TakeoverAction(StrEnum):
+    RELAY = "relay"
+    TAKE = "take"
+    WAIT = "wait"
+
+
+def judge(heard: OwnerProbe, *, leased: bool) -> TakeoverAction:
+    """Choose the action. `leased`: the owner's key is in the store."""
+    match heard:
+        case OwnerProbe.OWNER:
+            return TakeoverAction.RELAY
+        case OwnerProbe.SILENCE if leased:
+            return TakeoverAction.WAIT
+    return TakeoverAction.TAKE
+
+
+def join_segments(segments: Iterable[tuple[int, int, Sequence[T]]], term: int) -> list[T]:
+    """Join `(term, start, ids)` segments into the committed ids, or per-token values, as of `term`.
+
+    Each term rewrites the stream from 0, so only the newest is used. Everything after a gap is dropped.
+    """
+    known = [one for one in segments if one[0] <= term]
+    newest = max((one[0] for one in known), default=0)
+    ids: list[T] = []
+    for _, start, more in sorted((one for one in known if one[0] == newest), key=lambda one: one[1]):
+        if start > len(ids):
+            break
+        ids[start:] = more
+    return ids

@@ -1,0 +1,1 @@
+"""Admission control and the choice of a worker."""

@@ -1,0 +1,122 @@
+"""Caches the eligible workers of one routing table, so that each request only compares load.
+
+Invariant: results equal those of `pairs.serving` and `pairs.route`, which take milliseconds with a thousand groups.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TypeVar
+
+from infctl.domain.model import Endpoint, Role, Variant
+from infctl.domain.routing.admission import NOBODY
+from infctl.domain.routing.pairs import Route, answering, route, serving, undivided
+from infctl.domain.routing.policies import Policy
+from infctl.domain.routing.policies.least_loaded import least_loaded
+from infctl.domain.routing.selection import NoRoute, Requirements, able, choose
+
+KNOWN = 1024  # cache size; bounded because clients choose group and adapter names
+
+Able = list[Endpoint] | NoRoute
+Key = TypeVar("Key")
+Value = TypeVar("Value")
+
+
+class Candidates:
+    """`endpoints` is immutable. `whole`: all are unified. `mixed`: some model has several variants."""
+
+    def __init__(self, endpoints: Sequence[Endpoint]) -> None:
+        self.endpoints = endpoints
+        self.whole = all(e.role is Role.UNIFIED for e in endpoints)
+        self.shortest = min((e.context_length for e in endpoints), default=0)
+        self.mixed = len({(e.model, e.variant) for e in endpoints}) > len({e.model for e in endpoints})
+        self._serving: dict[tuple[object, ...], Able] = {}
+        self._able: dict[tuple[object, ...], Able] = {}
+        self._exact: dict[str, bool] = {}
+        self._capabilities: dict[tuple[str, Variant], frozenset[str]] = {}
+
+    def deterministic(self, model: str) -> bool:
+        """Check that the model has endpoints and all are deterministic."""
+        if (known := self._exact.get(model)) is None:
+            serving = [e.deterministic for e in self.endpoints if e.model == model]
+            known = _remember(self._exact, model, bool(serving) and all(serving))
+        return known
+
+    def capabilities(self, model: str, variant: Variant) -> frozenset[str]:
+        """Return what the variant can restore after losing any one worker: what the best two of each role share."""
+        if (known := self._capabilities.get((model, variant))) is None:
+            workers = answering(e for e in self.endpoints if e.model == model and e.variant == variant)
+            workers.sort(key=lambda e: len(e.capabilities), reverse=True)
+            best = [one for role in Role for one in [e.capabilities for e in workers if e.role is role][:2]]
+            shared = best[0].intersection(*best) if best else frozenset()
+            known = _remember(self._capabilities, (model, variant), shared)
+        return known
+
+    def undivided(self, model: str) -> Candidates:
+        """As `pairs.undivided`."""
+        return self if self.whole else Candidates(undivided(self.endpoints, model))
+
+    def serving(self, model: str, adapter: str = "", pin: str = "", unfit: frozenset[str] = frozenset()) -> Able:
+        """Return the endpoints that can serve a new request, full or not, except the launches `unfit`."""
+        key = model, adapter, pin, unfit
+        if (known := self._serving.get(key)) is None:
+            others = [e for e in self.endpoints if e.launch not in unfit]
+            known = _remember(self._serving, key, serving(others, Requirements(model, adapter=adapter), pin))
+        return known
+
+    def route(
+        self,
+        wanted: Requirements,
+        load: Mapping[str, int],
+        *,
+        pin: str = "",
+        ignore_caps: bool = False,
+        last_resort: bool = False,
+        silent: Mapping[str, int] = NOBODY,
+        soon: Mapping[str, int] | None = None,
+        policy: Policy = least_loaded,
+    ) -> Route | NoRoute:
+        """As `pairs.route`."""
+        if self.whole:
+            found = self._fit(wanted, pin, last_resort=last_resort)
+            if not isinstance(found, NoRoute):
+                chosen = choose(
+                    found, load, ignore_caps=ignore_caps, avoid_node=wanted.avoid_node, silent=silent, soon=soon,
+                    policy=policy,
+                )  # fmt: skip
+                return chosen if isinstance(chosen, NoRoute) else Route(chosen)
+        return route(
+            self.endpoints, wanted, load, pin=pin, ignore_caps=ignore_caps, last_resort=last_resort, silent=silent,
+            soon=soon, policy=policy,
+        )  # fmt: skip
+
+    def _fit(self, wanted: Requirements, pin: str, *, last_resort: bool) -> Able:
+        """Filter the cached eligible endpoints by this request's exclusions and context length."""
+        key = (
+            wanted.model, wanted.revision, wanted.tokenizer_digest, wanted.deterministic, wanted.adapter,
+            wanted.engine_version, wanted.capabilities, pin, last_resort,
+        )  # fmt: skip
+        if (known := self._able.get(key)) is None:
+            alike = Requirements(
+                model=wanted.model,
+                revision=wanted.revision,
+                tokenizer_digest=wanted.tokenizer_digest,
+                deterministic=wanted.deterministic,
+                adapter=wanted.adapter,
+                engine_version=wanted.engine_version,
+                capabilities=wanted.capabilities,
+            )
+            named = [e for e in self.endpoints if pin in ("", e.group)]
+            known = _remember(self._able, key, able(named, alike, last_resort=last_resort))
+        launches, groups, length = wanted.exclude_launches, wanted.exclude_groups, wanted.context_length
+        if isinstance(known, NoRoute) or not (launches or groups or length > self.shortest):
+            return known
+        left = [e for e in known if e.launch not in launches and e.group not in groups and e.context_length >= length]
+        return left or NoRoute.NONE_READY
+
+
+def _remember(known: dict[Key, Value], key: Key, value: Value) -> Value:
+    if len(known) >= KNOWN:
+        known.clear()
+    known[key] = value
+    return value

@@ -1,0 +1,113 @@
+"""Estimates whether the surviving groups can take over lost streams, and how long that takes.
+
+A migrated stream's prompt and output are prefilled again, except for the prefix that its new group has cached. Each
+group needs its share of those tokens divided by its measured prefill rate; the slowest group decides. The estimate
+respects each group's slots and KV capacity, and assumes no rate that was not measured.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+
+
+@dataclass(frozen=True, slots=True)
+class LostStream:
+    """One of the groups `able` must hold its `tokens`, of which some groups have a prefix `cached`.
+
+    `bound` is why the stream cannot migrate at all.
+    """
+
+    stream: str
+    tokens: int
+    able: frozenset[str] = frozenset()
+    bound: str = ""
+    cached: Mapping[str, int] = field(default_factory=dict)
+
+    def uncached(self, group: str) -> int:
+        return max(1, self.tokens - self.cached.get(group, 0))
+
+
+@dataclass(frozen=True, slots=True)
+class Survivor:
+    """A surviving group's free slots (`places`), free KV tokens (`room`) and prefill tokens/s; None: unknown."""
+
+    group: str
+    places: int
+    room: int | None = None
+    rate: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Share:
+    """What one group takes over."""
+
+    group: str
+    streams: int
+    tokens: int
+    seconds: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class FailoverEstimate:
+    """Streams that are not taken over, by reason: `bound` cannot migrate at all, `left` lack capacity.
+
+    `seconds` is the time until all others have resumed; None if a rate is unknown.
+    """
+
+    shares: tuple[Share, ...]
+    bound: dict[str, int]
+    left: dict[str, int]
+
+    @property
+    def seconds(self) -> float | None:
+        if any(share.seconds is None for share in self.shares):
+            return None
+        return max((share.seconds for share in self.shares if share.seconds is not None), default=0.0)
+
+    @property
+    def streams(self) -> int:
+        return sum(share.streams for share in self.shares)
+
+    @property
+    def tokens(self) -> int:
+        return sum(share.tokens for share in self.shares)
+
+
+def absorb(cargo: Iterable[LostStream], survivors: Iterable[Survivor]) -> FailoverEstimate:
+    """Assign each stream to the group that would resume it soonest, most constrained streams first."""
+    known = {one.group: one for one in survivors}
+    streams: Counter[str] = Counter()
+    tokens: Counter[str] = Counter()
+    held: Counter[str] = Counter()
+    bound: Counter[str] = Counter()
+    left: Counter[str] = Counter()
+    for one in sorted(cargo, key=lambda c: (len(c.able), -c.tokens, c.stream)):
+        able = [known[group] for group in sorted(one.able) if group in known]
+        if one.bound:
+            bound[one.bound] += 1
+        elif not able:
+            left["no group that is left can take it"] += 1
+        elif not (free := [s for s in able if streams[s.group] < s.places]):
+            left["every group that could take it is full"] += 1
+        elif not (fit := [s for s in free if s.room is None or held[s.group] + one.tokens <= s.room]):
+            left["no KV cache that is left has room for it"] += 1
+        else:
+            best = min(
+                fit,
+                key=lambda s: (_seconds(tokens[s.group] + one.uncached(s.group), s.rate), streams[s.group], s.group),
+            )
+            streams[best.group] += 1
+            tokens[best.group] += one.uncached(best.group)
+            held[best.group] += one.tokens
+    shares = tuple(
+        Share(group, count, tokens[group], tokens[group] / rate if (rate := known[group].rate) else None)
+        for group, count in sorted(streams.items())
+    )
+    return FailoverEstimate(shares, dict(bound), dict(left))
+
+
+def _seconds(tokens: int, rate: float | None) -> float:
+    """Estimate the prefill time; without a rate, rank by token count."""
+    return tokens / rate if rate else float(tokens)

@@ -1,0 +1,60 @@
+"""Circuit breaker for a live worker that keeps failing requests. Times are monotonic seconds.
+
+Consecutive failures open the circuit. After the open period one trial request passes; others are routed elsewhere until
+its first token or for `TRIAL` seconds. Until a request completes, each open period doubles, up to `LONGEST`. The
+history expires after `FORGOTTEN` seconds. Callers do not report client errors or full queues.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+FAILURES = 3
+AT_ONCE = 0.1  # failures this close count as one: a crash breaks all connections
+APART = 10.0  # failures this far apart are unrelated
+FIRST = 1.0
+LONGEST = 16.0
+TRIAL = 10.0
+FORGOTTEN = 300.0
+
+
+@dataclass(frozen=True, slots=True)
+class CircuitBreaker:
+    """Consecutive `failures` (the last at `at`) and open periods (`rests`). No request passes before `closed_until`."""
+
+    failures: int = 0
+    at: float = -1e9
+    rests: int = 0
+    closed_until: float = -1e9
+    on_trial: bool = False
+
+    def allows(self, now: float) -> bool:
+        return now >= self.closed_until
+
+    def forgotten(self, now: float) -> bool:
+        """Check whether the last failure has expired."""
+        return now - self.at > FORGOTTEN
+
+    def failed(self, now: float) -> CircuitBreaker:
+        """Record a failure that the request itself did not cause."""
+        if now - self.at < AT_ONCE and not self.on_trial:
+            return self
+        failures = 1 if now - self.at > APART and not self.on_trial else self.failures + 1
+        failed = replace(self, failures=failures, at=now)
+        if failures < FAILURES and not self.on_trial:
+            return failed
+        rest = min(LONGEST, FIRST * 2.0 ** min(self.rests, 10))
+        return replace(failed, rests=self.rests + 1, closed_until=now + rest, on_trial=True)
+
+    def sent(self, now: float) -> CircuitBreaker:
+        """Record a dispatch; after an open period it is the trial."""
+        return replace(self, closed_until=now + TRIAL) if self.on_trial else self
+
+    def spoke(self) -> CircuitBreaker:
+        """Record a first token, which ends the trial but keeps the backoff."""
+        return replace(self, failures=0, closed_until=-1e9, on_trial=False) if self.on_trial else self
+
+
+def too_many(bad: int, groups: int) -> bool:
+    """Check whether at least half of four or more groups fail, which points to the probe or the network (R6)."""
+    return groups >= 4 and bad * 2 >= groups

@@ -1,0 +1,37 @@
+"""Detects a gateway's own network failure: connections to many groups break at the same time (R6).
+
+The loss of a single host does not count. Workers get the benefit of the doubt for `HOLD` seconds and then not again for
+a while, or unreachable groups would get requests forever.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from math import inf
+
+from infctl.domain.routing.circuit_breaker import too_many
+
+AT_ONCE = 0.25  # seconds
+HOLD = 5.0
+APART = 60.0
+
+
+@dataclass(frozen=True, slots=True)
+class PartitionDetector:
+    """Recent connection failures by group, and until when they are ignored. Times are monotonic seconds."""
+
+    lately: Mapping[str, float] = field(default_factory=dict)
+    until: float = -inf
+
+    def holds(self, now: float) -> bool:
+        return now < self.until
+
+    def broke(self, group: str, now: float, hosts: Mapping[str, str]) -> PartitionDetector:
+        """Record a failed connection to `group`; `hosts` maps every group to its host."""
+        lately = {one: at for one, at in self.lately.items() if now - at <= AT_ONCE and one in hosts}
+        lately[group] = now
+        one_host = len({hosts.get(one) for one in lately}) == 1 and len(set(hosts.values())) > 1
+        if not too_many(len(lately), len(hosts)) or one_host or now < self.until + APART:
+            return PartitionDetector(lately, self.until)
+        return PartitionDetector(lately, now + HOLD)

@@ -1,0 +1,87 @@
+"""The replay budget: how much recovery work may run at once, in which order, and whether it can finish in time (R8).
+
+A replay prefills the prompt and the committed tokens again. Replays start immediately while they fit the token budget
+and the surviving groups can start them soon; the rest follow as earlier ones get their first token.
+"""
+
+from __future__ import annotations
+
+from infctl.domain.routing.admission import RANK, Priority
+
+FLOOR = 65_536  # tokens: a small load is never held back
+SLACK = 1.25  # times the largest group's load, which grows while it is measured
+EACH = 64  # replays per group without a first token: enough to keep it busy
+LONG = 1024  # tokens: a shorter prefill says nothing of a worker's speed
+DOUBT = 2.0  # a worker may be this much faster than ever measured
+WAVE = 0.5  # seconds for which queued replays are sent back to back
+EBB = 2.0  # longest wait for a wave to finish, in seconds
+
+
+def budget(largest_load: int, of_pool: int) -> int:
+    """Return how many tokens may be replayed at once; `of_pool` is the configured budget, 0 if unset."""
+    return of_pool or max(FLOOR, int(largest_load * SLACK))
+
+
+def fits(cost: int, in_flight: int, allowed: int) -> bool:
+    """Check the token budget; a single replay always fits."""
+    return not in_flight or in_flight + cost <= allowed
+
+
+def at_once(groups: int) -> int:
+    """Return how many replays may wait for their first token."""
+    return EACH * max(1, groups)
+
+
+def begins(cost: int, in_flight: int, replays: int, most: int) -> bool:
+    """Check whether one more replay can start soon; short ones are not limited in number."""
+    return replays < most or in_flight + cost <= FLOOR
+
+
+class Wave:
+    """Paces one model's replays: after `WAVE` seconds, those in flight must finish before more are sent.
+
+    Engines prefill before they decode, so continuous replays would stall their other streams. A stuck replay delays the
+    rest once, by `EBB`. Times are monotonic seconds.
+    """
+
+    def __init__(self) -> None:
+        self._since: float | None = None  # when the first replay had to wait
+        self._aboard: set[str] = set()
+
+    def sent(self, stream: str) -> None:
+        self._aboard.add(stream)
+
+    def landed(self, stream: str) -> None:
+        self._aboard.discard(stream)
+        if not self._aboard:
+            self._since = None
+
+    def admits(self, now: float, *, room: bool) -> bool:
+        """Check whether one more replay may start; `room`: the budgets allow it."""
+        if self._since is not None and now >= self._since + WAVE + EBB:
+            self._since = None
+            self._aboard.clear()
+        if self._since is None and not room and self._aboard:
+            self._since = now
+        return room and (self._since is None or now < self._since + WAVE)
+
+
+def urgency(priority: Priority, left: int) -> tuple[int, int]:
+    """Return a sort key: by priority, then by fewest tokens `left`, since that frees a slot soonest."""
+    return RANK[priority], left
+
+
+def faster(rate: float, tokens: int, seconds: float) -> float:
+    """Update the prefill rate with a replay that took `seconds` from dispatch to first token.
+
+    That time includes queueing, so keep the best rate seen and let it decay slowly.
+    """
+    if tokens < LONG or seconds <= 0:
+        return rate
+    seen = tokens / seconds
+    return seen if seen > rate else rate + (seen - rate) * 0.02
+
+
+def in_time(cost: int, rate: float, left: float) -> bool:
+    """Check whether a first token can arrive within `left` seconds; assume so if the rate is unknown (0.0)."""
+    return rate <= 0 or cost / (rate * DOUBT) <= left

@@ -1,0 +1,1 @@
+"""The rules for tool calls that take effect at most once."""

@@ -1,0 +1,176 @@
+"""Reconnect logic for one stream: which gateway to call, with what, after which backoff, and when to give up.
+
+There is no I/O here, and time and randomness are arguments, so both clients share every decision. A connection that
+delivers a new token resets the retry budget. A request is resent only if the caller has seen no output or allows a
+rewind.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from urllib.parse import quote
+
+from infctl.sdk.errors import DeadlinePassed, GatewayError, NoSuchStream, NotRecoverable, Unreachable, told
+from infctl.sdk.events import Reader
+from infctl.sdk.progress import Chunk, Progress
+
+HEAD_S = 60.0  # timeout for a new request's headers; it may be queued
+RESUME_S = 10.0  # timeout for a resume's headers
+FIRST_WAIT_S, LONGEST_WAIT_S = 0.1, 5.0
+MOVED = "moved"  # the gateway is shutting down; resume at another
+POSITION_UNKNOWN = "position_unknown"  # the stream does not match what was delivered
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    """One HTTP request; `patience` is the timeout for its response headers."""
+
+    method: str
+    url: str
+    headers: Mapping[str, str]
+    body: bytes | None
+    patience: float
+
+
+@dataclass(frozen=True, slots=True)
+class StreamRequest:
+    """The initial request. With an empty `path`, read the existing `stream` from its start.
+
+    `rewind`: the caller can discard earlier output, so a stream that cannot resume may restart.
+    """
+
+    path: str
+    body: bytes | None
+    headers: Mapping[str, str] = field(default_factory=dict)
+    resume: bool = True
+    rewind: bool = False
+    stream: str = ""
+
+
+def stream_url(address: str, stream: str) -> str:
+    return f"{address}/v1/streams/{quote(stream, safe='')}"
+
+
+def _calls_tools(chunk: Chunk) -> bool:
+    choices = chunk.body.get("choices")
+    return bool(choices and isinstance(delta := choices[0].get("delta"), dict) and delta.get("tool_calls"))
+
+
+class StreamSession:
+    """`done`: the stream is complete. `stream` and `recovery` are set once a gateway has responded."""
+
+    def __init__(self, addresses: Sequence[str], asked: StreamRequest, *, until: float, retries: int) -> None:
+        self.done = False
+        self.stream = asked.stream
+        self.recovery = ""
+        self.progress = Progress()
+        self._taken_back = False
+        self._called_tools = ""  # the last request that delivered a tool call
+        self._addresses = addresses
+        self._asked = asked
+        self._until = until
+        self._retries = retries
+        self._failures = 0
+        self._at = 0
+        self._answered = False
+        self._ended = not asked.stream
+        self._tokens = 0
+        self._reader = Reader()
+
+    @property
+    def address(self) -> str:
+        """The current gateway."""
+        return self._addresses[self._at % len(self._addresses)]
+
+    @property
+    def running(self) -> bool:
+        """Whether a request that this session started may still be running; False when only following one."""
+        return bool(self._asked.path) and not (self._ended or self.done)
+
+    def left(self, now: float) -> float:
+        """Return the seconds until the deadline. Raises DeadlinePassed."""
+        if now >= self._until:
+            raise DeadlinePassed("the deadline of this call has passed", code="deadline")
+        return self._until - now
+
+    def call(self, now: float) -> Call:
+        """Build the next HTTP request. Raises DeadlinePassed."""
+        left = self.left(now)
+        self._answered = False
+        self._tokens = self.progress.tokens
+        self._reader = Reader()
+        headers = dict(self._asked.headers)
+        if not self._ended:
+            if self.progress.mark:
+                headers["last-event-id"] = self.progress.mark
+            return Call("GET", stream_url(self.address, self.stream), headers, None, min(RESUME_S, left))
+        if left < math.inf:
+            headers["x-infctl-deadline"] = f"{left:.3f}"
+        headers["x-infctl-stream-ids"] = "on"
+        if self._called_tools:  # the gateway refuses if one of its calls was claimed
+            headers["x-infctl-replaces"] = self._called_tools
+        headers["content-type"] = "application/json"
+        headers["x-infctl-resume"] = "on" if self._asked.resume else "off"
+        return Call("POST", self.address + self._asked.path, headers, self._asked.body, min(HEAD_S, left))
+
+    def answered(self, headers: Mapping[str, str]) -> None:
+        """Record the headers of a successful response."""
+        self._answered = True
+        self.stream = headers.get("x-infctl-request-id", self.stream)
+        self._ended = not self.stream
+        self.recovery = headers.get("x-infctl-recovery", self.recovery)
+
+    def feed(self, data: bytes) -> Iterator[Chunk]:
+        """Yield the new chunks in `data`. Raises GatewayError for an error event or a corrupt stream."""
+        for event in self._reader.feed(data):
+            if event.body is None:
+                self.done = True
+                return
+            if "error" in event.body:
+                error = told(event.body["error"])
+                self._ended = error.code != MOVED
+                raise error
+            chunk = self.progress.take(event)
+            if chunk is not None:
+                if _calls_tools(chunk):
+                    self._called_tools = self.stream
+                if self._taken_back:
+                    self._taken_back, chunk = False, replace(chunk, rewound=True)
+                yield replace(chunk, migrated=True) if event.migrated else chunk
+
+    def again(self, error: GatewayError, now: float, dice: float) -> float:
+        """Return the backoff in seconds; `dice` is from 0 to 1. Raises `error` if a retry cannot help, or
+        DeadlinePassed."""
+        gone = isinstance(error, NoSuchStream)
+        if gone or isinstance(error, NotRecoverable) or not self._asked.resume:
+            self._ended = True
+        unfit = error.code == POSITION_UNKNOWN
+        if not (error.retryable or gone or unfit) or (self._ended and not self._asked.path):
+            raise error
+        if self.progress.begun and (self._ended or unfit):
+            self._take_back(error)
+        self.left(now)
+        if self.progress.tokens > self._tokens:
+            self._failures = 0
+        if self._failures >= self._retries:
+            raise error
+        # after a broken connection the stream is probably still there; otherwise try the next gateway
+        if not self._answered or error.code == MOVED or (isinstance(error, Unreachable) and error.silent):
+            self._at += 1
+        rounds = self._failures // len(self._addresses)
+        self._failures += 1
+        wait = min(LONGEST_WAIT_S, FIRST_WAIT_S * 2.0**rounds) * (0.5 + dice / 2) if self._failures > 1 else 0.0
+        if error.code != MOVED:  # a moved stream can resume immediately
+            wait = max(wait, error.retry_after)
+        if now + wait >= self._until:
+            raise error
+        return wait
+
+    def _take_back(self, error: GatewayError) -> None:
+        """Restart the output and flag the next chunk. Raises `error` unless the caller allows a rewind."""
+        if not self._asked.rewind:
+            raise error
+        self.progress = Progress()
+        self._taken_back = True

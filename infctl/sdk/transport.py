@@ -1,0 +1,35 @@
+"""The httpx limits, timeouts and error translation that both clients share."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import httpx
+
+from infctl.sdk.errors import Unreachable
+from infctl.sdk.session import Call
+
+CONNECT_S, CANCEL_S = 3.0, 5.0
+MOST_REFUSAL = 64 * 1024  # bytes read of an error response
+LIMITS = httpx.Limits(max_connections=None, max_keepalive_connections=20)  # a stream holds its connection for long
+
+
+@contextmanager
+def links() -> Iterator[None]:
+    """Translate httpx errors into Unreachable."""
+    try:
+        yield
+    except httpx.HTTPError as error:
+        silent = isinstance(error, httpx.TimeoutException)
+        why = "timed out" if silent else str(error) or type(error).__name__
+        raise Unreachable(why, silent=silent) from error
+
+
+def waits(call: Call) -> httpx.Timeout:
+    return httpx.Timeout(call.patience, connect=min(CONNECT_S, call.patience))
+
+
+def be_patient(answer: httpx.Response, seconds: float) -> None:
+    """Set the read timeout for the body; httpx reads this extension when the body starts."""
+    answer.request.extensions["timeout"]["read"] = seconds

@@ -1,0 +1,28 @@
+"""Looks up a stream that may not be in the store yet: a client learns its id before the gateway has written it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from infctl.domain.ids import is_stream_id, made_at
+from infctl.store import stamp
+
+LEISURE = 0.1  # seconds that a gateway may batch stream updates; a transaction costs as much as a request
+YOUNG = 10.0  # seconds: an id is made before the admission wait, and by another host's clock
+PAUSES = (2 * LEISURE, 0.3, 0.5, 1.0)  # seconds between reads; the first is enough unless the gateway or etcd is slow
+
+Found = TypeVar("Found")
+
+
+async def read_patiently(named: str, read: Callable[[], Awaitable[Found]]) -> Found:
+    """Call `read`; if it finds nothing and the stream id is recent, retry for two seconds."""
+    found = await read()
+    if found or not is_stream_id(named) or abs(stamp.now_ms() - made_at(named)) > YOUNG * 1000.0:
+        return found
+    for pause in PAUSES:
+        await asyncio.sleep(pause)
+        if found := await read():
+            break
+    return found

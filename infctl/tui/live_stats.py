@@ -1,0 +1,29 @@
+"""Polls gateways and daemons for values that etcd does not keep current: token counts and GPU memory."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+
+from infctl.client.connect import ClusterTarget
+from infctl.client.query.positions import live_positions
+from infctl.client.query.top import ask_daemons
+from infctl.view.dashboard.board import Board
+from infctl.view.dashboard.row import Row
+from infctl.view.kinds import Kind
+
+AGAIN = 1.0
+
+
+async def poll_visible_rows(board: Board, place: ClusterTarget, rows: Callable[[], tuple[Kind, Sequence[Row]]]) -> None:
+    """Poll for the visible `rows` until cancelled."""
+    while True:
+        kind, shown = rows()
+        if shown and kind is Kind.STREAM:
+            names = [row.name for row in shown]
+            board.close.take_streams((await live_positions(board.snapshot, place, names))[0], time.monotonic())
+        elif shown and kind is Kind.GPU:
+            nodes = {node for node, _ in (row.key for row in shown)}
+            board.close.take_gpus((await ask_daemons(board.snapshot, place, nodes))[0], time.monotonic())
+        await asyncio.sleep(AGAIN)

@@ -1,0 +1,23 @@
+"""Patches a reference cycle out of Textual's `Strip.divide`, which caches an undivided strip inside itself.
+
+At hundreds of lines per second these cycles add up to many megabytes, and collecting them causes visible pauses.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from textual.strip import Strip
+
+_divide = Strip.divide
+
+
+def divide(strip: Strip, cuts: Iterable[int]) -> Sequence[Strip]:
+    """Split a strip at the cell offsets `cuts`."""
+    wanted = list(cuts)
+    return [strip] if wanted == [strip.cell_length] else _divide(strip, wanted)
+
+
+def install() -> None:
+    """Apply the patch to the whole process."""
+    Strip.divide = divide  # type: ignore[assignment, method-assign]

@@ -1,0 +1,1 @@
+"""The rows, alerts and summary that the dashboard displays."""

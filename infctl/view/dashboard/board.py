@@ -1,0 +1,57 @@
+"""The dashboard's model: rows for every kind of object, updated incrementally.
+
+Invariant: an update costs time proportional to the change, not to the cluster. Rows of hidden views stay current.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from infctl.view.dashboard.history import History
+from infctl.view.dashboard.live_values import LiveValues
+from infctl.view.dashboard.row import Row
+from infctl.view.dashboard.row_cache import GpuRows, StreamRows
+from infctl.view.documents.changes import DocumentTracker
+from infctl.view.kinds import Kind
+from infctl.view.state.snapshot import Snapshot
+
+Parts = tuple[str, ...]
+# objects per batch, sized to take a few milliseconds
+BATCH_SIZES = {Kind.EVENT: 200, Kind.NODE: 25}
+DEFAULT_BATCH_SIZE = 40
+
+
+class Board:
+    """Holds the rows as of the last `take`."""
+
+    def __init__(self) -> None:
+        self.snapshot = Snapshot()
+        self.history = History()
+        self.close = LiveValues()
+        self._many: dict[Kind, StreamRows | GpuRows] = {Kind.STREAM: StreamRows(), Kind.GPU: GpuRows()}
+        self._trackers = {kind: DocumentTracker(kind, self.snapshot) for kind in Kind if kind not in self._many}
+
+    def take(self, snapshot: Snapshot, changed: Iterable[Parts]) -> Iterator[Kind | None]:
+        """Apply changes in small batches; after each, yield the kind whose rows changed, or None."""
+        self.snapshot = snapshot
+        changed = tuple(changed)
+        for kind, many in self._many.items():
+            for otherwise in many.taking(snapshot, changed):
+                yield kind if otherwise else None
+        for kind, kept in self._trackers.items():
+            for changes in kept.taking(snapshot, changed, BATCH_SIZES.get(kind, DEFAULT_BATCH_SIZE)):
+                yield kind if changes else None
+
+    def rows(self, kind: Kind) -> list[Row]:
+        """Return rows by name, or newest first for events."""
+        if kind in self._many:
+            return self._many[kind].rows
+        found = [Row(("", str(document["metadata"]["name"])), document) for document in self._trackers[kind].told]
+        if kind is Kind.EVENT:
+            return sorted(found, key=lambda row: (row.of["metadata"]["createdAt"], row.name), reverse=True)
+        return sorted(found, key=lambda row: row.key)
+
+    def find(self, kind: Kind, name: str) -> Row | None:
+        if kind in self._many:
+            return self._many[kind].find(name)
+        return next((row for row in self.rows(kind) if row.name == name), None)

@@ -1,0 +1,112 @@
+"""Dashboard columns for streams and GPUs, which include live values."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+from datetime import datetime
+from operator import attrgetter
+from typing import Any
+
+from infctl.view.dashboard.sparkline import bar
+from infctl.view.documents.build import Doc
+from infctl.view.documents.columns import COLUMNS, Column
+from infctl.view.humanize import age, duration, seconds_since, size
+from infctl.view.kinds import Kind
+
+_BAR = 8
+
+
+def _with_group(document: Doc, _: datetime) -> str:
+    group, generation = document["status"]["group"] or "-", document["live"]["generation"]
+    return f"{group}@{generation}" if generation else group
+
+
+def _committed(document: Doc, _: datetime) -> str:
+    live = document["live"]["committed"]
+    return str(document["status"]["committedTokens"] if live is None else live)
+
+
+def _rate(document: Doc, _: datetime) -> str:
+    rate = document["live"]["rate"]
+    return "-" if rate is None else f"{rate:.0f}/s"
+
+
+def _left(document: Doc, now: datetime) -> str:
+    """Format the time remaining until the request's deadline."""
+    found = seconds_since(document["status"]["deadlineAt"] or "", now)
+    running = document["status"]["finishReason"] is None and document["status"]["error"] is None
+    return duration(-found) if found is not None and found < 0 and running else "-"
+
+
+def _memory(document: Doc, _: datetime) -> str:
+    gpu, whole = document["live"], document["status"]["memoryBytes"]
+    if gpu is None or gpu.memory_used is None or not whole:
+        return f"-/{size(whole)}"
+    return f"{bar(gpu.memory_used / whole, _BAR)} {size(gpu.memory_used)}"
+
+
+def _unit(title: str, field: str, unit: str, by: int = 1) -> Column:
+    def cell(document: Doc, _: datetime) -> str:
+        value: Any = getattr(document["live"], field, None)
+        return "-" if value is None else f"{value / by:.0f}{unit}"
+
+    return Column(title, cell, right=True, sorts=False)
+
+
+def _by(columns: Iterable[Column], sort_by: dict[str, str]) -> tuple[Column, ...]:
+    """Sort by attributes of the underlying record; building 20,000 documents would be too slow."""
+    return tuple(
+        replace(column, sort_by=attrgetter(*sort_by[column.title].split())) if column.sorts else column
+        for column in columns
+    )
+
+
+_OF = {kind: {column.title: column for column in COLUMNS[kind]} for kind in (Kind.STREAM, Kind.GPU)}
+_STREAM, _GPU = _OF[Kind.STREAM], _OF[Kind.GPU]
+
+STREAMS = _by(
+    (
+        _STREAM["STREAM"],
+        _STREAM["STATUS"],
+        Column("GROUP", _with_group),
+        _STREAM["EPOCH"],
+        Column("TOKENS", _committed, right=True),
+        Column("RATE", _rate, right=True, sorts=False),
+        _STREAM["MIGRATIONS"],
+        _STREAM["AGE"],
+        Column("DEADLINE", _left, right=True),
+        _STREAM["CONTRACT"],
+        _STREAM["MODEL"],
+        *(column for column in COLUMNS[Kind.STREAM] if column.wide),
+    ),
+    {
+        "STREAM": "stream", "STATUS": "state", "GROUP": "group", "EPOCH": "term attempt", "TOKENS": "committed",
+        "MIGRATIONS": "migrations", "AGE": "started_at", "DEADLINE": "deadline_at", "CONTRACT": "contract",
+        "MODEL": "model", "OWNER": "owner", "CLIENT": "principal", "LAUNCH": "launch", "PROMPT": "prompt_tokens",
+        "REPLAYED": "replayed_tokens", "FINISH": "finish_reason", "ERROR": "error",
+    },
+)  # fmt: skip
+GPUS = _by(
+    (
+        _GPU["NODE"],
+        _GPU["INDEX"],
+        _GPU["NAME"],
+        _GPU["STATE"],
+        Column("MEMORY", _memory),
+        _unit("TEMP", "temperature", "°C"),
+        _unit("POWER", "power", "W", 1000),
+        _GPU["REASON"],
+        _GPU["GROUPS"],
+        Column("SINCE", lambda d, now: age(d["status"]["since"], now)),
+        Column("MODEL", _GPU["MODEL"].cell, wide=True),
+        Column("HELD", _GPU["HELD"].cell, wide=True),
+        *(column for column in COLUMNS[Kind.GPU] if column.wide),
+    ),
+    {
+        "NODE": "node", "INDEX": "index", "NAME": "name", "STATE": "state", "MEMORY": "record.memory_total",
+        "REASON": "reason", "GROUPS": "groups", "SINCE": "record.since", "MODEL": "record.model",
+        "HELD": "record.held", "PCI": "record.pci", "UUID": "record.uuid", "DRIVER": "driver",
+        "DRIVER ACTION": "record.recovery_action", "ACTION": "record.action",
+    },
+)  # fmt: skip

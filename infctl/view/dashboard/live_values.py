@@ -1,0 +1,69 @@
+"""Live values polled from gateways and daemons for the rows on screen.
+
+Values expire, so a stale one is shown as unknown.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from infctl.view.documents.build import Doc
+from infctl.view.gpu.sample import LiveGpus
+from infctl.view.state.snapshot import Snapshot
+
+FRESH = 5.0  # seconds
+
+
+@dataclass(frozen=True, slots=True)
+class StreamSample:
+    """A stream's committed token count, and its tokens per second since the previous sample."""
+
+    committed: int
+    at: float
+    rate: float | None = None
+
+
+class LiveValues:
+    """The latest samples. `now` is always in monotonic seconds."""
+
+    def __init__(self) -> None:
+        self._streams: dict[str, StreamSample] = {}
+        self._gpus: dict[str, tuple[float, LiveGpus]] = {}
+
+    def take_streams(self, committed: Mapping[str, int], now: float) -> None:
+        """Replace all stream samples."""
+        found = {}
+        for name, count in committed.items():
+            before = self._streams.get(name)
+            rate = None
+            if before is not None and now > before.at:
+                rate = (count - before.committed) / (now - before.at)
+            found[name] = StreamSample(count, now, rate)
+        self._streams = found
+
+    def take_gpus(self, told: Mapping[str, LiveGpus], now: float) -> None:
+        self._gpus = {node: (now, live) for node, live in told.items()}
+
+    def look(self, s: Snapshot, document: Doc, now: float) -> Doc:
+        """Return the document with a `live` field added for streams and GPUs."""
+        kind, status = document["kind"], document["status"]
+        if kind == "Stream":
+            registered = s.generations.get(status["group"] or "")
+            glance = self._streams.get(document["metadata"]["name"])
+            fresh = glance if glance is not None and now - glance.at < FRESH else None
+            return {
+                **document,
+                "live": {
+                    "generation": registered.generation
+                    if registered and registered.launch == status["launch"]
+                    else None,
+                    "committed": fresh.committed if fresh else None,
+                    "rate": fresh.rate if fresh else None,
+                },
+            }
+        if kind == "Gpu":
+            at, live = self._gpus.get(status["node"], (0.0, None))
+            gpu = live.of(status["pci"], status["uuid"] or "") if live and now - at < 3 * FRESH else None
+            return {**document, "live": gpu}
+        return document

@@ -1,0 +1,118 @@
+"""Dashboard rows. Where objects are numerous, a row builds its document only when it is displayed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from infctl.store.records import StreamRecord
+from infctl.view.documents.build import Doc, as_document, gpu_view, stream_view
+from infctl.view.state.drains import group_phase
+from infctl.view.state.gpus import Gpu
+from infctl.view.state.snapshot import Snapshot
+from infctl.view.top.loads import group_load
+
+Key = tuple[str, str]
+
+
+class Row:
+    """A table row. `of` is the value that columns sort by.
+
+    `key` is (node, name); the node is set only for GPUs, because a moved card appears in two nodes' records.
+    """
+
+    __slots__ = ("_text", "key", "of")
+
+    def __init__(self, key: Key, of: Any) -> None:
+        self.key, self.of = key, of
+        self._text = ""
+
+    def take(self, of: Any) -> bool:
+        """Update the row; return whether it changed."""
+        if of == self.of:
+            return False
+        self.of, self._text = of, ""
+        return True
+
+    @property
+    def name(self) -> str:
+        return self.key[1]
+
+    @property
+    def document(self) -> Doc:
+        made: Doc = self.of
+        return made
+
+    @property
+    def text(self) -> str:
+        """Lower-case text for filtering; cached, because the filter runs on every keystroke."""
+        if not self._text:
+            self._text = "\n".join((self.name, *self._words())).lower()
+        return self._text
+
+    def _words(self) -> Iterable[str]:
+        document = self.document
+        values = (*document["status"].values(), *(document["spec"] or {}).values())
+        return [value for value in values if isinstance(value, str)]
+
+
+class StreamRow(Row):
+    """A row backed by a stream record."""
+
+    __slots__ = ()
+    of: StreamRecord
+
+    @property
+    def document(self) -> Doc:
+        return as_document(stream_view(self.name, self.of))
+
+    def _words(self) -> Iterable[str]:
+        r = self.of
+        return (
+            *(r.state, r.owner, r.model, r.principal, r.contract, r.contract_reason),
+            *(r.group, r.launch, r.finish_reason, r.error),
+        )
+
+
+class GpuRow(Row):
+    """A row backed by a GPU record."""
+
+    __slots__ = ()
+    of: Gpu
+
+    @property
+    def document(self) -> Doc:
+        return as_document(gpu_view(self.of))
+
+    def _words(self) -> Iterable[str]:
+        gpu, record = self.of, self.of.record
+        return [
+            *(gpu.node, gpu.state, gpu.reason, gpu.driver, *record.groups),
+            *(record.uuid, record.pci, record.model, record.message, record.action),
+        ]
+
+
+class LoadRow(Row):
+    """A group's load. Built lazily, because gateways update all groups constantly."""
+
+    __slots__ = ("_made", "_snapshot")
+
+    def __init__(self, s: Snapshot, name: str) -> None:
+        self.key = "", name
+        self._snapshot = s
+        self._made: Doc | None = None
+        self._text = ""
+
+    @property
+    def of(self) -> Doc:
+        if self._made is None:
+            self._made = group_load(self._snapshot, self.name)
+        return self._made
+
+    @property
+    def document(self) -> Doc:
+        return self.of
+
+    def _words(self) -> Iterable[str]:
+        spec = self._snapshot.groups.get(self.name)
+        return group_phase(self._snapshot, self.name), spec.pool if spec else ""

@@ -1,0 +1,89 @@
+"""Sorting and filtering of dashboard rows.
+
+Tables often have 20,000 rows and are sorted interactively, so per-row work avoids extra function calls.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from operator import itemgetter
+from typing import Any
+
+from infctl.view.dashboard.row import Row
+from infctl.view.documents.columns import Column
+
+_NUMERIC = frozenset("0123456789+-.")
+
+
+@dataclass(frozen=True, slots=True)
+class SortOrder:
+    """`column` is a column title. Empty keeps the default order: by name, or newest first for events."""
+
+    column: str = ""
+    down: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class RowFilter:
+    """A case-insensitive filter: a row must contain every word and no `!word`."""
+
+    words: tuple[str, ...] = ()
+    without: tuple[str, ...] = ()
+
+    @classmethod
+    def of(cls, text: str) -> RowFilter:
+        words = text.lower().split()
+        without = tuple(word[1:] for word in words if word.startswith("!") and len(word) > 1)
+        return cls(tuple(word for word in words if not word.startswith("!")), without)
+
+    def kept(self, rows: Sequence[Row]) -> Sequence[Row]:
+        for word in self.words:
+            rows = [row for row in rows if word in row.text]
+        for word in self.without:
+            rows = [row for row in rows if word not in row.text]
+        return rows
+
+
+def arrange(
+    rows: Sequence[Row], columns: Sequence[Column], order: SortOrder, sieve: RowFilter, now: datetime
+) -> Sequence[Row]:
+    """Filter and sort rows (stable). Numbers precede text; unknown values come last in either direction."""
+    rows = sieve.kept(rows)
+    column = next((column for column in columns if column.title == order.column and column.sorts), None)
+    if column is None:
+        return rows[::-1] if order.down else rows
+    value = column.sort_by or _by_text(column, now)
+    numbers: list[tuple[Any, Row]] = []
+    words: list[tuple[Any, Row]] = []
+    unknown: list[Row] = []
+    for row in rows:
+        found = value(row.of)
+        if found is None or found == "":
+            unknown.append(row)
+        elif isinstance(found, str):
+            words.append((found, row))
+        else:
+            numbers.append((found, row))
+    for some in (numbers, words):
+        some.sort(key=itemgetter(0), reverse=order.down)
+    known = (*words, *numbers) if order.down else (*numbers, *words)
+    return [*(row for _, row in known), *unknown]
+
+
+def _by_text(column: Column, now: datetime) -> Callable[[Any], float | str | None]:
+    """Return a sort key based on the cell's text."""
+
+    def value(of: Any) -> float | str | None:
+        text = column.cell(of, now)
+        if text in ("", "-"):
+            return None
+        if text[0] in _NUMERIC and text[-1] in _NUMERIC:
+            try:
+                return float(text)
+            except ValueError:
+                pass
+        return text
+
+    return value

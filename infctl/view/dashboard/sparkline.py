@@ -1,0 +1,23 @@
+"""Sparklines and usage bars."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+BARS = "▁▂▃▄▅▆▇█"
+FULL, EMPTY = "█", "░"
+
+
+def spark(values: Sequence[float], width: int) -> str:
+    """Draw the last `width` values, scaled to the highest; 0 is blank."""
+    shown = list(values)[-width:] if width > 0 else []
+    most = max(shown, default=0.0)
+    if most <= 0:
+        return ""
+    return "".join(BARS[min(7, int(value / most * 7.999))] if value > 0 else " " for value in shown)
+
+
+def bar(share: float, width: int) -> str:
+    """Draw a usage bar such as `████░░░░`."""
+    full = round(max(0.0, min(1.0, share)) * width)
+    return FULL * full + EMPTY * (width - full)

@@ -1,0 +1,118 @@
+"""Lookups and formatting shared by the `describe` and `explain` pages."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from datetime import datetime
+
+from infctl.domain.operations.disruption import strength
+from infctl.store.records import EventRecord, FaultNotice, StreamRecord, Suspicion
+from infctl.view.describe.page import EventRow, Page
+from infctl.view.humanize import clock, duration, reason_and_message, seconds_since
+from infctl.view.state.snapshot import Snapshot
+
+MAX_EVENTS = 20
+MAX_ROWS = 10
+# a gateway writes every 2 s
+GATEWAY_SILENT = 10.0
+# events that explain why a stream left a launch
+_ENDS = frozenset({"fault.written", "worker.suspected"})
+# duplicated from domain.request, which is slow to import; a test compares the two
+TERMINAL = frozenset({"COMPLETED", "CANCELLED", "FAILED"})
+
+
+@dataclass(frozen=True, slots=True)
+class PageContext:
+    """A snapshot and the current time. `now` is timezone-aware, and times are shown in its zone."""
+
+    snapshot: Snapshot
+    now: datetime
+
+    def ago(self, text: str | None) -> str:
+        """Format a time as `3m12s ago`, or "" if it is unknown."""
+        seconds = seconds_since(text, self.now) if text else None
+        return "" if seconds is None else f"{duration(seconds)} ago"
+
+    def since(self, text: str | None) -> float | None:
+        return seconds_since(text, self.now) if text else None
+
+    def add_events(
+        self, page: Page, own: str, *others: str, actor: str = "", faults: Iterable[str] = (), lost: Iterable[str] = ()
+    ) -> None:
+        """Add the latest events about these subjects to the page, oldest first.
+
+        Includes events by `actor`, events of `faults`, and fault notices and suspicions of the `lost` launches.
+        """
+        subjects, fault_ids = frozenset((own, *others)), frozenset(f for f in faults if f)
+        launches = frozenset(launch for launch in lost if launch)
+        found = [
+            e
+            for _, e in sorted(self.snapshot.events.items(), key=lambda item: (item[1].at, item[0]))
+            if e.subject in subjects
+            or (actor and e.actor == actor)
+            or (e.fault_id and e.fault_id in fault_ids)
+            or (e.kind in _ENDS and e.fields.get("launch") in launches)
+        ]
+        page.events = [self._line(e, own) for e in found[-MAX_EVENTS:]]
+        page.earlier = len(found) - len(page.events)
+        page.zone = self.now.tzname() or ""
+
+    def _line(self, event: EventRecord, own: str) -> EventRow:
+        """Format an event, without repeating the page's own subject."""
+        said = reason_and_message(event.reason, event.message)
+        subject = "" if event.subject == own else event.subject
+        by = "" if event.actor in (own, event.subject) else f" ({event.actor})"
+        text = ": ".join(part for part in (subject, said) if part) + by
+        return EventRow(clock(event.at, self.now), self.ago(event.at), event.kind, text.strip())
+
+    def node_is_live(self, node: str) -> bool:
+        return node in self.snapshot.node_leases
+
+    def gateway_is_live(self, gateway: str) -> bool:
+        return gateway in self.snapshot.gateways
+
+    def faults_of(self, group: str) -> list[FaultNotice]:
+        """Return the group's fault notices, oldest first."""
+        return sorted((f for (g, _), f in self.snapshot.faults.items() if g == group), key=lambda f: f.at_ms)
+
+    def is_over(self, group: str, launch: str) -> bool:
+        """Return whether the launch has a fault notice or has been superseded."""
+        generation = self.snapshot.generations.get(group)
+        return (group, launch) in self.snapshot.faults or generation is None or generation.launch != launch
+
+    def suspicions_of(self, launch: str) -> list[Suspicion]:
+        return [s for (_, found, _), s in sorted(self.snapshot.suspicions.items()) if found == launch]
+
+    def live_streams(self, *, launch: str = "", owner: str = "") -> list[StreamRecord]:
+        """Return unfinished streams, oldest first."""
+        found = [
+            r
+            for r in self.snapshot.streams.values()
+            if r.state not in TERMINAL and (not launch or r.launch == launch) and (not owner or r.owner == owner)
+        ]
+        return sorted(found, key=lambda r: (r.started_at, r.stream))
+
+    def ready_in(self, pool: str) -> int:
+        """Return the pool's number of ready workers, as `strength` counts them."""
+        ready = (e for e in self.snapshot.endpoints.values() if e.pool == pool and e.state == "ready")
+        return strength(e.role for e in ready)
+
+
+def is_live(stream: StreamRecord) -> bool:
+    return stream.state not in TERMINAL
+
+
+def count(n: int, what: str, many: str = "") -> str:
+    """Format a count: `1 stream`, `3 streams`, `no streams`."""
+    return f"{n or 'no'} {what if n == 1 else many or what + 's'}"
+
+
+def stream_rows(ctx: PageContext, streams: list[StreamRecord]) -> list[tuple[str, ...]]:
+    return [
+        (r.stream, r.state, r.group or "-", str(r.committed), str(r.migrations), ctx.ago(r.started_at) or "-")
+        for r in streams[:MAX_ROWS]
+    ]
+
+
+STREAM_HEADS = ("STREAM", "STATE", "GROUP", "TOKENS", "MIGRATIONS", "STARTED")

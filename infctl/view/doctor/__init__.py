@@ -1,0 +1,1 @@
+"""Checks and reports of `infctl doctor` and `infctl node doctor`."""

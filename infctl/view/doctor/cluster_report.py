@@ -1,0 +1,75 @@
+"""The report of `infctl doctor`, and the order in which its checks are printed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any, Literal, TypeAlias
+
+import msgspec
+
+from infctl.view.models.base import View
+
+# duplicated from view.models.resources, which is slow to import
+ApiVersion: TypeAlias = Literal["infctl/v1"]
+AnswerWord: TypeAlias = Literal["ok", "warn", "bad"]
+
+# failures come last, next to the prompt
+ORDER: tuple[AnswerWord, ...] = ("ok", "warn", "bad")
+HEADS = ("RESULT", "CHECK", "MESSAGE")
+
+
+@dataclass(frozen=True, slots=True)
+class Check:
+    """The result of one check; `hint` suggests a fix, or is empty."""
+
+    check: str
+    answer: AnswerWord
+    message: str
+    hint: str = ""
+
+
+class ClusterCheckView(View, frozen=True, kw_only=True):
+    """The result of one check; `hint` suggests a fix."""
+
+    check: str
+    answer: AnswerWord
+    message: str
+    hint: str | None
+
+
+class ClusterReportView(View, frozen=True, kw_only=True, tag_field="kind", tag="ClusterReport"):
+    """`infctl doctor -o json`. `answer` is the worst result of all checks."""
+
+    api_version: ApiVersion
+    cluster: str
+    answer: AnswerWord
+    checks: list[ClusterCheckView]
+
+
+def worst(checks: Iterable[Check]) -> AnswerWord:
+    found = {check.answer for check in checks}
+    return next((answer for answer in reversed(ORDER) if answer in found), "ok")
+
+
+def document(cluster: str, checks: Sequence[Check]) -> dict[str, Any]:
+    view = ClusterReportView(
+        api_version="infctl/v1",
+        cluster=cluster,
+        answer=worst(checks),
+        checks=[
+            ClusterCheckView(check=c.check, answer=c.answer, message=c.message, hint=c.hint or None) for c in checks
+        ],
+    )
+    plain: dict[str, Any] = msgspec.to_builtins(view)
+    return {"apiVersion": plain.pop("apiVersion"), **plain}
+
+
+def ordered(checks: Iterable[Check]) -> list[Check]:
+    """Sort checks by result (stable)."""
+    return sorted(checks, key=lambda check: ORDER.index(check.answer))
+
+
+def summary(cluster: str, checks: Iterable[Check]) -> str:
+    answers = [check.answer for check in checks]
+    return f"cluster {cluster}: {', '.join(f'{answers.count(answer)} {answer}' for answer in reversed(ORDER))}"

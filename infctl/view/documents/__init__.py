@@ -1,0 +1,1 @@
+"""Builds, diffs and tabulates the documents of `infctl get`."""

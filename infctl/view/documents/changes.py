@@ -1,0 +1,200 @@
+"""Incremental diffs of documents, for watches and the dashboard.
+
+Invariant: the reported changes equal the difference between two full listings. Only documents that a changed key can
+affect are rebuilt; if that set is unknown, all documents of the kind are.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator
+from dataclasses import dataclass, replace
+from enum import StrEnum
+from typing import Any
+
+from infctl.store.records import GroupSpec
+from infctl.view.documents.build import Doc, documents
+from infctl.view.kinds import Kind
+from infctl.view.state.hosts import running_spec
+from infctl.view.state.snapshot import Snapshot
+
+Parts = tuple[str, ...]
+Key = tuple[str, str]
+# the store prefixes that each kind is built from
+NEEDS: dict[Kind, tuple[str, ...]] = {
+    Kind.NODE: ("nodes", "groups", "endpoints"),
+    Kind.GPU: ("nodes",),
+    Kind.POOL: ("pools", "groups", "endpoints"),
+    Kind.GROUP: ("groups", "endpoints", "faults", "nodes"),
+    Kind.ENDPOINT: ("endpoints",),
+    Kind.STREAM: ("streams",),
+    Kind.GATEWAY: ("gateways",),
+    Kind.EVENT: ("events",),
+}
+# the snapshot fields that enumerate each kind
+_LISTED: dict[Kind, tuple[str, ...]] = {
+    Kind.NODE: ("node_leases", "node_status", "node_specs"),
+    Kind.GPU: ("node_status",),
+    Kind.POOL: ("pools",),
+    Kind.GROUP: ("groups", "group_status", "generations"),
+    Kind.ENDPOINT: ("endpoints",),
+    Kind.STREAM: ("streams",),
+    Kind.GATEWAY: ("gateways",),
+    Kind.EVENT: ("events",),
+}
+
+
+class ChangeType(StrEnum):
+    ADDED = "ADDED"
+    MODIFIED = "MODIFIED"
+    DELETED = "DELETED"
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """`document` is the latest version; `before` is the previous one, if any."""
+
+    type: ChangeType
+    kind: Kind
+    document: Doc
+    before: Doc | None = None
+
+
+class DocumentTracker:
+    """Tracks the last reported documents of one kind."""
+
+    def __init__(self, kind: Kind, snapshot: Snapshot, keep: Callable[[Doc], bool] = lambda _: True) -> None:
+        self.kind = kind
+        self._keep = keep
+        self._hosts: dict[str, tuple[str, ...]] = {}  # by group; used for node documents only
+        self._reported = self._build(snapshot)
+        self._place(snapshot)
+
+    @property
+    def told(self) -> list[Doc]:
+        return list(self._reported.values())
+
+    def take(self, snapshot: Snapshot, changed: Iterable[Parts]) -> list[Change]:
+        """Return the changes since the last call."""
+        return next(self.taking(snapshot, changed), [])
+
+    def taking(self, snapshot: Snapshot, changed: Iterable[Parts], most: int = 0) -> Iterator[list[Change]]:
+        """Like `take`, in batches of `most` names. Changes made between batches are reported by the next call."""
+        names = self._touched(snapshot, changed)
+        if names is None:
+            names = {name for field in _LISTED[self.kind] for name in getattr(snapshot, field)}
+            names.update(name for name, _ in self._reported)
+            self._place(snapshot)
+        waiting, most, keys = sorted(names), most or max(1, len(names)), self._keys()
+        for first in range(0, len(waiting), most):
+            some = waiting[first : first + most]
+            old = {key: told for name in some for key in keys(name) if (told := self._reported.get(key)) is not None}
+            yield self._diff(self._build(self._narrowed(snapshot, some)), old)
+
+    def _place(self, s: Snapshot) -> None:
+        if self.kind is Kind.NODE:
+            self._hosts = {name: _hosts(spec) for name, spec in s.groups.items()}
+
+    def _narrowed(self, s: Snapshot, names: Collection[str]) -> Snapshot:
+        """Restrict the snapshot to these names and, for nodes, to the groups on them."""
+        only: dict[str, Any] = {
+            field: {name: record for name in names if (record := getattr(s, field).get(name)) is not None}
+            for field in _LISTED[self.kind]
+        }
+        if self.kind is Kind.NODE:
+            nodes = frozenset(names)
+            found = {group for group, hosts in self._hosts.items() if not nodes.isdisjoint(hosts)}
+            found |= {part.group for hosts in s.parts.values() for node, part in hosts.items() if node in nodes}
+            only["groups"] = {group: s.groups[group] for group in found if group in s.groups}
+        return replace(s, **only)
+
+    def _keys(self) -> Callable[[str], Iterable[Key]]:
+        """Return a function that maps a listed name to its document keys."""
+        if self.kind is not Kind.GPU:
+            return lambda name: ((name, name),)
+        cards: dict[str, list[Key]] = {}
+        for key in self._reported:
+            cards.setdefault(key[0], []).append(key)
+        return lambda node: cards.get(node, ())
+
+    def _diff(self, now: dict[Key, Doc], old: dict[Key, Doc]) -> list[Change]:
+        found = [Change(ChangeType.DELETED, self.kind, d, d) for n, d in old.items() if n not in now]
+        for name, document in now.items():
+            before = old.get(name)
+            if before is None:
+                found.append(Change(ChangeType.ADDED, self.kind, document))
+            elif before != document:
+                found.append(Change(ChangeType.MODIFIED, self.kind, document, before))
+        for change in found:
+            if change.type is ChangeType.DELETED:
+                del self._reported[self._key(change.document)]
+            else:
+                self._reported[self._key(change.document)] = change.document
+        return found
+
+    def _build(self, snapshot: Snapshot) -> dict[Key, Doc]:
+        return {self._key(d): d for d in documents(snapshot, self.kind) if self._keep(d)}
+
+    def _key(self, document: Doc) -> Key:
+        """Return (listed name, own name); a moved GPU appears in two nodes' records."""
+        name = str(document["metadata"]["name"])
+        return str(document["status"]["node"]) if self.kind is Kind.GPU else name, name
+
+    def _touched(self, s: Snapshot, changed: Iterable[Parts]) -> set[str] | None:
+        """Return the listed names that the changes may affect, or None for all."""
+        names: set[str] = set()
+        heard: set[str] = set()  # nodes whose lease appeared or expired
+        affected: set[str] = set()  # groups whose change affects their nodes
+        needed, own = NEEDS[self.kind], f"{self.kind.value}s"
+        for parts in changed:
+            if parts[0] not in needed:
+                continue
+            if len(parts) == 1:
+                return None
+            if parts[0] == own:
+                names.add(parts[1])
+                continue
+            match self.kind, parts:
+                case Kind.GROUP, ("endpoints" | "faults", group, *_):
+                    names.add(group)
+                case Kind.GROUP, ("nodes", node, "lease"):
+                    heard.add(node)
+                case Kind.NODE, ("endpoints", group) | ("groups", group, "spec" | "status" | "hold"):
+                    affected.add(group)
+                case Kind.NODE, ("groups", _, "ranks", _, node):
+                    names.add(node)
+                case Kind.GPU, ("nodes", node, *_):
+                    names.add(node)
+                case (Kind.GROUP, ("nodes", *_)) | (Kind.NODE, ("groups", _, "generation" | "launches", *_)):
+                    pass
+                case Kind.POOL, ("groups", _, what, *_) if what != "spec":
+                    pass
+                case _:
+                    return None
+        if heard:
+            names |= _of_nodes(s, heard)
+        if affected:
+            names |= self._nodes_of(s, affected)
+        return names
+
+    def _nodes_of(self, s: Snapshot, groups: set[str]) -> set[str]:
+        """Return the nodes on which these groups were placed, are placed or run."""
+        found = {node for hosts in s.parts.values() for node, part in hosts.items() if part.group in groups}
+        for group in groups:
+            found.update(self._hosts.pop(group, ()))
+            if (spec := s.groups.get(group)) is not None:
+                found.update(self._hosts.setdefault(group, _hosts(spec)))
+        return found
+
+
+def _hosts(spec: GroupSpec) -> tuple[str, ...]:
+    return tuple(host.node for host in spec.placement)
+
+
+def _of_nodes(s: Snapshot, nodes: set[str]) -> set[str]:
+    """Return the groups that these nodes own or host, by spec or by running launch."""
+    found = {name for name, status in s.group_status.items() if status.node in nodes}
+    for name in {*s.groups, *s.generations}:
+        spec = running_spec(s, name)
+        if spec is not None and not nodes.isdisjoint(_hosts(spec)):
+            found.add(name)
+    return found

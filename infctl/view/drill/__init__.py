@@ -1,0 +1,1 @@
+"""Drill reports as JSON, JUnit XML, HTML and trends."""

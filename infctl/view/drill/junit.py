@@ -1,0 +1,35 @@
+"""Drill reports as JUnit XML for CI systems, one test case per drill."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from xml.sax.saxutils import escape, quoteattr
+
+from infctl.view.drill.report import DrillReportView
+from infctl.view.printable import flat
+
+
+def junit(reports: Sequence[DrillReportView]) -> str:
+    """Render the reports. A failed drill is a failure; a stopped one is an error."""
+    verdicts = [report.status.verdict for report in reports]
+    seconds = sum(report.status.seconds for report in reports)
+    head = f'tests="{len(reports)}" failures="{verdicts.count("failed")}" errors="{verdicts.count("stopped")}"'
+    cases = "".join(_case(report) for report in reports)
+    return (
+        '<?xml version="1.0" encoding="UTF-8"?>\n'
+        f'<testsuites {head} time="{seconds:.1f}">\n'
+        f'<testsuite name="infctl drill" {head} time="{seconds:.1f}">\n{cases}</testsuite>\n</testsuites>\n'
+    )
+
+
+def _case(report: DrillReportView) -> str:
+    status = report.status
+    case = f'<testcase classname="drill" name={quoteattr(report.spec.drill)} time="{status.seconds:.1f}"'
+    if status.verdict == "passed":
+        return f"{case}/>\n"
+    broken = [check for check in status.checks if not check.holds]
+    lines = [f"{check.name}: {check.seen}" for check in broken] + [line for c in broken for line in c.detail]
+    word = "failure" if status.verdict == "failed" else "error"
+    text = escape("\n".join(flat(line) for line in lines))
+    message = quoteattr(flat(lines[0]) if lines else status.verdict)
+    return f"{case}>\n<{word} message={message}>{text}</{word}>\n</testcase>\n"

@@ -1,0 +1,1 @@
+"""GPU samples, fault timelines, incidents and Xids."""

@@ -1,0 +1,173 @@
+"""The daemon's latest GPU sample, and its formatting.
+
+Invariant: a value that the driver does not report is omitted or shown as unknown, never as zero.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from infctl.domain.gpu.sample import NOT_SUPPORTED, GpuSample
+from infctl.view.describe.page import Page
+from infctl.view.humanize import duration, size
+from infctl.view.state.gpus import action_name
+
+# NVML's clock event reasons (nvml.h)
+CLOCK_REASONS = {
+    0x1: "idle",
+    0x2: "application clocks",
+    0x4: "software power cap",
+    0x8: "hardware slowdown",
+    0x10: "sync boost",
+    0x20: "software thermal slowdown",
+    0x40: "hardware thermal slowdown",
+    0x80: "power brake",
+    0x100: "display clocks",
+}
+FABRIC_STATES = {0: "not supported", 1: "not started", 2: "in progress", 3: "complete"}
+MAX_PROCESSES = 16
+
+
+@dataclass(frozen=True, slots=True)
+class LiveWorker:
+    """A process of an infctl launch. `pid` is in the host's pid namespace."""
+
+    group: str
+    pid: int
+    launch: str = ""
+    rank: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class LiveGpu(GpuSample):
+    workers: tuple[LiveWorker, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class LiveGpus:
+    """The daemon's response. `age_s` is the sample's age at that time, or None before the first sample."""
+
+    gpus: tuple[LiveGpu, ...] = ()
+    driver: str = ""
+    sampled_at: str = ""
+    age_s: float | None = None
+
+    def of(self, pci: str, uuid: str) -> LiveGpu | None:
+        """Find a GPU by PCI address, which even a lost GPU has, else by UUID."""
+        by_pci = (gpu for gpu in self.gpus if pci and gpu.pci == pci)
+        by_uuid = (gpu for gpu in self.gpus if uuid and gpu.uuid.lower() == uuid.lower())
+        return next(by_pci, None) or next(by_uuid, None)
+
+
+def tell_live(page: Page, live: LiveGpus, gpu: LiveGpu) -> None:
+    """Add the sample to the GPU's page."""
+    old = f"{duration(live.age_s)} old" if live.age_s is not None else "of unknown age"
+    page.table(f"Sample, {old}", ("METRIC", "VALUE"), live_rows(gpu))
+    ours = {worker.pid: worker for worker in gpu.workers}
+    rows = [(str(o.pid), size(o.memory), _owner(ours.get(o.pid))) for o in (gpu.owners or ())]
+    seen = {owner.pid for owner in gpu.owners or ()}
+    rows += [(str(pid), "-", _owner(worker)) for pid, worker in sorted(ours.items()) if pid not in seen]
+    page.table("Processes", ("PID", "MEMORY", "OWNER"), rows[:MAX_PROCESSES], right="PID MEMORY")
+
+
+def live_rows(gpu: LiveGpu) -> list[tuple[str, str]]:
+    """Return one row per value that the driver reports."""
+    rows = [
+        ("Driver error", f"error {gpu.error}" if gpu.error else ""),
+        ("Memory", _of(size(gpu.memory_used), size(gpu.memory_total)) if gpu.memory_used is not None else ""),
+        ("Temperature", _with(gpu.temperature, "°C", f"throttles at {gpu.temperature_slowdown} °C"
+                              if gpu.temperature_slowdown is not None else "")),
+        ("Power", f"{gpu.power / 1000:.0f} W" + (f" of {gpu.power_limit / 1000:.0f} W" if gpu.power_limit else "")
+         if gpu.power is not None else ""),
+        ("Throttled by", clock_words(gpu.clock_reasons) if gpu.clock_reasons is not None else ""),
+        ("Driver action", action_name(gpu.recovery_action) if gpu.recovery_action is not None else ""),
+        ("ECC", _ecc(gpu)),
+        ("Remapped rows", _rows(gpu)),
+        ("Retired pages", _pages(gpu)),
+        ("NVLink", _nvlink(gpu)),
+        ("PCIe", _pcie(gpu)),
+        ("Fabric", _fabric(gpu)),
+        ("Persistence", _switch(gpu.persistence)),
+        ("MIG", _switch(gpu.mig)),
+        ("Failed queries", _unanswered(gpu)),
+    ]  # fmt: skip
+    return [(what, text) for what, text in rows if text]
+
+
+def clock_words(reasons: int) -> str:
+    """Format NVML's clock event reasons; unknown bits are shown in hex."""
+    words = [word for bit, word in CLOCK_REASONS.items() if reasons & bit]
+    if rest := reasons & ~sum(CLOCK_REASONS):
+        words.append(f"{rest:#x}")
+    return ", ".join(words) or "nothing"
+
+
+def _of(used: str, total: str) -> str:
+    return used if total == "-" else f"{used} of {total}"
+
+
+def _with(value: int | None, unit: str, more: str = "") -> str:
+    return "" if value is None else ", ".join(part for part in (f"{value} {unit}", more) if part)
+
+
+def _counts(**counts: int | None) -> str:
+    return ", ".join(f"{n} {what.replace('_', ' ')}" for what, n in counts.items() if n is not None)
+
+
+def _ecc(gpu: LiveGpu) -> str:
+    if gpu.ecc_mode is False:
+        return "off"
+    now = _counts(corrected=gpu.ecc_volatile_corrected, uncorrected=gpu.ecc_volatile_uncorrected)
+    ever = _counts(corrected=gpu.ecc_aggregate_corrected, uncorrected=gpu.ecc_aggregate_uncorrected)
+    parts = (f"{now} since the driver was loaded" if now else "", f"{ever} lifetime" if ever else "")
+    return "; ".join(part for part in parts if part)
+
+
+def _rows(gpu: LiveGpu) -> str:
+    found = _counts(for_corrected_errors=gpu.rows_corrected, for_uncorrected_errors=gpu.rows_uncorrected)
+    marks = [word for word, on in (("pending", gpu.rows_pending), ("FAILED", gpu.rows_failed)) if on]
+    return ", ".join([found, *marks] if found else marks)
+
+
+def _pages(gpu: LiveGpu) -> str:
+    return _counts(retired=gpu.retired_pages) + (", pending" if gpu.retired_pending else "")
+
+
+def _nvlink(gpu: LiveGpu) -> str:
+    if not gpu.nvlinks:
+        return ""
+    up = "?" if gpu.nvlinks_up is None else gpu.nvlinks_up
+    errors = f", {gpu.nvlink_errors} errors" if gpu.nvlink_errors is not None else ""
+    return f"{up} of {gpu.nvlinks} links up{errors}"
+
+
+def _pcie(gpu: LiveGpu) -> str:
+    width = f"x{gpu.pcie_width}" if gpu.pcie_width is not None else ""
+    if width and gpu.pcie_width_max is not None:
+        width += f" of x{gpu.pcie_width_max}"
+    return ", ".join(part for part in (width, _counts(replays=gpu.pcie_replays)) if part)
+
+
+def _fabric(gpu: LiveGpu) -> str:
+    if not gpu.fabric_state:
+        return ""
+    state = FABRIC_STATES.get(gpu.fabric_state, f"state {gpu.fabric_state}")
+    status = f", status {gpu.fabric_status}" if gpu.fabric_status else ""
+    return f"{state}{status}" + (f", health mask {gpu.fabric_health:#x}" if gpu.fabric_health is not None else "")
+
+
+def _switch(on: bool | None) -> str:
+    return "" if on is None else ("on" if on else "off")
+
+
+def _unanswered(gpu: LiveGpu) -> str:
+    """List the failed queries, except for features that the card does not support."""
+    failed = [f"{field} ({why})" for field, why in sorted(gpu.missing.items()) if why != NOT_SUPPORTED]
+    return ", ".join(failed[:8]) + (", …" if len(failed) > 8 else "")
+
+
+def _owner(worker: LiveWorker | None) -> str:
+    if worker is None:
+        return "not managed by infctl"
+    rank = f", rank {worker.rank}" if worker.rank is not None else ""
+    return f"group/{worker.group}{rank}{f', launch {worker.launch}' if worker.launch else ''}"

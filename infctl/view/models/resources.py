@@ -1,0 +1,376 @@
+"""Types of the documents that `-o json|yaml` prints; `view/schemas` is generated from them.
+
+Invariant: keys are camelCase, durations are seconds with the unit in the name, and times are RFC 3339 UTC. Every field
+is always present, null if unknown. Fields are never removed.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Literal, TypeAlias
+
+from infctl.view.kinds import Kind
+from infctl.view.models.base import View
+from infctl.view.models.gpu import FindingView, GpuStatusView, NodeGpuView
+from infctl.view.models.specs import GroupSpecView, PoolSpecView
+
+
+class FaultView(View, frozen=True, kw_only=True):
+    """A notice that a launch has ended; retained for a few minutes."""
+
+    reason: str
+    launch: str
+    at: str
+
+
+class ConditionView(View, frozen=True, kw_only=True):
+    """A health condition. `status` is the string True, False or Unknown, unchanged since `since`."""
+
+    type: str
+    status: str
+    reason: str | None
+    message: str | None
+    since: str | None
+
+
+class HostPartView(View, frozen=True, kw_only=True):
+    """One host of a multi-host launch. `state` is loading, loaded or stuck, or null if the host has not started its
+    ranks or its daemon's lease has expired (`heard` is false). `ranks` of `wantedRanks` were seen; `since` is the time
+    of the report.
+    """
+
+    node: str
+    node_rank: int
+    heard: bool
+    state: str | None
+    message: str | None
+    ranks: int | None
+    wanted_ranks: int
+    pid: int | None
+    gpus: list[str]
+    since: str | None
+
+
+ApiVersion: TypeAlias = Literal["infctl/v1"]
+API_VERSION: ApiVersion = "infctl/v1"
+
+
+class Metadata(View, frozen=True, kw_only=True):
+    """`createdAt` is null if unknown."""
+
+    name: str
+    created_at: str | None
+
+
+class ListMetadata(View, frozen=True, kw_only=True):
+    """`revision` is the etcd revision at which all items were read, or null if unknown."""
+
+    revision: int | None
+
+
+class NodeSpecView(View, frozen=True, kw_only=True):
+    """The node settings that operators control."""
+
+    cordoned: bool
+    reason: str
+    actor: str
+
+
+class NodeStatusView(View, frozen=True, kw_only=True):
+    """`phase` is Ready, Cordoned, Draining, Drained or NotResponding (the daemon's lease expired; its groups may still
+    run). `gpuFindings` are node-wide findings; `gpuDriver` is the driver version.
+    """
+
+    phase: str
+    reason: str | None
+    address: str | None
+    boot_id: str | None
+    version: str | None
+    labels: dict[str, str]
+    cpus: int | None
+    memory_bytes: int | None
+    groups: list[str]
+    conditions: list[dict[str, Any]] | None
+    gpus: list[NodeGpuView]
+    gpu_driver: str | None
+    gpu_findings: list[FindingView]
+    updated_at: str | None
+
+
+class NodeView(View, frozen=True, kw_only=True, tag_field="kind", tag="Node"):
+    """A host with a node daemon."""
+
+    api_version: ApiVersion
+    metadata: Metadata
+    spec: NodeSpecView
+    status: NodeStatusView
+
+
+class GpuView(View, frozen=True, kw_only=True, tag_field="kind", tag="Gpu"):
+    """A GPU, as last reported by its node's daemon."""
+
+    api_version: ApiVersion
+    metadata: Metadata
+    spec: None
+    status: GpuStatusView
+
+
+class PoolStatusView(View, frozen=True, kw_only=True):
+    """`phase`: Ready, Degraded (some ready, fewer than minReady) or NotReady. `revisions` are those served now."""
+
+    phase: str
+    groups: int
+    ready: int
+    revisions: list[str]
+
+
+class PoolView(View, frozen=True, kw_only=True, tag_field="kind", tag="Pool"):
+    """The groups that serve one model."""
+
+    api_version: ApiVersion
+    metadata: Metadata
+    spec: PoolSpecView
+    status: PoolStatusView
+
+
+class GroupStatusView(View, frozen=True, kw_only=True):
+    """The status last reported by the group's owner, the daemon of its node. `hint` suggests a fix.
+
+    `ready`: its endpoint accepts new requests. `ownerHeard`: the owner's lease is alive; otherwise `phase` is stale.
+    `observedSpec`: the owner has the latest spec. `hosts`: the hosts of a multi-host launch, owner first. `pid` and
+    `processes` refer to the owner's host. `killAt`: when a stalled launch will be terminated.
+    """
+
+    phase: str | None
+    reason: str | None
+    message: str | None
+    hint: str | None
+    ready: bool
+    conditions: list[ConditionView] | None
+    owner_heard: bool | None
+    generation: int | None
+    launch: str | None
+    pid: int | None
+    processes: int | None
+    restarts: int | None
+    hosts: list[HostPartView]
+    url: str | None
+    observed_spec: bool | None
+    last_fault: FaultView | None
+    kill_at: str | None
+    updated_at: str | None
+
+
+class GroupView(View, frozen=True, kw_only=True, tag_field="kind", tag="Group"):
+    """One engine instance with all its ranks. `spec` is null for a deleted group whose records remain."""
+
+    api_version: ApiVersion
+    metadata: Metadata
+    spec: GroupSpecView | None
+    status: GroupStatusView
+
+
+class EndpointStatusView(View, frozen=True, kw_only=True):
+    """`phase` is Ready, Suspect (last resort), Unfit or Draining (no new requests). The highest generation wins."""
+
+    phase: str
+    pool: str
+    node: str
+    generation: int
+    launch: str
+    url: str
+    model: str
+    revision: str | None
+    tokenizer_digest: str | None
+    context_length: int
+    vocab_size: int
+    max_running: int
+    max_queued: int
+    deterministic: bool
+    capabilities: list[str]
+
+
+class EndpointView(View, frozen=True, kw_only=True, tag_field="kind", tag="Endpoint"):
+    """A launch that accepts requests, published by the group's owner."""
+
+    api_version: ApiVersion
+    metadata: Metadata
+    spec: None
+    status: EndpointStatusView
+
+
+class StreamStatusView(View, frozen=True, kw_only=True):
+    """`term` and `attempt` form the epoch. Token counts are as of the last record, which is written when the epoch
+    changes. `client` is the name of the request's API key.
+    """
+
+    phase: str
+    owner: str
+    term: int
+    attempt: int
+    model: str | None
+    client: str | None
+    contract: str | None
+    contract_reason: str | None
+    group: str | None
+    launch: str | None
+    prompt_tokens: int
+    committed_tokens: int
+    migrations: int
+    replayed_tokens: int
+    finish_reason: str | None
+    error: str | None
+    detached: bool
+    deadline_at: str | None
+    updated_at: str | None
+
+
+class StreamView(View, frozen=True, kw_only=True, tag_field="kind", tag="Stream"):
+    """One client request, across all the workers that served it."""
+
+    api_version: ApiVersion
+    metadata: Metadata
+    spec: None
+    status: StreamStatusView
+
+
+class GatewayStatusView(View, frozen=True, kw_only=True):
+    """`snapshotAgeSeconds` is the age of the gateway's routing table at its last report."""
+
+    phase: str
+    incarnation: str
+    url: str
+    peer: str | None
+    admin: str | None
+    version: str | None
+    streams: int
+    queued: int
+    snapshot_revision: int | None
+    snapshot_age_seconds: float
+    updated_at: str | None
+
+
+class GatewayView(View, frozen=True, kw_only=True, tag_field="kind", tag="Gateway"):
+    """A frontend process."""
+
+    api_version: ApiVersion
+    metadata: Metadata
+    spec: None
+    status: GatewayStatusView
+
+
+class EventStatusView(View, frozen=True, kw_only=True):
+    """`subject` and `actor` are addresses such as `group/a`. Keys inside `fields` are snake_case."""
+
+    type: str
+    subject: str
+    actor: str
+    reason: str | None
+    fault_id: str | None
+    message: str | None
+    fields: dict[str, Any]
+
+
+class EventView(View, frozen=True, kw_only=True, tag_field="kind", tag="Event"):
+    """A cluster event; retained for a few minutes."""
+
+    api_version: ApiVersion
+    metadata: Metadata
+    spec: None
+    status: EventStatusView
+
+
+AnyView: TypeAlias = NodeView | GpuView | PoolView | GroupView | EndpointView | StreamView | GatewayView | EventView
+
+
+class VersionView(View, frozen=True, kw_only=True, tag_field="kind", tag="Version"):
+    """`infctl version -o json`."""
+
+    api_version: ApiVersion
+    version: str
+    python: str
+    platform: str
+
+
+class ChangeView(View, frozen=True, kw_only=True):
+    """A changed field; null means absent. `takesEffect` is now, next-launch or moves-the-group."""
+
+    field: str
+    before: Any
+    after: Any
+    takes_effect: str
+
+
+class DiffView(View, frozen=True, kw_only=True, tag_field="kind", tag="Diff"):
+    """What applying a document would do. `outcome`: created, configured or unchanged."""
+
+    api_version: ApiVersion
+    address: str
+    outcome: str
+    changes: list[ChangeView]
+
+
+class EtcdTlsView(View, frozen=True, kw_only=True):
+    """Paths of PEM files, never their contents; null if not set."""
+
+    ca: str | None
+    cert: str | None
+    key: str | None
+    server_name: str | None
+
+
+class ContextSpecView(View, frozen=True, kw_only=True):
+    """Connection settings of a cluster. `etcdTls` and `readTokenFile` are null if not set."""
+
+    endpoints: list[str]
+    cluster: str
+    etcd_tls: EtcdTlsView | None
+    read_token_file: str | None
+    protected: bool
+
+
+class ContextStatusView(View, frozen=True, kw_only=True):
+    """`current`: selected in the contexts file. Flags and environment variables can override it."""
+
+    current: bool
+
+
+class ContextView(View, frozen=True, kw_only=True, tag_field="kind", tag="Context"):
+    """A named cluster in the contexts file."""
+
+    api_version: ApiVersion
+    metadata: Metadata
+    spec: ContextSpecView
+    status: ContextStatusView
+
+
+class EffectiveView(View, frozen=True, kw_only=True):
+    """The cluster that a command would connect to now; `origin` names the setting that selects it."""
+
+    endpoints: list[str]
+    cluster: str
+    origin: str
+    etcd_tls: EtcdTlsView | None
+    read_token_file: str | None
+    protected: bool
+
+
+class ConfigView(View, frozen=True, kw_only=True, tag_field="kind", tag="Config"):
+    """`infctl config view -o json`. `effective` is null if no cluster is selected."""
+
+    api_version: ApiVersion
+    path: str
+    current_context: str | None
+    contexts: list[ContextView]
+    effective: EffectiveView | None
+
+
+OF_KIND: dict[Kind, type[AnyView]] = {
+    Kind.NODE: NodeView,
+    Kind.GPU: GpuView,
+    Kind.POOL: PoolView,
+    Kind.GROUP: GroupView,
+    Kind.ENDPOINT: EndpointView,
+    Kind.STREAM: StreamView,
+    Kind.GATEWAY: GatewayView,
+    Kind.EVENT: EventView,
+}

@@ -1,0 +1,172 @@
+"""Documents and tables of `infctl slo`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import datetime
+
+import msgspec
+
+from infctl.domain.ids import is_launch_id
+from infctl.domain.operations.slo import UNITS, ObjectiveResult
+from infctl.store.stamp import text_of
+from infctl.view.documents.build import Doc, as_document
+from infctl.view.documents.columns import Column
+from infctl.view.humanize import age, duration
+from infctl.view.models.base import View
+from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata
+
+MAX_FAULTS = 10  # faults in a table
+
+
+class ObjectiveSpecView(View, frozen=True, kw_only=True):
+    """The objective as set in the policy. `withinSeconds` is null if it has no time limit."""
+
+    target: float
+    within_seconds: float | None
+    window_seconds: float
+
+
+class SpentView(View, frozen=True, kw_only=True):
+    """A fault that consumed error budget: `bad` units, or `share` of the budget. `fault` is a fault or launch id."""
+
+    fault: str
+    group: str | None
+    cause: str | None
+    at: str
+    bad: int
+    share: float
+
+
+class ObjectiveStatusView(View, frozen=True, kw_only=True):
+    """`good` is the measured share of `total` faults, streams or tokens (`unit`); null without faults. `burn` is the
+    fraction of the error budget consumed. `kept` is null without data. There is no data before `since`, however long
+    the window.
+    """
+
+    kept: bool | None
+    good: float | None
+    unit: str
+    total: int
+    bad: int
+    burn: float
+    budget_left: float
+    since: str | None
+    spent_by: list[SpentView]
+
+
+class ObjectiveView(View, frozen=True, kw_only=True, tag_field="kind", tag="Objective"):
+    """One service level objective and its measured status."""
+
+    api_version: ApiVersion
+    metadata: Metadata
+    spec: ObjectiveSpecView
+    status: ObjectiveStatusView
+
+
+def objectives(standings: Sequence[ObjectiveResult], since_ms: float | None, now_ms: float) -> list[Doc]:
+    """Build the documents; `since_ms` is None if there is no data."""
+    return [as_document(_view(one, since_ms, now_ms)) for one in standings]
+
+
+def _view(one: ObjectiveResult, since_ms: float | None, now_ms: float) -> ObjectiveView:
+    wanted = one.objective
+    budget = one.total * (1.0 - wanted.target)
+    since = None if since_ms is None else text_of(max(since_ms, now_ms - wanted.window * 1000.0))
+    spent = [
+        SpentView(
+            fault=by.damage.fault,
+            group=by.damage.group or None,
+            cause=by.damage.cause or None,
+            at=text_of(by.damage.at_ms),
+            bad=by.bad,
+            share=round(by.bad / budget, 4),
+        )
+        for by in one.spent
+    ]
+    return ObjectiveView(
+        api_version=API_VERSION,
+        metadata=Metadata(name=wanted.aim.value, created_at=None),
+        spec=ObjectiveSpecView(target=wanted.target, within_seconds=wanted.limit, window_seconds=wanted.window),
+        status=ObjectiveStatusView(
+            kept=None if since_ms is None else one.kept,
+            good=None if one.good is None else round(one.good, 6),
+            unit=UNITS[wanted.aim],
+            total=one.total,
+            bad=one.bad,
+            burn=round(one.burn, 4),
+            budget_left=round(max(0.0, 1.0 - one.burn), 4),
+            since=since,
+            spent_by=spent,
+        ),
+    )
+
+
+def _wanted(document: Doc) -> str:
+    spec = document["spec"]
+    within = spec["withinSeconds"]
+    return _percent(spec["target"]) + (f" within {within:g}s" if within is not None else "")
+
+
+def _percent(share: float | None) -> str:
+    """Format a share as a percentage, never rounding up to 100%."""
+    if share is None:
+        return "-"
+    percent = share * 100.0
+    text = f"{percent:.3f}".rstrip("0").rstrip(".")
+    return "99.999%" if text == "100" and share < 1.0 else f"{text}%"
+
+
+def _of(document: Doc) -> str:
+    status = document["status"]
+    count = status["total"]
+    return f"{count} {status['unit'][:-1] if count == 1 else status['unit']}"
+
+
+def _left(document: Doc) -> str:
+    status = document["status"]
+    if status["kept"] is None:
+        return "unknown"
+    return f"{int(status['budgetLeft'] * 100)}%" if status["kept"] else "SPENT"
+
+
+COLUMNS = (
+    Column("OBJECTIVE", lambda d, _: str(d["metadata"]["name"])),
+    Column("TARGET", lambda d, _: _wanted(d)),
+    Column("MEASURED", lambda d, _: _percent(d["status"]["good"]), right=True),
+    Column("OF", lambda d, _: _of(d)),
+    Column("BURN", lambda d, _: f"{d['status']['burn']:.2f}", right=True),
+    Column("BUDGET LEFT", lambda d, _: _left(d), right=True),
+)
+SPENDERS = ("FAULT", "AGE", "GROUP", "CAUSE", "SPENT")
+
+
+def spenders(documents: Sequence[Doc], now: datetime) -> list[tuple[str, ...]]:
+    """Return a row for each of the costliest faults, listing every budget it consumed."""
+    found: dict[str, tuple[float, SpentView, list[str]]] = {}
+    for document in documents:
+        for raw in document["status"]["spentBy"]:
+            one = msgspec.convert(raw, SpentView)
+            said = f"{one.share:.0%} of {document['metadata']['name']}"
+            most, _, words = found.setdefault(one.fault, (0.0, one, []))
+            found[one.fault] = (max(most, one.share), one, [*words, said])
+    worst = sorted(found.values(), key=lambda item: (-item[0], item[1].fault))
+    return [
+        (one.fault, age(one.at, now), one.group or "-", one.cause or "-", ", ".join(words))
+        for _, one, words in worst[:MAX_FAULTS]
+    ]
+
+
+def explained(documents: Sequence[Doc]) -> str:
+    """Return a fault id that `infctl explain` may know, or ""."""
+    spent = [one for document in documents for one in document["status"]["spentBy"]]
+    named = (one["fault"] for one in spent if not is_launch_id(one["fault"], one["group"] or ""))
+    return next((name for name in named if "/" not in name), "")
+
+
+def covered(since_ms: float | None, now_ms: float, longest: float) -> str:
+    """Return a note if the data covers less than the `longest` window (seconds), else ""."""
+    if since_ms is None:
+        return "no data: no gateway is running and no fault is recorded"
+    known = (now_ms - since_ms) / 1000.0
+    return "" if known >= longest else f"covers the last {duration(known)}; there is no earlier data"

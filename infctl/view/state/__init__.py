@@ -1,0 +1,1 @@
+"""The cluster snapshot and the facts derived from it."""

@@ -1,0 +1,57 @@
+"""A group's current load, aggregated from the reports of all gateways."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from infctl.view.state.snapshot import Snapshot
+
+
+@dataclass(slots=True)
+class GroupTraffic:
+    """Counts are sums over the `told` gateways that report the launch.
+
+    Latencies are the slowest gateway's, in milliseconds, or None. `oldest_at_ms` is 0.0 for an idle group.
+    """
+
+    told: int = 0
+    streams: int = 0
+    tokens: int = 0
+    tokens_per_s: float = 0.0
+    oldest_at_ms: float = 0.0
+    ttft_ms: float | None = None
+    ttft_p95_ms: float | None = None
+    itl_ms: float | None = None
+    prompt_tokens: int = 0
+    predicted_tokens: int = 0
+    cached_tokens: int = 0
+
+
+def group_traffic(s: Snapshot, group: str) -> GroupTraffic:
+    """Aggregate the load of the group's registered launch in one pass; there may be thousands of groups."""
+    found = GroupTraffic()
+    generation = s.generations.get(group)
+    if generation is None:
+        return found
+    launch = generation.launch
+    for gateway in s.gateways.values():
+        load = gateway.launches.get(launch)
+        if load is None:
+            continue
+        found.told += 1
+        found.tokens += load.tokens
+        found.tokens_per_s += load.tokens_per_s
+        found.prompt_tokens += load.prompt_tokens
+        found.predicted_tokens += load.predicted_tokens
+        found.cached_tokens += load.cached_tokens
+        if load.streams:
+            found.streams += load.streams
+            if not found.oldest_at_ms or load.oldest_at_ms < found.oldest_at_ms:
+                found.oldest_at_ms = load.oldest_at_ms
+        if load.ttft_ms is not None and load.ttft_ms > (found.ttft_ms or -1.0):
+            found.ttft_ms = load.ttft_ms
+        if load.ttft_p95_ms is not None and load.ttft_p95_ms > (found.ttft_p95_ms or -1.0):
+            found.ttft_p95_ms = load.ttft_p95_ms
+        if load.itl_ms is not None and load.itl_ms > (found.itl_ms or -1.0):
+            found.itl_ms = load.itl_ms
+    return found

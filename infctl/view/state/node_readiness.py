@@ -1,0 +1,19 @@
+"""Checks a node's recorded status for problems that block new launches."""
+
+from __future__ import annotations
+
+from infctl.view.state.snapshot import Snapshot
+
+
+def unfit(s: Snapshot, node: str) -> list[str]:
+    """Return the problems as sentences; empty for a healthy node."""
+    if node not in s.node_leases:
+        return ["its daemon is not responding"]
+    status = s.node_status.get(node)
+    if status is None:
+        return ["its daemon has not reported its status yet"]
+    return [
+        f"gpu/{gpu.name} is {gpu.state}{f' ({gpu.reason})' if gpu.reason else ''}"
+        for gpu in status.gpus
+        if gpu.held and not gpu.check_due  # the daemon runs a due check itself before the first launch
+    ]

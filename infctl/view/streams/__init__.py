@@ -1,0 +1,1 @@
+"""Stream selection, migration options and per-stream reports."""

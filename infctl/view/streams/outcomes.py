@@ -1,0 +1,47 @@
+"""The JSON output of `infctl migrate` and `infctl cancel`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import msgspec
+
+from infctl.domain.operations.bulk import Outcome
+from infctl.view.models.base import View
+from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata
+
+
+class StreamOutcomeStatusView(View, frozen=True, kw_only=True):
+    """`outcome` is done, ended, refused, overtaken, failed or open, or planned in a dry run."""
+
+    outcome: str
+    message: str | None
+
+
+class StreamOutcomeView(View, frozen=True, kw_only=True, tag_field="kind", tag="StreamOutcome"):
+    """The result of `infctl migrate` or `infctl cancel` for one stream."""
+
+    api_version: ApiVersion
+    metadata: Metadata
+    spec: None
+    status: StreamOutcomeStatusView
+
+
+def as_documents(outcomes: Iterable[Outcome]) -> dict[str, Any]:
+    items = [msgspec.to_builtins(_view(outcome)) for outcome in outcomes]
+    return {
+        "apiVersion": API_VERSION,
+        "kind": "StreamOutcomeList",
+        "metadata": {"revision": None},
+        "items": [{"apiVersion": item.pop("apiVersion"), **item} for item in items],
+    }
+
+
+def _view(outcome: Outcome) -> StreamOutcomeView:
+    return StreamOutcomeView(
+        api_version=API_VERSION,
+        metadata=Metadata(name=outcome.stream, created_at=None),
+        spec=None,
+        status=StreamOutcomeStatusView(outcome=outcome.fate.value, message=outcome.message or None),
+    )

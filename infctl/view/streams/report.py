@@ -1,0 +1,217 @@
+"""The page and document of `infctl streams show`, which combine a stream's record with its gateway's view.
+
+Values that could not be queried are null, never estimated.
+"""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Any
+
+import msgspec
+
+from infctl.store.records import StreamRecord
+from infctl.view.describe.context import TERMINAL, PageContext
+from infctl.view.describe.page import Page
+from infctl.view.describe.stream import MEANS, PROMISES
+from infctl.view.documents.build import stream_view
+from infctl.view.humanize import clock, duration
+from infctl.view.models.base import View
+from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata, StreamStatusView
+from infctl.view.streams.gateway_models import AttemptInfo, StreamInfo
+from infctl.view.tones import Tone
+
+
+class TermView(View, frozen=True, kw_only=True):
+    """`upto` is the number of tokens committed when the term ended, or so far."""
+
+    term: int
+    upto: int
+
+
+class AttemptView(View, frozen=True, kw_only=True):
+    """One attempt on one launch. `fromToken`: tokens committed before it. `silenceSeconds`: the pause that clients saw
+    before its first token, or null if none were waiting. `left`: why another attempt followed.
+    """
+
+    term: int
+    attempt: int
+    group: str
+    launch: str
+    node: str | None
+    began_at: str
+    from_token: int
+    tokens: int
+    silence_seconds: float | None
+    left: str | None
+
+
+class GatewayWordView(View, frozen=True, kw_only=True):
+    """State known only to the owning gateway. Tokens are `received` from engines, `committed` to the response,
+    `journalled` in etcd (null without a journal), `shown` to readers and `written` to each reader's connection.
+    `attempts` are this gateway's; `attemptsForgotten` counts earlier ones.
+    """
+
+    phase: str
+    owned: bool
+    priority: str
+    most_tokens: int
+    received_tokens: int
+    committed_tokens: int
+    journalled_tokens: int | None
+    shown_tokens: int
+    written_tokens: list[int]
+    migration_limit: int
+    recomputed_tokens: int
+    dropped_tokens: int
+    deadline_left_seconds: float | None
+    grace_left_seconds: float | None
+    attempts: list[AttemptView]
+    attempts_forgotten: int
+
+
+class ContentView(View, frozen=True, kw_only=True):
+    """The output that the client has received so far."""
+
+    token_ids: list[int]
+    text: str
+
+
+class StreamReportStatusView(View, frozen=True, kw_only=True):
+    """`record` comes from etcd. `gateway` is null if the owner is unreachable or no longer has the stream."""
+
+    record: StreamStatusView
+    terms: list[TermView]
+    gateway: GatewayWordView | None
+    content: ContentView | None
+
+
+class StreamReportView(View, frozen=True, kw_only=True, tag_field="kind", tag="StreamReport"):
+    """`infctl streams show`: a stream from its record and from its gateway."""
+
+    api_version: ApiVersion
+    metadata: Metadata
+    spec: None
+    status: StreamReportStatusView
+
+
+def as_document(record: StreamRecord, info: StreamInfo | None) -> dict[str, Any]:
+    plain: dict[str, Any] = msgspec.to_builtins(report(record, info))
+    return {"apiVersion": plain.pop("apiVersion"), **plain}
+
+
+def report(record: StreamRecord, info: StreamInfo | None) -> StreamReportView:
+    view = stream_view(record.stream, record)
+    content = info.content if info else None
+    return StreamReportView(
+        api_version=API_VERSION,
+        metadata=view.metadata,
+        spec=None,
+        status=StreamReportStatusView(
+            record=view.status,
+            terms=[TermView(term=term, upto=upto) for term, upto in record.chain],
+            gateway=_gateway_view(info) if info else None,
+            content=ContentView(token_ids=content.token_ids, text=content.text) if content else None,
+        ),
+    )
+
+
+def _gateway_view(info: StreamInfo) -> GatewayWordView:
+    return GatewayWordView(
+        phase=info.state,
+        owned=info.owned,
+        priority=info.priority,
+        most_tokens=info.most_tokens,
+        received_tokens=info.received,
+        committed_tokens=info.committed,
+        journalled_tokens=info.journalled,
+        shown_tokens=info.shown,
+        written_tokens=info.written,
+        migration_limit=info.migration_limit,
+        recomputed_tokens=info.recomputed_tokens,
+        dropped_tokens=info.dropped_tokens,
+        deadline_left_seconds=_seconds(info.deadline_left_ms),
+        grace_left_seconds=_seconds(info.grace_left_ms),
+        attempts=[_attempt(one) for one in info.attempts],
+        attempts_forgotten=info.attempts_forgotten,
+    )
+
+
+def _attempt(one: AttemptInfo) -> AttemptView:
+    return AttemptView(
+        term=one.term,
+        attempt=one.attempt,
+        group=one.group,
+        launch=one.launch,
+        node=one.node or None,
+        began_at=one.began_at,
+        from_token=one.start,
+        tokens=one.tokens,
+        silence_seconds=_seconds(one.silence_ms),
+        left=one.left or None,
+    )
+
+
+def _seconds(ms: float | None) -> float | None:
+    return None if ms is None else round(ms / 1000.0, 3)
+
+
+def page_of(ctx: PageContext, r: StreamRecord, info: StreamInfo | None) -> Page:
+    """Build a stream's page, preferring the gateway's view to the older record."""
+    state, error = (info.state, info.error) if info else (r.state, r.error)
+    live = state not in TERMINAL
+    tone = Tone.BAD if state == "FAILED" else Tone.WARN if state in ("MIGRATING", "CANCELLING") else Tone.GOOD
+    page = Page(f"stream/{r.stream}", state, tone, error or MEANS.get(state, ""))
+    page.fact("Model", r.model, f"weights {r.revision[:12]}" if r.revision else "")
+    page.fact("Client", f"key {r.principal}" if r.principal else "", f"priority {r.priority}")
+    page.fact("Contract", f"{r.contract}: {PROMISES.get(r.contract, '')}".rstrip(": "),
+              f"reason {r.contract_reason}" if r.contract_reason else "")  # fmt: skip
+    page.fact("Owner", f"gateway/{r.owner}", f"epoch {r.term}.{info.attempt if info else r.attempt}")
+    page.fact("Started", ctx.ago(r.started_at), _left(info))
+    if info:
+        page.fact("Tokens", f"{r.prompt_tokens} in the prompt", f"{info.committed} of at most {info.most_tokens}")
+        page.fact("Positions", f"received {info.received}", f"committed {info.committed}",
+                  f"journalled {info.journalled}" if info.journalled is not None else f"journal {r.journal}",
+                  f"shown {info.shown}")  # fmt: skip
+        if live:
+            page.fact("Readers", str(len(info.written)), *(f"written {count}" for count in info.written))
+        page.fact("Migrations", f"{info.migrations} of {info.migration_limit} used",
+                  f"{info.recomputed_tokens} tokens recomputed" if info.recomputed_tokens else "",
+                  f"{info.dropped_tokens} late tokens dropped" if info.dropped_tokens else "")  # fmt: skip
+        if live and state == "MIGRATING":
+            page.fact("Lost", info.lost)
+    else:
+        page.fact("Tokens", f"{r.prompt_tokens} in the prompt", f"{r.committed} recorded")
+        page.fact("Migrations", str(r.migrations))
+    if r.finish_reason:
+        page.fact("Finish", r.finish_reason)
+    if len(r.chain) > 1:
+        page.table("Terms", ("TERM", "UP TO"), [(str(t), str(upto)) for t, upto in r.chain], right="TERM")
+    if info:
+        page.table(
+            f"Attempts ({info.attempts_forgotten} earlier ones not retained)"
+            if info.attempts_forgotten
+            else "Attempts",
+            ("EPOCH", "STARTED", "GROUP", "LAUNCH", "FROM", "TOKENS", "PAUSE", "ENDED BY"),
+            [_row(one, ctx.now) for one in info.attempts],
+            right="FROM TOKENS PAUSE",
+        )
+    ctx.add_events(page, f"stream/{r.stream}")
+    if live:
+        page.step("Follow its progress:", "infctl streams tail", r.stream)
+    return page
+
+
+def _row(one: AttemptInfo, now: datetime) -> tuple[str, ...]:
+    silence = "-" if one.silence_ms is None else f"{one.silence_ms:.0f}ms"
+    return (f"{one.term}.{one.attempt}", clock(one.began_at, now), one.group, one.launch, str(one.start),
+            str(one.tokens), silence, one.left or "-")  # fmt: skip
+
+
+def _left(info: StreamInfo | None) -> str:
+    left = []
+    if info is not None and info.deadline_left_ms is not None:
+        left.append(f"deadline in {duration(info.deadline_left_ms / 1000.0)}")
+    if info is not None and info.grace_left_ms is not None:
+        left.append(f"client has {info.grace_left_ms / 1000.0:.0f}s to reconnect")
+    return ", ".join(left)

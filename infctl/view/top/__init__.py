@@ -1,0 +1,1 @@
+"""Documents and columns of `infctl top`."""

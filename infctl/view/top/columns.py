@@ -1,0 +1,121 @@
+"""The columns of `infctl top`, which the dashboard also uses."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import datetime
+from typing import Any
+
+from infctl.view.documents.build import Doc
+from infctl.view.documents.columns import GROUP_STATUS, Column
+from infctl.view.humanize import age, size
+from infctl.view.state.gpus import short_name
+from infctl.view.top.loads import TopKind
+
+
+def _value(key: str) -> Callable[[Doc], Any]:
+    return lambda document: document["status"][key]
+
+
+def _plain(title: str, key: str, *, wide: bool = False, right: bool = True) -> Column:
+    def cell(document: Doc, now: datetime) -> str:
+        value = document["status"][key]
+        return "-" if value is None else str(value)
+
+    return Column(title, cell, wide, right, sort_by=_value(key))
+
+
+def _seconds(title: str, key: str, *, wide: bool = False) -> Column:
+    """Make a column of durations such as `85ms` and `1.20s`."""
+
+    def cell(document: Doc, now: datetime) -> str:
+        value = document["status"][key]
+        if value is None:
+            return "-"
+        return f"{value * 1000.0:.0f}ms" if value < 1.0 else f"{value:.2f}s"
+
+    return Column(title, cell, wide, right=True, sort_by=_value(key))
+
+
+def _of(title: str, used: str, whole: str, *, memory: bool = False) -> Column:
+    """Make a column of fractions such as `3/12`; unknown values are dashes."""
+
+    def cell(document: Doc, now: datetime) -> str:
+        first, second = document["status"][used], document["status"][whole]
+        if memory:
+            return f"{size(first)}/{size(second)}" if first is not None else f"-/{size(second)}"
+        return f"{'-' if first is None else first}/{'-' if second is None else second}"
+
+    return Column(title, cell, right=True, sort_by=_value(used))
+
+
+def _unit(title: str, key: str, unit: str) -> Column:
+    def cell(document: Doc, now: datetime) -> str:
+        value = document["status"][key]
+        return "-" if value is None else f"{value:.0f}{unit}"
+
+    return Column(title, cell, right=True, sort_by=_value(key))
+
+
+def _percent(title: str, key: str) -> Column:
+    def cell(document: Doc, now: datetime) -> str:
+        value = document["status"][key]
+        return "-" if value is None else f"{value:.0%}"
+
+    return Column(title, cell, right=True, sort_by=_value(key))
+
+
+_NAME = Column("NAME", lambda d, _: str(d["metadata"]["name"]))
+_STREAMS = _plain("STREAMS", "streams")
+_RATE = _plain("TOKENS/S", "tokensPerSecond")
+
+COLUMNS: dict[TopKind, tuple[Column, ...]] = {
+    TopKind.NODES: (
+        _NAME,
+        _plain("STATUS", "phase", right=False),
+        _plain("GROUPS", "groups"),
+        _STREAMS,
+        _RATE,
+        _plain("GPUS", "gpus"),
+        _of("GPU MEMORY", "gpuMemoryUsedBytes", "gpuMemoryBytes", memory=True),
+        _unit("MAX TEMP", "hottestGpuCelsius", "°C"),
+        _unit("POWER", "gpuPowerWatts", "W"),
+    ),
+    TopKind.GROUPS: (
+        _NAME,
+        GROUP_STATUS,
+        _of("STREAMS", "streams", "capacity"),
+        _RATE,
+        _seconds("TTFT p50", "firstTokenSeconds"),
+        _seconds("TTFT p95", "firstTokenP95Seconds"),
+        _seconds("ITL p50", "betweenTokensSeconds"),
+        _percent("CACHED", "cacheHitRatio"),
+        _percent("PREDICTED", "predictedCacheHitRatio"),
+        Column("OLDEST", lambda d, now: age(d["status"]["oldestAt"], now), right=True, sort_by=_value("oldestAt")),
+        _plain("POOL", "pool", wide=True, right=False),
+        _plain("TOKENS", "tokensInFlight", wide=True),
+    ),
+    TopKind.GPUS: (
+        _plain("NODE", "node", right=False),
+        _plain("INDEX", "index"),
+        Column("NAME", lambda d, _: short_name(d["metadata"]["name"])),
+        _plain("STATE", "state", right=False),
+        _of("MEMORY", "memoryUsedBytes", "memoryBytes", memory=True),
+        _unit("TEMP", "celsius", "°C"),
+        _unit("POWER", "powerWatts", "W"),
+        _unit("LIMIT", "powerLimitWatts", "W"),
+        Column("GROUPS", lambda d, _: ",".join(d["status"]["groups"]) or "-"),
+        _plain("THROTTLED BY", "clocksHeldBy", wide=True, right=False),
+    ),
+    TopKind.GATEWAYS: (
+        _NAME,
+        _STREAMS,
+        _plain("QUEUED", "queued"),
+        _RATE,
+        _plain("REJECTED", "refused"),
+        _plain("QUARANTINED", "keptOut"),
+        _plain("RETRIES LEFT", "retriesLeft"),
+        _plain("JOURNAL LAG", "journalLag"),
+        _seconds("DATA AGE", "snapshotAgeSeconds"),
+    ),
+}

@@ -1,0 +1,64 @@
+"""Runs `infctl` with pipes or on a terminal, and captures what a user would see."""
+
+import os
+import pty
+import select
+import subprocess
+import sys
+import termios
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+INFCTL = (sys.executable, "-m", "infctl.cli.entry")
+COLUMNS = 240  # wide enough that longer names on another machine wrap no line
+TIMEOUT = 120
+_END = b"\0end\0"
+
+
+@dataclass(frozen=True)
+class Shown:
+    """A command's exit code and output. On a terminal, all output is in `out`."""
+
+    code: int
+    out: str
+    err: str = ""
+
+
+@dataclass(frozen=True)
+class Shell:
+    """Runs commands in `folder`, with `env` as their whole environment."""
+
+    folder: Path
+    env: dict[str, str]
+
+    def run(self, *words):
+        done = subprocess.run(
+            [*INFCTL, *words], input="", capture_output=True, text=True, timeout=TIMEOUT, cwd=self.folder, env=self.env
+        )
+        return Shown(done.returncode, done.stdout, done.stderr)
+
+    def on_terminal(self, *words, typed=""):
+        """Run on a terminal where `typed` is already queued, without echo."""
+        ours, theirs = pty.openpty()
+        termios.tcsetwinsize(theirs, (40, COLUMNS))
+        modes = termios.tcgetattr(theirs)
+        modes[3] &= ~termios.ECHO
+        termios.tcsetattr(theirs, termios.TCSANOW, modes)
+        os.write(ours, typed.encode())
+        streams = dict.fromkeys(("stdin", "stdout", "stderr"), theirs)
+        process = subprocess.Popen([*INFCTL, *words], cwd=self.folder, env=self.env, start_new_session=True, **streams)
+        try:
+            seen, until = b"", time.monotonic() + TIMEOUT
+            while not seen.endswith(_END):
+                assert time.monotonic() < until, f"infctl {' '.join(words)} did not exit; it shows {seen!r}"
+                if select.select([ours], [], [], 0.02)[0]:
+                    seen += os.read(ours, 65536)
+                elif process.returncode is None and process.poll() is not None:
+                    os.write(theirs, _END)  # the kernel may deliver the last output after the exit code
+            return Shown(process.returncode, seen.removesuffix(_END).decode().replace("\r\n", "\n"))
+        finally:
+            process.kill()
+            process.wait()
+            os.close(ours)
+            os.close(theirs)

@@ -1,0 +1,28 @@
+"""`migrate` and `cancel` with no matching streams, and in a protected context."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.support.command import Run
+
+
+@pytest.mark.parametrize("verb", ["migrate", "cancel"])
+def test_no_matching_stream_gives_an_empty_list_without_a_prompt(infctl: Run, verb: str) -> None:
+    done = infctl(verb, "group/new", "-o", "json")
+    assert (done.returncode, json.loads(done.stdout)["items"]) == (0, []), done.stderr
+
+
+def test_protected_context_names_the_confirmation_word(infctl: Run, endpoint: str, tmp_path: Path) -> None:
+    contexts = tmp_path / "config" / "infctl" / "config.toml"
+    contexts.parent.mkdir(parents=True)
+    contexts.write_text(f'[contexts.prod]\nendpoints = ["{endpoint}"]\ncluster = "golden"\nprotected = true\n')
+    for words, name in (
+        (("migrate", "group/a"), "group/a"), (("migrate", "--older", "1s"), "streams"), (("cancel", "g/a"), "group/a"),
+    ):  # fmt: skip
+        done = infctl(*words, "--context", "prod", "-m", "drill", INFCTL_CLUSTER="")
+        assert (done.returncode, done.stdout) == (2, "")
+        assert f"hint: pass --confirm {name}\n" in done.stderr

@@ -1,0 +1,71 @@
+"""Programs written against release 0.1.0 keep working: its interface may grow, but never shrinks or changes."""
+
+import importlib.util
+import tomllib
+
+import pytest
+
+from tests.compat.interface import SECTIONS, breaks
+from tests.compat.release import TODAY, describe, fixture
+
+RELEASED = fixture("interface.json")
+# The default became "8 MiB, or more for long contexts", so every body that was accepted still is.
+RELEASED["configuration"]["GatewayConfig.maxBodyBytes"].remove("default 8388608")
+# By default, a response that makes progress is no longer cut. Explicit values work as before.
+for _config in ("GatewayConfig", "NodeConfig"):
+    RELEASED["configuration"][f"{_config}.limits.requestDeadlineSeconds"].remove("default 600.0")
+RELEASED["sdk"]["Settings.__init__"].remove("deadline=600.0")
+# Input of the rule that ADR 12 replaced. Recordings that have it open, and it is ignored.
+RELEASED["recorded_types"]["Polled"].remove("field busy")
+
+SCRIPTS = {
+    "infctl": "infctl.cli.entry",
+    "infctl-noded": "infctl_daemon.node.main",
+    "infctl-gateway": "infctl_daemon.gateway.main",
+}
+# A process of the release that is still running after an upgrade in place starts these.
+MODULES = (
+    "infctl_daemon.engine.sim.__main__",
+    "infctl_daemon.engine.sim.model",
+    "infctl_daemon.gpu.nvml_child",
+    "infctl_daemon.gpu.doctor",
+    "infctl.client.local.relay",
+    "infctl.client.drill.keeper",
+    "infctl.client.drill.crowd",
+    "infctl.client.demo.witness",
+)
+FILES = ("proc/enter.py", "gpu/checks/allreduce.py", "gpu/checks/gemm.py")
+
+
+@pytest.fixture(scope="module")
+def current(tmp_path_factory):
+    return describe(TODAY, tmp_path_factory.mktemp("home"))
+
+
+@pytest.mark.parametrize("section", [section.__name__ for section in SECTIONS])
+def test_the_released_interface_is_intact(section, current):
+    assert RELEASED[section]
+    assert breaks(RELEASED[section], current[section]) == []
+
+
+def test_programs_can_still_be_started_by_name():
+    scripts = tomllib.loads((TODAY / "pyproject.toml").read_text())["project"]["scripts"]
+    assert scripts.items() >= {name: f"{module}:main" for name, module in SCRIPTS.items()}.items()
+    files = [TODAY / "daemon" / "infctl_daemon" / name for name in FILES]
+    files += [TODAY / importlib.util.find_spec(module).origin for module in (*SCRIPTS.values(), *MODULES)]
+    assert [f for f in files if f.name != "__main__.py" and '__name__ == "__main__"' not in f.read_text()] == []
+
+
+@pytest.mark.parametrize(
+    ("current", "compatible"),
+    [
+        ({"get": ["requires kind"], "get -o": ["choice json", "choice yaml"], "put": ["requires file"]}, True),
+        ({"get": [], "get -o": ["choice json"]}, True),
+        ({"get": ["requires kind"]}, False),
+        ({"get": ["requires kind"], "get -o": ["choice yaml"]}, False),
+        ({"get": ["requires kind", "requires name"], "get -o": ["choice json"]}, False),
+    ],
+    ids=["added", "made optional", "removed", "changed", "made mandatory"],
+)
+def test_only_additions_count_as_compatible(current, compatible):
+    assert (breaks({"get": ["requires kind"], "get -o": ["choice json"]}, current) == []) is compatible

@@ -1,0 +1,37 @@
+"""infctl reads every spelling of a flag as the installed SGLang's own parser does."""
+
+import json
+import subprocess
+
+import pytest
+
+from infctl.client.serve.arguments import _ALIASES, _SWITCHES
+from infctl.domain.engine.flags import BREAKS, OURS, meanings
+from tests.support.real_engine import SGLANG_PYTHON, need_sglang
+
+pytestmark = pytest.mark.sglang
+
+DUMP = """
+import argparse, json
+from sglang.srt.server_args import ServerArgs
+parser = argparse.ArgumentParser()
+ServerArgs.add_cli_args(parser)
+print(json.dumps([[action.option_strings, action.nargs] for action in parser._actions]))
+"""
+
+
+def test_each_accepted_spelling_means_what_it_means_to_sglang():
+    need_sglang()
+    done = subprocess.run([SGLANG_PYTHON, "-c", DUMP], capture_output=True, text=True, timeout=200, check=True)
+    options = json.loads(done.stdout.splitlines()[-1])
+    every = [name for names, _ in options for name in names]
+    for names, nargs in options:
+        reserved = bool({*OURS, *BREAKS} & set(names))
+        prefixes = {name[:end] for name in names for end in range(3, len(name))}
+        unique = {prefix for prefix in prefixes if sum(name.startswith(prefix) for name in every) == 1}
+        for spelling in (*names, *unique):
+            meant = meanings(spelling)
+            assert bool(set(meant) & set(names)) == bool(meant) == reserved, spelling
+            if names[0] in OURS:
+                assert [_ALIASES.get(flag, flag) for flag in meant] == names[:1], spelling
+                assert (nargs == 0) == (names[0] in _SWITCHES), spelling

@@ -1,0 +1,148 @@
+"""The gateway against plain SGLang, field by field: the same bodies go to both, and every field is classified."""
+
+import ast
+import json
+import re
+import uuid
+
+import httpx
+import pytest
+
+from infctl_daemon.gateway.protocols.chat.history import ROLES
+from infctl_daemon.gateway.protocols.chat.request import ChatBody
+from infctl_daemon.gateway.protocols.completions.request import CompletionBody
+from infctl_daemon.gateway.protocols.sampling import StreamOptions
+from tests.conformance.bodies import BODIES, CHAT, COMPLETION, END, GENERATE, SMALLEST
+from tests.conformance.test_gateway_on_engine import gateway
+from tests.support.field_table import documented_fields
+from tests.support.real_engine import SGLANG_PYTHON, need_sglang
+
+pytestmark = pytest.mark.sglang
+real_engine = pytest.mark.parametrize("kind", ["sglang"], indirect=True)
+
+VOLATILE = {"created", "e2e_latency"}
+NOT_COMPARED = {"text_offset", "response_sent_to_client_ts"}  # SGLang's offsets are all -1
+# With several choices, SGLang prefills the prompt once more, and some fields describe only its first choice.
+ONE_CHOICE_ONLY = {"cached_tokens", "cached_tokens_details", "weight_versions", "spec_tokens_details"}
+CONTEXT_ERROR = "maximum context length is"
+
+
+def source(path):
+    need_sglang()
+    (found,) = SGLANG_PYTHON.parents[1].glob(f"lib/python*/site-packages/sglang/srt/{path}")
+    return ast.parse(found.read_text())
+
+
+def fields_of(path, name):
+    """Return the public fields of one of SGLang's classes. Importing it would take many seconds."""
+    classes = {node.name: node for node in source(path).body if isinstance(node, ast.ClassDef)}
+    own = {node.target.id for node in classes[name].body if isinstance(node, ast.AnnAssign)}
+    bases = [fields_of(path, base.id) for base in classes[name].bases if getattr(base, "id", "") in classes]
+    return {field for field in own.union(*bases) if not field.startswith("_")}
+
+
+PROTOCOL = "entrypoints/openai/protocol.py"
+MODELS = {
+    CHAT: (PROTOCOL, "ChatCompletionRequest"),
+    COMPLETION: (PROTOCOL, "CompletionRequest"),
+    GENERATE: ("managers/io_struct.py", "GenerateReqInput"),
+    "sampling_params": ("sampling/sampling_params.py", "SamplingParams"),
+}
+
+
+def test_every_field_of_sglang_is_classified():
+    """After an upgrade: serve, refuse or ignore each new field, and add it to the table in docs/clients/api.md."""
+    table = documented_fields()
+    for name, body in (("ChatCompletionRequest", ChatBody), ("CompletionRequest", CompletionBody)):
+        assert fields_of(PROTOCOL, name) - set(body.__struct_fields__) - table["Ignored"] == set()
+    assert fields_of(PROTOCOL, "StreamOptions") - set(StreamOptions.__struct_fields__) - table["Ignored"] == set()
+    for model in MODELS.values():
+        assert fields_of(*model) - set().union(*table.values()) == set()
+    (roles,) = re.findall(r"_GenericMessageRole = Literal\[(.*?)\]", ast.unparse(source(PROTOCOL)))
+    assert set(ast.literal_eval(roles)) <= set(ROLES)
+
+
+def missing(ours, theirs, skip, path=""):
+    """Yield each place where `ours` lacks or contradicts `theirs`. It may have more."""
+    if isinstance(theirs, dict) and isinstance(ours, dict):
+        for key in theirs.keys() - skip:
+            generated = key == "id" and re.fullmatch("[0-9a-f]{32}", str(theirs[key]))
+            if key not in ours:
+                yield f"{path}.{key} is missing"
+            elif key not in VOLATILE and not generated:
+                yield from missing(ours[key], theirs[key], skip, f"{path}.{key}")
+    elif isinstance(theirs, list) and isinstance(ours, list) and len(ours) == len(theirs):
+        for number, pair in enumerate(zip(ours, theirs, strict=True)):
+            yield from missing(*pair, skip, f"{path}[{number}]")
+    elif theirs is None and path.endswith("prompt_tokens_details"):
+        return
+    elif ours != (pytest.approx(theirs, abs=0.01) if isinstance(theirs, float) else theirs):
+        yield f"{path} is {ours!r:.200}, not {theirs!r:.200}"
+
+
+def merged(whole, chunk):
+    """Add a chunk to what a client has so far: texts and lists grow, and other values are replaced."""
+    for key, value in chunk.items():
+        if key == "choices":
+            for choice in value:
+                merged(whole.setdefault(f"choice {choice['index']}", {}), choice)
+        elif isinstance(value, dict):
+            whole[key] = merged(whole.get(key) or {}, value)
+        elif whole.get(key) and value is not None and (key in ("text", "content") or isinstance(value, list)):
+            whole[key] += value
+        elif value is not None or key not in whole:
+            whole[key] = value
+    return whole
+
+
+def outcome(route, response):
+    """Return a response's content, however it was cut into frames, or only how it failed."""
+    if "event-stream" in response.headers["content-type"]:
+        frames = [json.loads(data) for data in re.findall(r"^data: (\{.*)", response.text, re.MULTILINE)]
+    else:
+        frames = [response.json()]
+    if response.status_code != 200 or "error" in frames[-1]:
+        return {"status": max(400, response.status_code), "context error": CONTEXT_ERROR in response.text}
+    if route == GENERATE or "event-stream" not in response.headers["content-type"]:
+        return frames[-1] if isinstance(frames[-1], dict) else {"outputs": frames[-1]}
+    whole = {}
+    for frame in frames:
+        merged(whole, frame)
+    return {key: value for key, value in whole.items() if value is not None}
+
+
+@real_engine
+@pytest.mark.timeout(720)
+async def test_the_gateway_answers_as_sglang_does(engine, tmp_path):
+    if engine.old:
+        pytest.skip("the bodies are those of SGLang 1.0.1")
+    problems = []
+
+    async def compare(route, fields, *, repeat=1, lenient=False):
+        """Each side has its own prefix cache. `lenient`: SGLang gets the body without these fields."""
+        answers = []
+        for http in (direct, through):
+            body = SMALLEST[route] | ({} if lenient and http is direct else fields) | {"cache_salt": uuid.uuid4().hex}
+            answers.append([await http.post(route, json=body) for _ in range(repeat)][-1])
+        theirs, ours = (outcome(route, answer) for answer in answers)
+        several = "'n': 2" in str(fields) or len(theirs.get("choices", ())) > 1
+        if found := list(missing(ours, theirs, NOT_COMPARED | ONE_CHOICE_ONLY if several else NOT_COMPARED)):
+            problems.append(f"{route} {fields!s:.300}: {found} {[one.text[:250] for one in answers if one.is_error]}")
+        return theirs
+
+    async with (
+        gateway(engine, tmp_path, eos_ids=[END]) as url,
+        engine.client() as direct,
+        httpx.AsyncClient(base_url=url, timeout=60) as through,
+    ):
+        for route, bodies in BODIES.items():
+            for fields in bodies:
+                await compare(route, fields)
+            nulls = dict.fromkeys(fields_of(*MODELS[route]) - SMALLEST[route].keys())
+            if route == GENERATE:
+                sampling = dict.fromkeys(fields_of(*MODELS["sampling_params"]))
+                nulls["sampling_params"] = sampling | SMALLEST[route]["sampling_params"]
+            await compare(route, nulls, lenient=True)
+            cached = await compare(route, {"return_cached_tokens_details": True}, repeat=2)
+            assert re.search(r"'cached_tokens': [1-9]", str(cached))
+    assert not problems, "\n".join(problems)

@@ -1,0 +1,105 @@
+"""Finding etcd in the cache and unpacking it, with the real apt and a repository in a folder."""
+
+import hashlib
+import os
+import shutil
+import subprocess
+
+import pytest
+
+from infctl.adapters.etcd_binary import find_etcd
+from infctl.domain.errors import NotFound
+
+needs_apt = pytest.mark.skipif(not shutil.which("apt-get"), reason="no apt on this machine")
+
+
+def write_etcd(path, version):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(f"#!/bin/sh\necho 'etcd Version: {version}'\n")
+    path.chmod(0o755)
+
+
+@pytest.fixture
+def env(tmp_path, monkeypatch):
+    """A Debian 12 without etcd, whose only package source is the folder `mirror`."""
+    monkeypatch.setattr("infctl.adapters.etcd_binary.packaged_etcd", lambda: None)
+    monkeypatch.setattr("sys.executable", str(tmp_path / "python"))
+    monkeypatch.setattr("platform.freedesktop_os_release", lambda: {"VERSION_CODENAME": "bookworm"})
+    for folder in ("bin", "home", "tmp", "apt/apt.conf.d", "apt/preferences.d", "apt/sources.list.d"):
+        (tmp_path / folder).mkdir(parents=True)
+    for tool in filter(None, map(shutil.which, ("apt-get", "dpkg", "dpkg-deb", "tar"))):
+        (tmp_path / "bin" / os.path.basename(tool)).symlink_to(tool)
+    (tmp_path / "apt/sources.list").write_text(f"deb [trusted=yes] copy:{tmp_path}/mirror bookworm main\n")
+    (tmp_path / "apt.conf").write_text(f'Dir::Etc "{tmp_path}/apt"; APT::Architecture "amd64";\n')
+    named = {"PATH": "bin", "HOME": "home", "TMPDIR": "tmp", "APT_CONFIG": "apt.conf"}
+    return {name: str(tmp_path / path) for name, path in named.items()}
+
+
+def publish(tmp_path, suite, version):
+    index = tmp_path / "mirror/dists" / suite / "main/binary-amd64/Packages"
+    index.parent.mkdir(parents=True)
+    for name, program in (("etcd-server", "etcd"), ("etcd-client", "etcdctl")):
+        tree, package = tmp_path / suite / name, tmp_path / "mirror" / f"{name}_{version}.deb"
+        write_etcd(tree / "usr/bin" / program, version)
+        (tree / "DEBIAN").mkdir(mode=0o755)
+        control = f"Package: {name}\nVersion: {version}\nArchitecture: all\nMaintainer: x\nDescription: x\n"
+        (tree / "DEBIAN/control").write_text(control)
+        subprocess.run(["dpkg-deb", "--build", tree, package], check=True, capture_output=True)
+        digest = hashlib.sha256(package.read_bytes()).hexdigest()
+        with index.open("a") as file:
+            file.write(f"{control}Filename: {package.name}\nSize: {package.stat().st_size}\nSHA256: {digest}\n\n")
+
+
+@needs_apt
+@pytest.mark.parametrize(("suites", "version"), [({"trixie": "3.5.16"}, (3, 5, 16)), ({}, (3, 4, 23))])
+def test_etcd_comes_once_from_the_machines_mirror_preferring_the_next_release(env, tmp_path, suites, version):
+    for suite, offered in {"bookworm": "3.4.23", **suites}.items():
+        publish(tmp_path, suite, offered)
+    found = find_etcd(None, env)
+    assert found.version == version and found.path.with_name("etcdctl").exists()
+    assert os.listdir(tmp_path / "home/.cache/infctl") == [f"etcd-3.{version[1]}"]
+    shutil.rmtree(tmp_path / "mirror")
+    assert find_etcd(None, env) == found
+
+
+@needs_apt
+def test_an_old_etcd_on_path_and_a_damaged_cache_are_passed_over(env, tmp_path):
+    publish(tmp_path, "trixie", "3.5.16")
+    write_etcd(tmp_path / "bin/etcd", "3.3.25")
+    damaged = tmp_path / "home/.cache/infctl/etcd-3.5/usr/bin/etcd"
+    write_etcd(damaged, "3.5.16")
+    damaged.write_bytes(b"")
+    found = find_etcd(None, env)
+    assert (found.path, found.version) == (damaged, (3, 5, 16))
+
+
+@needs_apt
+@pytest.mark.parametrize("home", ["", "/dev/null"])
+def test_a_user_without_a_home_gets_a_temporary_cache(env, tmp_path, home):
+    publish(tmp_path, "trixie", "3.5.16")
+    assert find_etcd(None, env | {"HOME": home}).path.is_relative_to(tmp_path / "tmp")
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a folder away")
+def test_another_users_temporary_cache_is_not_trusted(env, tmp_path):
+    write_etcd(tmp_path / "tmp/infctl-cache-0/etcd-3.5/usr/bin/etcd", "3.5.16")
+    assert find_etcd(None, env).version == (3, 5, 16)
+    os.chown(tmp_path / "tmp/infctl-cache-0", 65534, 65534)
+    with pytest.raises(NotFound):
+        find_etcd(None, env)
+
+
+@needs_apt
+@pytest.mark.parametrize(
+    ("trouble", "cause"), [("no apt", "apt-get: No such file"), ("no mirror", "Failed to fetch"), ("old", "3.3.25")]
+)
+def test_the_error_names_the_cause_and_what_to_install(env, tmp_path, trouble, cause):
+    if trouble == "no apt":
+        (tmp_path / "bin/apt-get").unlink()
+    if trouble == "old":
+        publish(tmp_path, "bookworm", "3.3.25")
+    with pytest.raises(NotFound, match=cause) as caught:
+        find_etcd(None, env)
+    assert caught.value.reason == "EtcdNotFound"
+    assert "apt-get install etcd-server" in caught.value.hint and "INFCTL_ETCD" in caught.value.hint
+    assert list(tmp_path.glob("home/.cache/infctl/*")) == []

@@ -1,0 +1,146 @@
+"""The demo passes for each fault, and fails with each of three sabotaged gateways."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.command import DEFAULT_SIGINT
+
+pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
+
+KEYS = [
+    "engine", "fault", "tokens", "lost", "repeated", "exact", "gap_ms", "net_gap_ms", "prefill_ms", "detect_ms",
+    "replayed_tokens", "launch_before", "launch_after", "generation_before", "generation_after",
+    "requests_after_notice",
+]  # fmt: skip
+SABOTAGE = Path(__file__).parents[2] / "support" / "sabotage.py"
+TOKENS, AT = 130, 30  # five seconds in which the fault has to come, also where its driver stands still for two
+
+
+def environment(tmp_path: Path, **more: str) -> dict[str, str]:
+    return {
+        **os.environ,
+        "HOME": str(tmp_path),
+        "TMPDIR": str(tmp_path),
+        "XDG_STATE_HOME": str(tmp_path / "state"),
+        "XDG_CONFIG_HOME": str(tmp_path / "config"),
+        **more,
+    }
+
+
+def run_demo(tmp_path: Path, *args: str, **env: str) -> subprocess.CompletedProcess[str]:
+    argv = [sys.executable, "-m", "infctl.cli.entry", "demo", "--tokens", str(TOKENS), "--at", str(AT), *args]
+    return subprocess.run(argv, capture_output=True, text=True, timeout=140, env=environment(tmp_path, **env))
+
+
+def report_of(done: subprocess.CompletedProcess[str]) -> dict[str, Any]:
+    assert done.stdout, done.stderr
+    found: dict[str, Any] = json.loads(done.stdout)
+    return found
+
+
+def left_behind(tmp_path: Path) -> list[str]:
+    """Processes that were started in the test's folder and still live."""
+    found = []
+    for entry in Path("/proc").iterdir():
+        if entry.name.isdigit():
+            try:
+                if str(tmp_path) in (entry / "environ").read_text(errors="replace"):
+                    found.append((entry / "cmdline").read_text(errors="replace").replace("\0", " "))
+            except OSError:
+                continue
+    return found
+
+
+@pytest.mark.parametrize("fault", ["kill-rank", "freeze-rank", "kill-group"])
+def test_the_stream_outlives_its_worker(tmp_path: Path, fault: str) -> None:
+    done = run_demo(tmp_path, "--fault", fault, "--json")
+    assert done.returncode == 0, done.stderr
+    report = report_of(done)
+    assert list(report) == KEYS
+    assert (report["engine"], report["fault"], report["tokens"]) == ("sim", fault, TOKENS)
+    assert (report["lost"], report["repeated"], report["exact"]) == (0, 0, True)
+    assert report["launch_after"] != report["launch_before"]
+    assert report["generation_after"] == report["generation_before"] + 1
+    assert report["requests_after_notice"] == 0
+    assert report["replayed_tokens"] > AT
+    # a busy machine may take its time, but not for ever
+    assert 0 <= report["detect_ms"] < 30_000 and report["gap_ms"] < 30_000
+    assert report["net_gap_ms"] == pytest.approx(report["gap_ms"] - report["prefill_ms"], abs=0.2)
+    assert left_behind(tmp_path) == []
+    assert not list(tmp_path.glob("infctl-demo-*"))
+
+
+def test_without_a_fault_nothing_moves(tmp_path: Path) -> None:
+    done = run_demo(tmp_path, "--fault", "none", "--json")
+    assert done.returncode == 0, done.stderr
+    report = report_of(done)
+    assert list(report) == KEYS
+    assert report["launch_after"] == report["launch_before"]
+    assert report["generation_after"] == report["generation_before"]
+    assert report["gap_ms"] is report["detect_ms"] is report["prefill_ms"] is None
+    assert report["replayed_tokens"] == 0
+
+
+def test_several_streams_and_the_words_for_people(tmp_path: Path) -> None:
+    done = run_demo(tmp_path, "--streams", "4")
+    assert done.returncode == 0, done.stderr
+    for word in (
+        "timeline",
+        "SIGKILL",
+        "fault notice",
+        "process-exited",  # by its pidfd, and not by its silence
+        "new epoch",
+        f"tokens {4 * TOKENS}, lost 0, repeated 0",
+        "PASSED",
+    ):
+        assert word in done.stdout
+    assert "simulated" in done.stderr
+
+
+@pytest.mark.parametrize("kind", ["epoch-check-off", "replay-cut-off-by-one", "limits-not-adjusted"])
+def test_a_sabotaged_gateway_is_found_out(tmp_path: Path, kind: str) -> None:
+    command = shlex.join([sys.executable, str(SABOTAGE), kind])
+    done = run_demo(tmp_path, "--json", INFCTL_GATEWAY_COMMAND=command)
+    assert done.returncode == 1, done.stderr
+    report = report_of(done)
+    assert not report["exact"]
+    assert "problem:" in done.stderr
+    # it failed by the verdict, after a real migration, not because the launcher broke the start
+    assert report["replayed_tokens"] > AT
+
+
+def test_late_frames_alone_do_no_harm(tmp_path: Path) -> None:
+    command = shlex.join([sys.executable, str(SABOTAGE), "late-frames"])
+    done = run_demo(tmp_path, "--json", INFCTL_GATEWAY_COMMAND=command)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
+def test_interrupted_it_leaves_nothing_behind(tmp_path: Path, number: signal.Signals, code: int) -> None:
+    argv = [*DEFAULT_SIGINT, sys.executable, "-m", "infctl.cli.entry", "demo", "--tokens", "200"]
+    with open(tmp_path / "out", "wb") as out, open(tmp_path / "err", "wb") as err:
+        process = subprocess.Popen(argv, stdout=out, stderr=err, env=environment(tmp_path))
+    try:
+        until = time.monotonic() + 60
+        while len((tmp_path / "out").read_bytes()) < 20 and time.monotonic() < until:
+            assert process.poll() is None, (tmp_path / "err").read_text()
+            time.sleep(0.1)
+        process.send_signal(number)
+        assert process.wait(60) == code, (tmp_path / "err").read_text()
+    finally:
+        if process.poll() is None:
+            process.kill()
+            process.wait(10)
+    assert left_behind(tmp_path) == []
+    assert not list(tmp_path.glob("infctl-demo-*"))

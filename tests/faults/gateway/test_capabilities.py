@@ -1,0 +1,172 @@
+"""The gateway promises what a pool can restore, checks every receipt, and restarts what no client has seen."""
+
+import asyncio
+
+import pytest
+import pytest_asyncio
+
+from infctl.store.codec import decode
+from infctl.store.stream_records import PromptRecord
+from tests.support.scripted_engines import WORD, staged
+from tests.support.stream_client import Seen, body, come_back, until, watch
+
+pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
+
+ABLE = {"capabilities": ["grammar", "penalties", "seed"]}
+GRAMMAR = body(tokens=8, regex="a+")
+WHOLE = {**GRAMMAR, "stream": False, "stream_options": None}
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def shared(tmp_path_factory):
+    async with staged(tmp_path_factory.mktemp("stage")) as stage:
+        yield stage
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def stage(shared):
+    yield shared
+    await shared.clear()
+
+
+async def held(stage, engine, request, path="/v1/completions", **headers):
+    """Start a request on `engine`; return its id and its task once it has three tokens."""
+    engine.hold(3)
+    headers["x-infctl-group"] = engine.record.group
+    if request.get("stream"):
+        task = asyncio.create_task(watch(stage.cluster.url, request, headers=headers))
+    else:
+        task = asyncio.create_task(stage.post(path, request, **headers))
+
+    async def begun():
+        streams = await stage.cluster.get(stage.cluster.admin + "/v1/streams")
+        return [name for name, one in streams.items() if (one["group"], one["committed"]) == (engine.record.group, 3)]
+
+    return (await until(begun, 20, "the request has three tokens"))[0], task
+
+
+async def contract(stage, request, path="/v1/completions"):
+    async with stage.http.post(stage.cluster.url + path, json=request) as response:
+        await response.read()
+        return response.headers["x-infctl-recovery"]
+
+
+def carried(engine):
+    return [one["sampling_params"].get("custom_params", {}).get("infctl_k") for one in engine.generated]
+
+
+def is_whole(seen):
+    return (seen.error, seen.broken, seen.text) == (None, [], WORD * 8)
+
+
+async def test_a_grammar_is_promised_once_the_pool_can_lose_any_group(stage):
+    await stage.add(**ABLE)
+    await stage.add()
+    assert await contract(stage, GRAMMAR) == "none; reason=grammar"
+    assert await contract(stage, WHOLE) == "restart-only; reason=grammar"
+    await stage.add(**ABLE)
+    assert await contract(stage, GRAMMAR) == "continuable; reason=endpoint-not-deterministic"
+    assert await contract(stage, {**GRAMMAR, "stop_regex": "b"}) == "none; reason=stop-regex"
+    beams = {"text": "a", "stream": True, "sampling_params": {"beam_width": 2}}
+    assert await contract(stage, beams, "/generate") == "restart-only; reason=beam"
+
+
+async def test_a_penalty_from_the_models_defaults_is_replayed(stage):
+    fields = {**ABLE, "sampling_defaults": {"repetition_penalty": 1.05}}
+    first, second = await stage.add(**fields), await stage.add(**fields)
+    chat = {"messages": [{"role": "user", "content": "a"}], "max_tokens": 8}
+    _, task = await held(stage, first, chat, "/v1/chat/completions")
+    await stage.kill(first)
+    assert (await task)[1]["choices"][0]["message"]["content"] == WORD * 8
+    assert carried(second) == [3] and second.generated[0]["sampling_params"]["repetition_penalty"] == 1.05
+
+
+@pytest.mark.parametrize("fields", [{"regex": "a+"}, {"frequency_penalty": 1}, {"temperature": 1, "seed": 5}])
+async def test_a_replay_passes_over_a_group_without_the_capability(stage, fields):
+    first, unable, able = await stage.add(**ABLE), await stage.add(), await stage.add(**ABLE)
+    _, task = await held(stage, first, body(tokens=8, **fields))
+    await stage.kill(first)
+    assert is_whole(await task) and not unable.generated
+    assert carried(able) == [None if "seed" in fields else 3]
+    assert "logit_bias" not in able.generated[0]["sampling_params"]
+
+
+@pytest.mark.parametrize("role", ["unified", "prefill", "decode"])
+async def test_no_token_is_committed_without_the_receipt_of_every_worker(stage, role):
+    first = await stage.add(**ABLE)
+    _, task = await held(stage, first, GRAMMAR)
+    roles = ["unified"] if role == "unified" else ["prefill", "decode"]
+    workers = {one: await stage.add(**ABLE, role=one) for one in roles}
+    workers[role].receipts = False
+    if role == "prefill":
+        workers[role].hold()  # so that the decode worker is first
+    await stage.kill(first)
+    await until(lambda: all(one.generated for one in workers.values()), 20, "the replay is sent")
+    workers[role].flowing.set()
+    await until(lambda: workers[role].record.launch in withdrawn(stage), 20, "the gateway distrusts the worker")
+    last = await stage.add(**ABLE)
+    assert is_whole(await task) and carried(last) == [3] and carried(workers[role]) == [3]
+
+
+def withdrawn(stage):
+    return "".join(line for line in stage.cluster.log("gateway").splitlines() if "capabilities_withdrawn" in line)
+
+
+async def test_a_pairs_tokens_wait_for_the_prefill_workers_receipt(stage):
+    first = await stage.add(**ABLE)
+    name, task = await held(stage, first, GRAMMAR)
+    prefill, decode_ = await stage.add(**ABLE, role="prefill"), await stage.add(**ABLE, role="decode")
+    prefill.hold()
+    await stage.kill(first)
+
+    async def received():
+        (info,) = (await stage.cluster.get(f"{stage.cluster.admin}/v1/streams/{name}"))["streams"]
+        return info if info["received"] == 8 else None
+
+    assert (await until(received, 20, "the decode worker has sent everything"))["committed"] == 3
+    prefill.flowing.set()
+    assert is_whole(await task) and carried(prefill) == carried(decode_) == [3]
+
+
+async def test_a_worker_that_refuses_a_replay_does_not_make_the_request_invalid(stage):
+    first, refusing, last = [await stage.add(**ABLE) for _ in range(3)]
+    refusing.refuses = True
+    _, task = await held(stage, first, GRAMMAR)
+    await stage.kill(first)
+    assert is_whole(await task) and carried(refusing) == carried(last) == [3]
+
+
+@pytest.mark.parametrize("why", ["never continuable", "no capable group is left", "no receipt"])
+async def test_a_request_that_is_not_streamed_starts_again(stage, why):
+    first = await stage.add(**({} if why == "never continuable" else ABLE))
+    _, task = await held(stage, first, {**WHOLE, "logprobs": 0, "stop": WORD * 9})
+    second = await stage.add(**(ABLE if why == "no receipt" else {}))
+    second.receipts = False
+    await stage.kill(first)
+    if why == "no receipt":
+        await until(lambda: second.generated, 20, "the replay is sent")
+        await stage.add()  # `second` is avoided for some seconds
+    status, answer = await task
+    (choice,) = answer["choices"]
+    assert (status, choice["text"], answer["usage"]["completion_tokens"]) == (200, WORD * 8, 8)
+    assert choice["logprobs"]["text_offset"] == [len(WORD) * n for n in range(8)] and len(choice["token_ids"]) == 8
+
+
+async def test_a_request_is_not_restarted_once_a_reader_has_seen_its_tokens(stage):
+    first, second = await stage.add(), await stage.add()
+    name, task = await held(stage, first, WHOLE)
+    seen = Seen(headers={"x-infctl-request-id": name})
+    reader = asyncio.create_task(come_back(stage.cluster.url, seen))
+    await until(lambda: len(seen.ids) == 3, 20, "the reader has the tokens")
+    await stage.kill(first)
+    assert (await task)[1]["error"]["type"] == (await reader).error["type"] == "not_recoverable"
+    assert not second.generated
+
+
+async def test_an_older_gateway_cannot_take_over_a_grammar(stage):
+    first = await stage.add(**ABLE)
+    name, task = await held(stage, first, GRAMMAR, **{"x-infctl-resume": "on"})
+    stored = await until(lambda: stage.cluster.store.get(stage.cluster.keys.prompt(name)), 20, "it is journalled")
+    assert decode(PromptRecord, stored.value).surface not in ("chat", "completion", "generate")
+    first.flowing.set()
+    assert is_whole(await task)

@@ -1,0 +1,72 @@
+"""What cache-aware routing sends to engines: the replica of a data-parallel group, by prefix, salt and pool."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+import pytest_asyncio
+
+from infctl.store.codec import encode
+from infctl.store.records import PoolSpec
+from tests.support.scripted_engines import staged
+from tests.support.stream_client import until
+
+pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
+
+ONE, TWO = list(range(300, 700)), list(range(301, 701))
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def shared(tmp_path_factory):
+    async with staged(tmp_path_factory.mktemp("stage")) as stage:
+        yield stage
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def stage(shared):
+    yield shared
+    await shared.clear()
+
+
+async def generate(stage, ids, headers=None, **more):
+    request = {"input_ids": ids, "sampling_params": {"max_new_tokens": 2}, **more}
+    assert (await stage.post("/generate", request, **(headers or {})))[0] == 200
+
+
+async def test_a_prompt_returns_to_its_replica_and_a_short_one_is_left_to_the_engine(stage):
+    engine = await stage.add(replicas=2)
+    engine.hold(after=1)
+    first = asyncio.create_task(generate(stage, ONE))
+    await until(lambda: engine.generated, 10, "the first request")
+    second = asyncio.create_task(generate(stage, TWO))
+    await until(lambda: len(engine.generated) == 2, 10, "the second request")
+    engine.flowing.set()
+    await asyncio.gather(first, second)
+    for ids in (TWO, ONE, [300]):
+        await generate(stage, [*ids, 300])
+    assert [body.get("routed_dp_rank") for body in engine.generated] == [0, 1, 1, 0, None]
+
+
+@pytest.mark.parametrize("other", [{"cache_salt": "t"}, {"extra_key": "k"}, {"image_data": "data:image/png;base64,AA"}])
+async def test_a_prefix_counts_only_for_requests_that_can_share_its_kv(stage, other):
+    idle, warm = await stage.add(), await stage.add()
+    await generate(stage, ONE, {"x-infctl-group": warm.record.group}, cache_salt="s")
+    await generate(stage, ONE, **{"cache_salt": "s", **other})
+    await generate(stage, ONE, cache_salt="s")
+    assert (len(idle.generated), len(warm.generated)) == (1, 2)
+
+
+async def test_a_least_loaded_pool_ignores_the_cache(stage):
+    idle, warm = await stage.add(pool="plain"), await stage.add(pool="plain")
+    pool = PoolSpec(name="plain", model="tiny", routing="least-loaded")
+    await generate(stage, ONE, {"x-infctl-group": warm.record.group})
+    await generate(stage, ONE)
+    assert not idle.generated
+    await stage.cluster.store.put(stage.cluster.keys.pool_spec("plain"), encode(pool))
+
+    async def ignored():
+        await generate(stage, ONE)
+        return idle.generated
+
+    await until(ignored, 10, "the first group gets the prompt")

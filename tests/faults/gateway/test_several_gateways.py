@@ -1,0 +1,150 @@
+"""Two gateways share load and suspicions about four groups, two of which have a LoRA adapter."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from collections.abc import AsyncIterator
+
+import aiohttp
+import pytest
+import pytest_asyncio
+
+from infctl.store.records import StreamRecord
+from tests.support.cluster import Cluster, running
+from tests.support.net import free_ports
+from tests.support.stream_client import Seen, body, come_back, until, watch
+
+pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
+
+GROUPS = ("a", "b", "c", "d")
+TOKENS = 600  # six seconds, in which something can happen to it on a machine that stands still now and then
+ADAPTER = ("--enable-lora", "--lora-paths", "polite=/adapters/polite")
+QUICK = {"restart": {"firstDelaySeconds": 0.3, "maxDelaySeconds": 0.3, "attempts": 1000}}
+
+
+class Pair:
+    """The cluster with a second gateway, and the admin port of each engine."""
+
+    def __init__(self, cluster: Cluster, engines: dict[str, int], other: str, other_admin: str) -> None:
+        self.cluster = cluster
+        self.engines = engines
+        self.urls = (cluster.url, other)
+        self.admins = (cluster.admin, other_admin)
+
+    async def hurt(self, group: str, **fault: object) -> None:
+        async with aiohttp.ClientSession() as http:
+            answer = await http.post(f"http://127.0.0.1:{self.engines[group]}/fault", json=fault)
+            assert answer.status == 200, await answer.text()
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def pair(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Pair]:
+    engines = dict(zip(GROUPS, free_ports(len(GROUPS)), strict=True))
+    own = {g: ("--sim-admin-port", str(port), *(ADAPTER if g in "ab" else ())) for g, port in engines.items()}
+    folder = tmp_path_factory.mktemp("cluster")
+    sim = ("--sim-decode-seconds", "0.01")
+    async with running(
+        folder, GROUPS, tp=1, sim=sim, own=own, maxRunning=8, maxQueued=4, patience=90, **QUICK
+    ) as cluster:
+        other, admin = await cluster.spawn_gateway("gw2", "gw2")
+        await until(lambda: _routes(cluster, admin), 30, "the second gateway is ready")
+        yield Pair(cluster, engines, other, admin)
+
+
+async def _routes(cluster: Cluster, admin: str) -> bool:
+    status = await cluster.get(admin + "/v1/status")
+    return len(status["routable"]) == len(GROUPS)  # type: ignore[arg-type]
+
+
+async def begin(
+    url: str, group: str, tokens: int = TOKENS, headers: dict[str, str] | None = None, **more: object
+) -> tuple[Seen, asyncio.Task[Seen]]:
+    """A stream that is in mid-answer on a group."""
+    seen = Seen()
+    task = asyncio.create_task(watch(url, body(tokens=tokens, **more), seen, group=group, headers=headers))
+    await until(lambda: len(seen.ids) >= 10 or task.done(), 20, f"{group} answers")
+    return seen, task
+
+
+def assert_same(seen: Seen, expected: Seen) -> None:
+    assert seen.error is None and seen.broken == [] and seen.done
+    assert (seen.ids, seen.text, seen.finish) == (expected.ids, expected.text, expected.finish)
+
+
+async def test_connections_that_break_at_every_group_at_once_make_nobody_a_suspect(pair: Pair) -> None:
+    cluster, url = pair.cluster, pair.urls[0]
+    expected = await watch(url, body(tokens=TOKENS))
+    begun = await asyncio.gather(*(begin(url, group) for group in GROUPS))
+    gateway = cluster.processes["gateway"]
+    gateway.send_signal(signal.SIGSTOP)  # it is to hear of all of them at once, however long a busy machine takes
+    try:
+        await asyncio.gather(*(pair.hurt(group, kind="wire", do="cut") for group in GROUPS))
+    finally:
+        gateway.send_signal(signal.SIGCONT)
+    for seen, task in begun:
+        await task
+        assert_same(seen, expected)
+    status = await cluster.get(pair.admins[0] + "/v1/status")
+    assert status["counters"]["network_held"] == 1  # type: ignore[index]
+    assert not status["quarantined"] and not status["resting"]
+    assert not (await cluster.store.range(cluster.keys.suspicions)).kvs
+
+
+async def test_a_stream_goes_on_where_its_adapter_is(pair: Pair) -> None:
+    url, polite = pair.urls[0], {"lora_path": "polite"}
+    expected = await watch(url, body(tokens=TOKENS, **polite))
+    assert expected.ids[:50] != (await watch(url, body(tokens=50))).ids
+    seen, task = await begin(url, "a", **polite)
+    assert seen.headers["x-infctl-recovery"].startswith("continuable")
+    (await pair.cluster.tree("a"))[0].kill()
+    await task
+    assert_same(seen, expected)
+
+    async def ended() -> StreamRecord | None:
+        record = await pair.cluster.stream(seen.stream)
+        return record if record is not None and record.state == "COMPLETED" else None
+
+    assert (await until(ended, 20, "the record of its end")).group == "b"
+
+
+async def test_two_gateways_together_never_overrun_the_queue_of_an_engine(pair: Pair) -> None:
+    async def tried() -> int:
+        each = [(await pair.cluster.get(admin + "/v1/status"))["counters"] for admin in pair.admins]
+        return sum(counters.get("retries", 0) + counters.get("retries_refused", 0) for counters in each)  # type: ignore[attr-defined]
+
+    await until(lambda: _share(pair, 2), 30, "both know of each other")
+    asked = body(prompt=list(range(10, 40)) * 20, tokens=8)
+    refused = []
+    while len(refused) < 3 and min(refused, default=99) > 2:  # the daemon's own question may take one place in it
+        before = await tried()
+        burst = await asyncio.gather(*(watch(url, asked, group="c") for _ in range(20) for url in pair.urls))
+        assert all(seen.done or (seen.status == 503 and not seen.ids) for seen in burst)
+        assert sum(seen.done for seen in burst) >= 20
+        # on a busy machine they may have lost sight of each other, and each has the whole queue then
+        refused.append(await tried() - before)
+    assert min(refused) <= 2, f"an engine refused what two gateways sent at once: {refused}"
+
+
+async def _share(pair: Pair, count: int) -> bool:
+    status = [await pair.cluster.get(admin + "/v1/status") for admin in pair.admins]
+    return all(one["gateways"] == count for one in status)
+
+
+async def test_a_stream_that_goes_on_at_another_gateway_takes_along_what_is_held_against_it(pair: Pair) -> None:
+    cluster = pair.cluster
+    await cluster.ready(*GROUPS)
+    seen, task = await begin(pair.urls[1], "d", 800, {"x-infctl-resume": "on"})
+    (await cluster.tree("d"))[0].kill()
+
+    async def suspected(owner: str) -> bool:
+        record = await cluster.stream(seen.stream)
+        return record is not None and (record.owner, record.ends, record.state) == (owner, 1, "DECODING")
+
+    await until(lambda: suspected("gw2"), 20, "an engine ended under it, and it is on record")
+    cluster.processes["gw2"].kill()
+    await asyncio.gather(task, return_exceptions=True)
+    again = asyncio.create_task(come_back(pair.urls[0], seen))
+    await until(lambda: suspected("gw1"), 20, "another gateway goes on with it, and knows")
+    await again
+    assert seen.done and seen.broken == [] and len(seen.ids) == 800

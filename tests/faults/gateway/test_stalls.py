@@ -1,0 +1,163 @@
+"""Slow and frozen workers as a client and an operator see them: no request takes down a pool (R6).
+
+All timers have their defaults, except for a short hang deadline.
+"""
+
+import asyncio
+import contextlib
+import itertools
+
+import aiohttp
+import pytest
+import pytest_asyncio
+
+from infctl.adapters.free_port import free_ports
+from tests.support.cluster import running
+from tests.support.scrape import scrape
+from tests.support.stream_client import Seen, body, until, watch
+
+pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
+
+HANG = 14
+RATE = 200  # prompt tokens a second
+PAUSE = 7  # seconds; longer than the stall time and a canary's timeout together
+ADMIN = {}  # fault ports, chosen only when the cluster starts
+_first_ids = itertools.count(10)
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def shared(tmp_path_factory):
+    ADMIN.update(zip("ab", free_ports(2), strict=True))
+    sim = ("--sim-decode-seconds", "0.02", "--sim-prefill-rate", str(RATE), "--sim-first-use-seconds", str(PAUSE))
+    chunks = {"a": "-1", "b": "128"}  # a prefills in one step, b in many
+    own = {g: ("--sim-admin-port", str(ADMIN[g]), "--chunked-prefill-size", chunks[g]) for g in "ab"}
+    health, restart = {"hangSeconds": HANG, "warmup": False}, {"firstDelaySeconds": 0.2, "maxDelaySeconds": 0.2}
+    async with running(tmp_path_factory.mktemp("stalls"), ()) as cluster:
+        await cluster.apply_groups("ab", tp=2, sim=sim, own=own, health=health, restart=restart, enginePlugin=False)
+        yield cluster
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def cluster(shared):
+    await shared.healthy("a", "b")
+    return shared
+
+
+@contextlib.asynccontextmanager
+async def no_launch_ends(cluster):
+    launches = await cluster.healthy("a", "b")
+    yield
+    assert await cluster.healthy("a", "b") == launches
+    assert not [e for e in await cluster.events("endpoint.published") if "unfit" in e.message]
+
+
+def prompt_of(seconds):
+    """Return a prompt that is in no cache and takes that long to prefill."""
+    return [next(_first_ids), *[7] * (seconds * RATE)]
+
+
+async def running_stream(cluster, group, **more):
+    seen = Seen()
+    task = asyncio.create_task(watch(cluster.url, body(tokens=250, **more), seen, group=group))
+    await until(lambda: len(seen.ids) >= 10, 30, "the stream has tokens")
+    return task
+
+
+async def served_by(cluster, seen):
+    """Check that the response is complete; return the group that finished it and the number of its migrations."""
+    assert (seen.error, seen.broken, seen.done) == (None, [], True)
+
+    async def finished():
+        record = await cluster.stream(seen.stream)
+        return record if record and record.state == "COMPLETED" else None
+
+    record = await until(finished, 20, "the stream's record")
+    return record.group, record.migrations
+
+
+async def stalled(cluster, group):
+    return (await cluster.status(group)).kill_at
+
+
+async def test_a_first_use_pause_moves_running_streams_and_ends_no_launch(cluster):
+    async with no_launch_ends(cluster):
+        stream = await running_stream(cluster, "a")
+        penalised = asyncio.create_task(watch(cluster.url, body(tokens=5, repetition_penalty=1.05), group="a"))
+        await until(lambda: stalled(cluster, "a"), 20, "the status shows the stall")
+        assert await served_by(cluster, await watch(cluster.url, body(tokens=5))) == ("b", 0)
+        assert await served_by(cluster, await stream) == ("b", 1)
+        assert await served_by(cluster, await penalised) == ("a", 0)
+
+    async def cleared():
+        return not await stalled(cluster, "a")
+
+    await until(cleared, 20, "the status shows no stall any more")
+
+
+async def test_with_every_group_stalled_nothing_moves_and_nothing_is_refused(cluster):
+    async with no_launch_ends(cluster):
+        chunked = asyncio.create_task(watch(cluster.url, body(tokens=5, repetition_penalty=1.05), group="b"))
+        await until(lambda: stalled(cluster, "b"), 20, "b is stalled")
+        stream = await running_stream(cluster, "a", repetition_penalty=1.05)  # it cannot be replayed
+        long = asyncio.create_task(watch(cluster.url, body(prompt_of(PAUSE), tokens=5), group="a"))
+        await until(lambda: stalled(cluster, "a"), 20, "a is stalled")
+        await served_by(cluster, await watch(cluster.url, body(tokens=5), group="a"))
+        assert await served_by(cluster, await stream) == ("a", 0)
+        assert await served_by(cluster, await long) == ("a", 0)
+        assert await served_by(cluster, await chunked) == ("b", 0)
+
+
+@pytest.mark.parametrize("client", ["stays", "leaves"])
+async def test_long_prefills_in_one_step_and_in_chunks_end_no_launch(cluster, client):
+    async with no_launch_ends(cluster):
+        tasks = {g: asyncio.create_task(watch(cluster.url, body(prompt_of(PAUSE), tokens=5), group=g)) for g in "ab"}
+        await until(lambda: stalled(cluster, "a"), 20, "a is stalled")
+        for group, task in tasks.items():
+            if client == "stays":
+                assert await served_by(cluster, await task) == (group, 0)
+            else:
+                task.cancel()
+        await asyncio.gather(*tasks.values(), return_exceptions=True)
+
+
+async def test_a_request_that_outlasts_the_hang_deadline_fails_and_costs_one_group(cluster):
+    a, b = await cluster.healthy("a", "b")
+    request = body(prompt_of(2 * HANG), tokens=5, stream=False)
+    headers = {"x-infctl-group": "a"}
+    async with (
+        aiohttp.ClientSession() as http,
+        http.post(f"{cluster.url}/v1/completions", json=request, headers=headers) as response,
+    ):
+        error = (await response.json())["error"]
+    assert (error["type"], error["retryable"], response.headers["x-should-retry"]) == ("poison", False, "false")
+    (notice,) = await until(cluster.faults, 20, "the fault notice")
+    assert (notice.launch, notice.reason) == (a, "hang") and f"hang deadline of {HANG} s" in notice.evidence
+    assert (await cluster.healthy("a", "b"))[1] == b
+    assert (await cluster.get(cluster.admin + "/v1/status"))["streams"] == 0
+
+
+async def test_a_long_prompt_leaves_a_stopped_rank_which_keeps_its_launch_if_it_wakes_up(cluster):
+    async with no_launch_ends(cluster):
+        rank, seen = await cluster.rank("a", 1), Seen()
+        rank.suspend()
+        task = asyncio.create_task(watch(cluster.url, body(prompt_of(3), tokens=5), seen, group="a"))
+
+        async def moved():
+            record = seen.stream and await cluster.stream(seen.stream)
+            return record and record.attempt > 1
+
+        await until(moved, 20, "the request has moved")
+        rank.resume()
+        assert await served_by(cluster, await task) == ("b", 1)
+
+
+async def test_a_short_prompt_on_a_deadlocked_scheduler_is_served_before_the_hang_deadline(cluster):
+    async with aiohttp.ClientSession() as http:
+        await http.post(f"http://127.0.0.1:{ADMIN['a']}/fault", json={"kind": "slow", "factor": 1e5})
+    before = await scrape(cluster.admin)
+    seen = await watch(cluster.url, body(tokens=5), group="a")
+    assert (await scrape(cluster.admin)).since(before)["infctl_gateway_broken_attempts_total", "frozen"] == 1
+    assert await served_by(cluster, seen) == ("b", 1)
+    (moved,) = [e for e in await cluster.events("stream.migrating") if e.subject == f"stream/{seen.stream}"]
+    assert moved.message.startswith("frozen"), "it did not wait for the fault notice"
+    (await cluster.rank("a", 0)).kill()

@@ -1,0 +1,195 @@
+"""Grammars, penalties, stop patterns, thinking budgets and seeds continue as if nothing had happened."""
+
+import asyncio
+
+import aiohttp
+import pytest
+import pytest_asyncio
+
+from infctl.adapters.free_port import free_ports
+from infctl.store.codec import decode
+from infctl.store.stream_records import PromptRecord
+from tests.matrix.cells import Surface
+from tests.matrix.history import History, send
+from tests.support.cluster import running
+from tests.support.lenient_timers import lenient_timers
+from tests.support.stream_client import come_back, until
+from tests.support.stream_intents import migrate_group
+
+pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
+
+SIM = ("--sim-decode-seconds", "0.002", "--sim-load-seconds", "0", "--enable-strict-thinking")
+SPEC = {
+    "restart": {"firstDelaySeconds": 0.2, "maxDelaySeconds": 0.3, "attempts": 1000},
+    "drain": {"handOverSeconds": 0.1},
+    "pool": {"seedRequests": True},
+}
+CUT, TOKENS = 12, 100
+SCHEMA = {"type": "object", "properties": {"city": {"type": "string"}, "days": {"type": "integer"}}}
+COMMON = {"model": "tiny", "max_tokens": TOKENS, "temperature": 0, "stream": True, "return_token_ids": True}
+COMMON["stream_options"] = {"include_usage": True}
+
+
+def completion(**fields):
+    return Surface.COMPLETION, {**COMMON, "prompt": "The worker", **fields}
+
+
+def chat(**fields):
+    return Surface.CHAT, {**COMMON, "messages": [{"role": "user", "content": "Where?"}], **fields}
+
+
+THINKING = {"regex": "[a-z]{9}", "temperature": 0, "max_new_tokens": TOKENS}
+GREEDY = {
+    "json_schema": chat(response_format={"type": "json_schema", "schema": SCHEMA}),
+    "json_object": chat(response_format={"type": "json_object"}),
+    "regex": completion(regex="[a-z]{20}-[0-9]{20}"),
+    "ebnf": completion(ebnf='root ::= "(" [a-z]{30} ")"'),
+    "structural_tag": chat(
+        response_format={"type": "structural_tag", "format": {"type": "json_schema", "json_schema": SCHEMA}}
+    ),
+    "forced call": chat(
+        tools=[{"type": "function", "function": {"name": "go", "parameters": SCHEMA}}], tool_choice="required"
+    ),
+    "repetition": completion(repetition_penalty=1.8),
+    "presence": completion(presence_penalty=2),
+    "frequency": completion(frequency_penalty=2),
+    "stop_regex": completion(stop_regex="(?s).{200}"),
+    "thinking": (
+        Surface.GENERATE,
+        {"text": "a", "stream": True, "max_thinking_tokens": 30, "sampling_params": THINKING},
+    ),
+}
+KINDS = {**GREEDY, "seed": completion(temperature=1, seed=7, presence_penalty=1)}
+
+
+class Fleet:
+    """A cluster whose engines take orders."""
+
+    def __init__(self, cluster, ports):
+        self.cluster, self.ports = cluster, ports
+
+    async def order(self, group, **fault):
+        async with aiohttp.ClientSession(raise_for_status=True) as http:
+            await http.post(f"http://127.0.0.1:{self.ports[group]}/fault", json=fault)
+
+    def start(self, kinds, group, url="", **headers):
+        headers["x-infctl-group"] = group
+        seen = {name: History(surface=surface) for name, (surface, _) in kinds.items()}
+        sent = (send(url or self.cluster.url, kinds[name][1], seen[name], headers, 180) for name in kinds)
+        return seen, asyncio.gather(*sent, return_exceptions=bool(url))
+
+    async def run(self, kinds, group):
+        seen, ended = self.start(kinds, group)
+        await ended
+        return seen
+
+    async def held(self, kinds, group, url="", **headers):
+        """Start the requests, and return when each has stopped at the cut."""
+        await self.order(group, kind="hold", at=CUT)
+        seen, ended = self.start(kinds, group, url, **headers)
+        await until(lambda: all(one.position >= CUT for one in seen.values()), 30, "every stream is at the cut")
+        return seen, ended
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def shared(tmp_path_factory):
+    folder, ports = tmp_path_factory.mktemp("cluster"), dict(zip("ab", free_ports(2), strict=True))
+    own = {group: ("--sim-admin-port", str(port)) for group, port in ports.items()}
+    async with running(folder, tp=1, sim=SIM, own=own, **lenient_timers(folder), **SPEC) as cluster:
+        fleet = Fleet(cluster, ports)
+        yield fleet, await fleet.run(KINDS, "b")
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def fleet(shared):
+    await shared[0].cluster.healthy("a", "b")
+    return shared[0]
+
+
+@pytest.fixture
+def expected(shared):
+    return shared[1]
+
+
+def outcomes(seen):
+    return {name: (one.error, one.mark, one.text, one.finish, one.usage) for name, one in seen.items()}
+
+
+def assert_continued(seen, expected):
+    assert outcomes(seen) == outcomes({name: expected[name] for name in seen})
+    assert all(one.error is None and any("infctl" in note for note in one.comments) for one in seen.values())
+
+
+@pytest.mark.parametrize("how", ["kill", "migration", "drain"])
+async def test_every_kind_continues(fleet, expected, how):
+    cluster = fleet.cluster
+    (before,) = await cluster.ready("a")
+    seen, ended = await fleet.held(KINDS, "a")
+    if how == "kill":
+        await fleet.order("a", kind="die", rank=0)
+    elif how == "migration":
+        await migrate_group(cluster.store, cluster.keys, "a")
+    else:
+        for command in (("drain", "group/a", "--yes"), ("undrain", "group/a")):
+            code, _, error = await cluster.cli(*command)
+            assert code == 0, error
+    await ended
+    await cluster.ready("a", above=0 if how == "migration" else before.generation)
+    assert_continued(seen, expected)
+
+
+async def test_every_kind_and_a_seed_given_by_the_pool_continue_at_another_gateway(fleet, expected):
+    cluster = fleet.cluster
+    url, admin = await cluster.spawn_gateway("gw2", "gw2", lenient_timers(cluster.folder)["gateway"])
+
+    async def routes():
+        return len((await cluster.get(admin + "/v1/status"))["routable"]) == 2
+
+    await until(routes, 30, "the second gateway is ready")
+    headers = {"x-infctl-resume": "on", "x-infctl-journal": "sync"}
+    seen, ended = await fleet.held({**KINDS, "unseeded": completion(temperature=1)}, "a", url, **headers)
+    cluster.processes["gw2"].kill()
+    await ended
+    stored = await cluster.store.get(cluster.keys.prompt(seen["unseeded"].stream))
+    seed = decode(PromptRecord, stored.value).asked["sampling"]["sampling_seed"]
+    await fleet.order("a", kind="clear")
+    await asyncio.gather(*(come_back(cluster.url, one) for one in seen.values()))
+    assert_continued(seen, expected | await fleet.run({"unseeded": completion(temperature=1, seed=seed)}, "b"))
+
+
+@pytest.mark.parametrize(("mode", "source", "target"), [("missing", "a", "b"), ("wrong-receipt", "b", "a")])
+async def test_a_sabotaged_plugin_is_caught_by_its_receipt(fleet, expected, mode, source, target):
+    cluster = fleet.cluster
+    (sabotaged,) = await cluster.ready(target)
+    await fleet.order(target, kind="plugin", mode=mode)
+    seen, ended = await fleet.held({"regex": KINDS["regex"]}, source)
+    await migrate_group(cluster.store, cluster.keys, source)
+    why = f"receipt for {CUT} tokens is {mode.removesuffix('-receipt')}"
+    await until(lambda: why in cluster.log("gateway"), 30, "the gateway reports the plugin")
+    await fleet.order(source, kind="clear")
+    await ended
+    assert_continued(seen, expected)
+    await fleet.order(target, kind="die", rank=0)
+    await cluster.ready(target, above=sabotaged.generation)
+
+
+async def test_every_kind_continues_on_a_pair_with_another_draft_setup(tmp_path, expected):
+    drafts = {"d1": ("EAGLE", "3"), "d2": ("NGRAM", "7")}
+    ports = dict(zip(drafts, free_ports(2), strict=True))
+    own = {
+        group: (
+            f"--speculative-algorithm={name}",
+            f"--speculative-num-draft-tokens={count}",
+            f"--sim-admin-port={ports[group]}",
+        )
+        for group, (name, count) in drafts.items()
+    }
+    async with running(tmp_path, (), **lenient_timers(tmp_path)) as cluster:
+        await cluster.apply_groups(["p"], tp=1, sim=SIM, role="prefill")
+        await cluster.apply_groups(drafts, tp=1, sim=SIM, own=own, role="decode")
+        await cluster.ready("p", *drafts)
+        fleet = Fleet(cluster, ports)
+        seen, ended = await fleet.held(GREEDY, "d1")
+        await fleet.order("d1", kind="die", rank=0)
+        await ended
+    assert_continued(seen, expected)

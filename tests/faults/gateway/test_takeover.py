@@ -1,0 +1,391 @@
+"""When a gateway is killed, frozen or partitioned, its clients resume at another one with no gap or repeat."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import json
+import re
+import signal
+import time
+from collections import defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import openai
+import pytest
+import pytest_asyncio
+from openai.types.chat import ChatCompletion
+
+from infctl.adapters.free_port import free_port
+from infctl.domain.request.takeover import join_segments
+from infctl.sdk import AsyncClient, Chunk
+from infctl.store.codec import decode
+from infctl.store.records import Secret, StreamRecord
+from infctl.store.stream_records import PromptRecord, SegmentRecord
+from tests.support.cluster import BIN, Cluster, running
+from tests.support.proxy import proxy_to
+from tests.support.stream_client import Seen, body, come_back, until, watch
+
+pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
+
+DOCS = Path(__file__).parents[3] / "docs"
+FAST = ("--sim-decode-seconds", "0.01")
+TOKENS = 800  # eight seconds: what is to happen in mid-stream does so on a machine that stood still, too
+ENDLESS = 4000  # it runs for longer than any lease
+RESUME = {"x-infctl-resume": "on"}
+CONFIG = """\
+apiVersion: infctl/v1
+kind: GatewayConfig
+stopGraceSeconds: 0.5
+limits: {leaseTtlSeconds: 3}
+"""
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
+    folder = tmp_path_factory.mktemp("cluster")
+    (folder / "gateway.yaml").write_text(CONFIG)
+    async with running(folder, tp=1, sim=FAST, gateway=command(folder)) as made:
+        yield made
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def expected(cluster: Cluster) -> Seen:
+    """The same request over a connection that holds."""
+    return await watch(cluster.url, body(tokens=TOKENS))
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def neighbour(cluster: Cluster) -> str:
+    """A second gateway, which lives as long as the first."""
+    return await another(cluster, "gw2")
+
+
+def command(folder: object) -> list[str]:
+    return [str(BIN / "infctl-gateway"), "--config", f"{folder}/gateway.yaml"]
+
+
+async def another(cluster: Cluster, name: str, *flags: str, port: str = "0") -> str:
+    """One more gateway that serves; its address for clients."""
+    url, admin = await cluster.spawn_gateway(name, name, [*command(cluster.folder), *flags], port)
+    await until(lambda: _routes(cluster, admin), 15, f"{name} is ready")
+    return url
+
+
+def kill(cluster: Cluster, process: str) -> None:
+    cluster.processes[process].kill()
+    cluster.processes[process].wait(5)
+
+
+async def _routes(cluster: Cluster, admin: str) -> bool:
+    """By its own listener: that of clients may be shared."""
+    return bool((await cluster.get(admin + "/v1/status"))["routable"])
+
+
+async def begin(url: str, at: int, journal: str = "interval", tokens: int = TOKENS) -> tuple[Seen, asyncio.Task[Seen]]:
+    seen = Seen()
+    task = asyncio.create_task(watch(url, body(tokens=tokens), seen, headers=RESUME | {"x-infctl-journal": journal}))
+    await until(lambda: len(seen.ids) >= at or task.done(), 20, f"{at} tokens")
+    return seen, task
+
+
+async def journalled(cluster: Cluster, gateway: str, streams: int = 1) -> None:
+    """Wait until so many running streams of a gateway could be taken over. Tokens do not wait for etcd."""
+
+    async def stored() -> bool:
+        records = [decode(StreamRecord, kv.value) for kv in (await cluster.store.range(cluster.keys.streams)).kvs]
+        its = [one for one in records if (one.owner, one.state) == (gateway, "DECODING")]
+        prompts = [
+            await cluster.store.get(cluster.keys.prompt(f"{one.parent}00" if one.parent else one.stream)) for one in its
+        ]
+        return len(its) >= streams and all(prompts)
+
+    await until(stored, 20, f"the streams of {gateway} are in etcd")
+
+
+def assert_whole(seen: Seen, expected: Seen) -> None:
+    assert seen.error is None and seen.broken == []
+    assert (seen.ids, seen.text, seen.finish, seen.usage) == (
+        expected.ids, expected.text, expected.finish, expected.usage,
+    )  # fmt: skip
+    assert seen.done and len(seen.response_ids) == 1
+
+
+def first_frame(seen: Seen) -> float:
+    """Seconds from the client's return to its first token."""
+    return min(t for t in seen.times if t > seen.came_back[-1]) - seen.came_back[-1]
+
+
+async def test_a_gateway_frozen_taken_over_and_thawed_overwrites_nothing_and_sends_nothing(
+    cluster: Cluster, expected: Seen, neighbour: str
+) -> None:
+    old, task = await begin(neighbour, 50)
+    await journalled(cluster, "gw2")
+    seen = copy.deepcopy(old)
+    cluster.processes["gw2"].send_signal(signal.SIGSTOP)
+    resumed = asyncio.create_task(come_back(cluster.url, seen))
+    await until(lambda: len(seen.ids) > len(old.ids) + 20, 30, "its lease is over, and another gateway goes on")
+    had = len(old.ids)
+    cluster.processes["gw2"].send_signal(signal.SIGCONT)
+    await asyncio.gather(task, return_exceptions=True)
+    assert old.ids == seen.ids[: len(old.ids)] and not old.done and old.error is None
+    assert len(old.ids) <= had + 2, "the frame that it stood still in, and nothing after"
+    await resumed
+    assert_whole(seen, expected)
+
+    async def ended() -> bool:
+        record = await cluster.stream(seen.stream)
+        return record is not None and (record.owner, record.term, record.state) == ("gw1", 2, "COMPLETED")
+
+    await until(ended, 10, "its end is written down")
+    await asyncio.sleep(0.5)
+    assert await ended(), "the thawed gateway wrote over it"
+    assert_whole(await come_back(neighbour, Seen(headers=seen.headers)), expected)
+
+
+async def test_resume_at_another_gateway_while_the_owner_lives_but_is_cut_from_etcd(
+    cluster: Cluster, expected: Seen
+) -> None:
+    async with proxy_to(cluster.etcd.endpoint) as link:
+        url = await another(cluster, "gw6", "--endpoints", link.endpoint)
+        seen, task = await begin(url, 20)
+        await journalled(cluster, "gw6")
+        link.cut()
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+        assert not seen.done
+        await until(lambda: _gone(cluster, "gw6"), 15, "its lease is over")
+        began = time.monotonic()
+        await come_back(cluster.url, seen)
+        assert_whole(seen, expected)
+        assert min(t for t in seen.times if t > began) - began < 30.0
+        record = await cluster.stream(seen.stream)
+        assert record and (record.owner, record.term) == ("gw6", 1), "an owner that answers keeps its stream"
+
+
+async def test_cancel_at_b_then_a_sees_an_abort_that_it_did_not_send_no_replay_without_a_confirmed_term(
+    cluster: Cluster,
+) -> None:
+    async with proxy_to(cluster.etcd.endpoint) as link:
+        url = await another(cluster, "gw11", "--endpoints", link.endpoint)
+        seen, task = await begin(url, 20, tokens=ENDLESS)
+        await journalled(cluster, "gw11")
+        link.cut()
+        await until(lambda: _gone(cluster, "gw11"), 15, "its lease is over")
+        async with aiohttp.ClientSession() as http:
+            told = await (await http.delete(f"{cluster.url}/v1/streams/{seen.stream}")).json()
+        assert told["state"] == "CANCELLED"
+        await until(lambda: _busy(cluster, 0), 10, "its engine has forgotten it")
+        idle = 0
+        for _ in range(15):  # a replay would begin at once and run for seconds; a canary is short
+            idle += await _busy(cluster, 0)
+            await asyncio.sleep(0.1)
+        had = len(seen.ids)  # only now: the last tokens before the abort may still have been on their way
+        assert idle >= 5 and had < ENDLESS and not task.done()
+        await link.heal()
+        await asyncio.gather(task, return_exceptions=True)
+        assert (len(seen.ids), seen.done, seen.error) == (had, False, None), "another gateway had the last word"
+        record = await cluster.stream(seen.stream)
+        assert record and (record.owner, record.term, record.state) == ("gw1", 2, "CANCELLED")
+    kill(cluster, "gw11")
+
+
+async def _busy(cluster: Cluster, count: int) -> bool:
+    """Whether the engines run so many requests, by their own word."""
+    running = 0
+    async with aiohttp.ClientSession() as http:
+        for group in ("a", "b"):
+            endpoint, secret = await cluster.endpoint(group), await cluster.one(cluster.keys.secret(group), Secret)
+            assert endpoint and isinstance(secret, Secret)
+            headers = {"authorization": f"Bearer {secret.api_key}"}
+            async with http.get(endpoint.url + "/v1/loads", headers=headers) as answer:
+                running += sum(one["num_running_reqs"] for one in (await answer.json())["loads"])
+    return running == count
+
+
+async def _gone(cluster: Cluster, name: str) -> bool:
+    return await cluster.store.get(cluster.keys.gateway(name)) is None
+
+
+async def test_the_recipe_of_the_documentation_survives_the_death_of_its_gateway(
+    cluster: Cluster, expected: Seen
+) -> None:
+    url = await another(cluster, "gw7")
+    recipe = re.search(r"```bash\n(.*?)```", (DOCS / "clients" / "resume.md").read_text(), re.DOTALL)
+    assert recipe
+    script = await asyncio.create_subprocess_exec(
+        "bash", "-c", recipe[1], "resume.sh", json.dumps(body(tokens=TOKENS)), url, cluster.url,
+        stdout=asyncio.subprocess.PIPE,
+    )  # fmt: skip
+    assert script.stdout
+    async with asyncio.timeout(60):
+        lines = [await script.stdout.readline() for _ in range(30)]
+        await journalled(cluster, "gw7")
+        kill(cluster, "gw7")
+        lines += (await script.stdout.read()).splitlines()
+        assert await script.wait() == 0
+    assert lines[-1] == b"[DONE]"
+    choices = [choice for line in lines[:-1] for choice in json.loads(line)["choices"]]
+    assert [token for choice in choices for token in choice.get("token_ids", [])] == expected.ids
+    assert "".join(choice["text"] for choice in choices) == expected.text
+
+
+async def test_the_python_client_reads_on_when_its_gateway_is_killed_or_stopped(
+    cluster: Cluster, expected: Seen
+) -> None:
+    for chunks in await asyncio.gather(*(_read_over(cluster, end) for end in (signal.SIGKILL, signal.SIGTERM))):
+        assert [token for chunk in chunks for token in chunk.token_ids] == expected.ids
+        assert "".join(chunk.text for chunk in chunks) == expected.text
+        assert chunks[-1].usage and chunks[-1].usage["completion_tokens"] == TOKENS
+
+
+async def _read_over(cluster: Cluster, end: signal.Signals) -> list[Chunk]:
+    name = f"sdk-{end.name.lower()}"
+    url = await another(cluster, name)
+    chunks = []
+    async with AsyncClient([url, cluster.url]) as client:
+        async for chunk in client.completion(**body(tokens=TOKENS)):
+            chunks.append(chunk)
+            if len(chunks) == 60:
+                await journalled(cluster, name)
+                cluster.processes[name].send_signal(end)
+    return chunks
+
+
+async def test_several_answers_with_log_probabilities_go_on_at_another_gateway(cluster: Cluster) -> None:
+    asked = body(["The worker", "A gateway counts"], 400, n=2, logprobs=2)  # type: ignore[arg-type]
+    url = await another(cluster, "gw10")
+    chats = openai.AsyncOpenAI(base_url=f"{url}/v1", api_key="none", max_retries=0, default_headers=RESUME)
+    listed = {"n": 2, "logprobs": True, "top_logprobs": 2, "extra_body": {"ignore_eos": True}}
+    words = [{"role": "user", "content": "Hello"}]
+    talk: Any = {"model": "tiny", "messages": words, "max_tokens": 800, "temperature": 0, **listed}
+    other = chats.with_options(base_url=f"{cluster.url}/v1")
+    whole, said = await asyncio.gather(_sung([cluster.url], asked), other.chat.completions.create(**talk))
+    stream = await chats.chat.completions.create(stream=True, **talk)
+    first = [await anext(stream) for _ in range(40)]
+
+    async def fail() -> None:
+        await journalled(cluster, "gw10", streams=6)
+        kill(cluster, "gw10")
+
+    song = await _sung([url, cluster.url], asked, fail)
+    assert song == whole
+    with pytest.raises(openai.APIError):
+        async for chunk in stream:
+            first.append(chunk)
+    named = first[0].id.removeprefix("chatcmpl-")
+    again = await other.get(f"/streams/{named}?stream=false", cast_to=ChatCompletion)
+    assert again.id == first[0].id and again.usage and again.usage.completion_tokens == 1600
+    for now, unbroken in zip(again.choices, said.choices, strict=True):
+        assert (now.message, now.logprobs, now.finish_reason) == (
+            unbroken.message, unbroken.logprobs, unbroken.finish_reason,
+        )  # fmt: skip
+        shown = [one for chunk in first for one in chunk.choices if one.index == now.index and one.logprobs]
+        had = [token for one in shown for token in one.logprobs.content or ()]
+        assert had and now.logprobs and now.logprobs.content and had == now.logprobs.content[: len(had)]
+    await chats.close()
+    records = [await cluster.stream(f"{named}{number:02x}") for number in (0, 1)]
+    assert [record and record.term for record in records] == [2, 2]
+
+
+async def _sung(
+    urls: list[str], asked: dict[str, Any], fault: Callable[[], Awaitable[None]] | None = None
+) -> dict[Any, Any]:
+    """Everything that the Python client is told of each answer, joined. `fault` runs after the 40th chunk."""
+    chunks: list[Chunk] = []
+    song: dict[Any, Any] = defaultdict(list)
+    async with AsyncClient(urls) as client:
+        async for chunk in client.completion(**asked):
+            chunks.append(chunk)
+            if fault and len(chunks) == 40:
+                await fault()
+            song["usage"] = chunk.usage and {k: v for k, v in chunk.usage.items() if k.endswith("_tokens")}
+            song[chunk.index, "text"] += chunk.text
+            song[chunk.index, "ids"] += chunk.token_ids
+            for choice in chunk.body["choices"]:
+                for name, listed in (choice["logprobs"] or {}).items():
+                    song[chunk.index, name] += listed
+    return song
+
+
+async def test_a_restart_loses_no_stream_whose_client_comes_back(cluster: Cluster, expected: Seen) -> None:
+    """Two gateways share a port; the one that is told to stop leaves its streams to the other."""
+    port = str(free_port())
+    await another(cluster, "gw8", "--share-port", port=port)
+    url = await another(cluster, "gw9", "--share-port", port=port)
+    begun, owners = [], set()
+    while "gw8" not in owners:  # the kernel deals connections out
+        begun.append(await begin(url, 5))
+        name = begun[-1][0].stream
+        owners.add((await until(lambda name=name: cluster.stream(name), 20, "its record")).owner)
+        assert len(begun) < 40
+    cluster.processes["gw8"].terminate()
+    await asyncio.gather(*(task for _, task in begun))
+    moved = [seen for seen, _ in begun if seen.error]
+    assert moved and all(seen.error and seen.error["code"] == "moved" for seen in moved)
+    for seen in moved:
+        seen.error = None
+    await asyncio.gather(*(come_back(url, seen) for seen in moved))
+    for seen, _ in begun:
+        assert_whole(seen, expected)
+    assert cluster.processes["gw8"].wait(20) == 0
+
+
+async def test_an_idempotency_key_joins_the_first_request_at_any_gateway(
+    cluster: Cluster, expected: Seen, neighbour: str
+) -> None:
+    key = {"idempotency-key": "order 66"}
+    begun = Seen()
+    first = asyncio.create_task(watch(cluster.url, body(tokens=TOKENS), begun, headers=key))
+    await until(lambda: begun.ids, 20, "the first request is answered")
+    second = asyncio.create_task(watch(neighbour, body(tokens=TOKENS), headers=key))
+    other = await watch(cluster.url, body(tokens=TOKENS + 1), headers=key)
+    assert other.status == 409 and other.error and other.error["code"] == "idempotency_key_reused"
+    for seen in await asyncio.gather(first, second):
+        assert_whole(seen, expected)
+    assert (await first).stream == (await second).stream
+    assert (await watch(neighbour, body(tokens=TOKENS), headers=key)).stream == (await first).stream, "and later, too"
+
+
+async def _ended(cluster: Cluster, stream: str) -> object:
+    record = await cluster.stream(stream)
+    return record if record and record.state == "COMPLETED" else None
+
+
+async def test_two_gateways_resume_one_stream_the_loser_relays_and_a_second_takeover_finds_all_of_it(
+    cluster: Cluster, expected: Seen, neighbour: str
+) -> None:
+    patient = cluster.folder / "patient.yaml"  # its lease outlives this test: who waits for the end of it is found out
+    patient.write_text(CONFIG.replace("leaseTtlSeconds: 3", "leaseTtlSeconds: 60"))
+    first = await another(cluster, "gw3", "--config", str(patient))
+    (seen, task), (sure, whole) = await asyncio.gather(begin(first, 60), begin(first, 60, "sync"))
+    await journalled(cluster, "gw3", streams=2)
+    kill(cluster, "gw3")
+    await asyncio.gather(task, whole, return_exceptions=True)
+    kept = await cluster.store.range(cluster.keys.stream_tokens(sure.stream))
+    segments = [(1, one.start, one.ids) for one in (decode(SegmentRecord, kv.value) for kv in kept.kvs)]
+    assert join_segments(segments, 1)[: len(sure.ids)] == sure.ids, "a client of `sync` has nothing that etcd has not"
+    cached = (await cluster.stream(seen.stream)).cached_tokens
+    other, further = copy.deepcopy(seen), len(seen.ids) + 70
+    both = [asyncio.create_task(come_back(url, one)) for url, one in ((cluster.url, seen), (neighbour, other))]
+    await until(lambda: min(len(seen.ids), len(other.ids)) >= further, 30, "both go on")
+    assert first_frame(seen) < 30.0
+    record = await cluster.stream(seen.stream)
+    assert record and record.term == 2 and record.owner in ("gw1", "gw2"), "one took it, the other shows it"
+
+    owner = {"gw1": "gateway", "gw2": "gw2"}[record.owner]
+    kill(cluster, owner)
+    await asyncio.gather(*both, return_exceptions=True)
+    last = {"gateway": neighbour, "gw2": cluster.url}[owner]
+    await asyncio.gather(come_back(last, seen), come_back(last, other))
+    assert_whole(seen, expected)
+    assert_whole(other, expected)
+    assert seen.cached == cached, "what the first worker had cached"
+    record = await until(lambda: _ended(cluster, seen.stream), 20, "its end is recorded")
+    assert record.term == 3 and [term for term, _ in record.chain] == [1, 2, 3]
+    assert any(said.startswith("infctl taken-over term=") for said in (*seen.comments, *other.comments))
+    prompt = await cluster.store.get(cluster.keys.prompt(seen.stream))
+    assert prompt and len(decode(PromptRecord, prompt.value).ids) == record.prompt_tokens

@@ -1,0 +1,254 @@
+"""Reasoning and tool calls through the official OpenAI client, streamed or not, across a worker failure."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Callable
+from typing import Any
+
+import aiohttp
+import openai
+import pytest
+import pytest_asyncio
+from openai.types.chat import ChatCompletionChunk
+
+from tests.support.cluster import Cluster, running
+from tests.support.stream_client import until
+
+pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
+
+QUICK = {"restart": {"firstDelaySeconds": 0.3, "maxDelaySeconds": 0.3, "attempts": 1000}}
+SIM = ("--sim-decode-seconds", "0.01", "--sim-recite", "--reasoning-parser", "auto", "--tool-call-parser", "auto")
+LOOK: dict[str, Any] = {
+    "type": "function",
+    "function": {"name": "look", "parameters": {"type": "object", "properties": {"where": {"type": "string"}}}},
+}
+WAIT: dict[str, Any] = {"type": "function", "function": {"name": "wait", "parameters": {"type": "object"}}}
+TOOLS = [LOOK, WAIT]
+PLACE = 'behind the "old" worker \N{GRINNING FACE} 漢字, ' * 8
+THOUGHT = "\nThe worker died, so the next one goes on. " * 10
+CALLS = [("look", json.dumps({"where": PLACE}, ensure_ascii=False)), ("wait", '{"seconds": [1, 2.5]}')]
+
+
+def written(name: str, arguments: str) -> str:
+    return f'<tool_call>\n{{"name": "{name}", "arguments": {arguments}}}\n</tool_call>'
+
+
+def answer(thought: str, calls: list[tuple[str, str]]) -> str:
+    return f"<think>{thought}</think>Let me look.\n" + "\n".join(written(*call) for call in calls)
+
+
+ANSWER = answer(THOUGHT, CALLS)
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
+    async with running(tmp_path_factory.mktemp("cluster"), sim=SIM, **QUICK) as cluster:
+        yield cluster
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def cluster(shared: Cluster) -> AsyncIterator[Cluster]:
+    await shared.healthy("a", "b")
+    yield shared
+
+
+def client(cluster: Cluster, group: str = "") -> dict[str, Any]:
+    headers = {"x-infctl-group": group} if group else {}
+    return {
+        "base_url": f"{cluster.url}/v1",
+        "api_key": "none",
+        "default_headers": headers,
+        "max_retries": 0,
+        "timeout": 60,
+    }
+
+
+def asked(text: str, **more: Any) -> dict[str, Any]:
+    """A chat that is answered with `text`."""
+    messages = [{"role": "user", "content": f"Say exactly: {text}"}]
+    return {"model": "tiny", "messages": messages, "temperature": 0, "max_tokens": 3000, "tools": TOOLS, **more}
+
+
+class Heard:
+    """What a client keeps of one choice of a stream."""
+
+    def __init__(self) -> None:
+        self.reasoning = ""
+        self.content = ""
+        self.calls: list[list[str]] = []
+        self.ids: list[str] = []
+        self.finish = ""
+        self.usage: Any = None
+        self.logprobs = 0
+
+    def take(self, chunk: Any, index: int = 0) -> None:
+        self.usage = chunk.usage or self.usage
+        for choice in chunk.choices:
+            if choice.index != index:
+                continue
+            delta = choice.delta
+            self.reasoning += getattr(delta, "reasoning_content", None) or ""
+            self.content += delta.content or ""
+            self.finish = choice.finish_reason or self.finish
+            self.logprobs += len(choice.logprobs.content or ()) if choice.logprobs else 0
+            for call in delta.tool_calls or ():
+                if call.id:
+                    assert call.index == len(self.calls) and call.type == "function"
+                    self.ids.append(call.id)
+                    self.calls.append([call.function.name, ""])
+                self.calls[call.index][1] += call.function.arguments
+
+    def assert_all(self, thought: str = THOUGHT, calls: list[tuple[str, str]] = CALLS) -> None:
+        assert self.reasoning == thought
+        assert self.content == "Let me look."
+        assert [tuple(call) for call in self.calls] == calls
+        assert self.finish == "tool_calls"
+
+
+async def listen(cluster: Cluster, heard: Heard, group: str, **given: Any) -> None:
+    async with openai.AsyncOpenAI(**client(cluster, group)) as ai:
+        stream = await ai.chat.completions.create(stream=True, stream_options={"include_usage": True}, **given)
+        async for chunk in stream:
+            heard.take(chunk)
+
+
+async def test_a_death_garbles_neither_thinking_nor_a_call(cluster: Cluster) -> None:
+    """The sync client is in the middle of the thinking when the async one is in the middle of its first call.
+
+    Both are there for five seconds, so that neither is over where the other one, or this test, is late.
+    """
+    calling, thinking = Heard(), Heard()
+    long_calls = [("look", json.dumps({"where": PLACE * 3}, ensure_ascii=False)), CALLS[1]]
+    long_thought = THOUGHT * 3
+
+    ai = openai.OpenAI(**client(cluster, "a"))  # here, not while the other one goes on: it takes its time
+
+    def read() -> None:
+        options: Any = {"include_usage": True}
+        given = asked(answer(long_thought, CALLS), stream_options=options)
+        with ai:
+            for chunk in ai.chat.completions.create(stream=True, logprobs=True, **given):
+                thinking.take(chunk)
+
+    rank = await cluster.rank("a", 1)
+    first = asyncio.create_task(listen(cluster, calling, "a", **asked(answer(THOUGHT, long_calls))))
+    await until(lambda: calling.calls, 20, "a call")
+    second = asyncio.create_task(asyncio.to_thread(read))
+    await until(lambda: thinking.reasoning and len(calling.calls[0][1]) > 30, 20, "a thought and a call")
+    assert len(thinking.reasoning) < len(long_thought) and len(calling.calls[0][1]) < len(long_calls[0][1])
+    rank.kill()
+    await asyncio.gather(first, second)
+    calling.assert_all(calls=long_calls)
+    thinking.assert_all(thought=long_thought)
+    assert len(set(calling.ids + thinking.ids)) == 4 and all(len(one) <= 40 for one in calling.ids)
+    usage = calling.usage
+    assert usage.infctl["recomputed_tokens"] > usage.prompt_tokens
+    thought = usage.completion_tokens_details.reasoning_tokens
+    assert 0 < thought < usage.completion_tokens < usage.prompt_tokens
+    assert thinking.logprobs == thinking.usage.completion_tokens
+
+
+async def runs(cluster: Cluster, launch: str) -> bool:
+    launches: Any = await cluster.get(cluster.admin + "/v1/launches")
+    return bool(launches.get(launch, {}).get("running"))
+
+
+async def test_whole_answers_hold_the_same_as_streams(cluster: Cluster) -> None:
+    async with openai.AsyncOpenAI(**client(cluster, "a")) as ai:
+        rank, endpoint = await cluster.rank("a", 0), await cluster.endpoint("a")
+        assert endpoint
+        task = asyncio.create_task(ai.chat.completions.create(n=2, **asked(ANSWER)))
+        await until(lambda: runs(cluster, endpoint.launch), 20, "the request is on its worker")
+        await asyncio.sleep(1.0)
+        rank.kill()
+        whole = await task
+    assert whole.usage and whole.usage.completion_tokens_details and whole.id.startswith("chatcmpl-r")
+    for choice in whole.choices:
+        message = choice.message
+        assert (choice.finish_reason, message.content) == ("tool_calls", "Let me look.")
+        assert message.reasoning_content == THOUGHT  # type: ignore[attr-defined]
+        assert [(c.function.name, c.function.arguments) for c in message.tool_calls or ()] == CALLS  # type: ignore[union-attr]
+    assert len({call.id for choice in whole.choices for call in choice.message.tool_calls or ()}) == 4
+
+
+async def test_a_forced_call_is_parsed_and_can_be_continued(cluster: Cluster) -> None:
+    said = f'[{{"name": "wait", "parameters": {CALLS[1][1]}}}]'
+    async with openai.AsyncOpenAI(**client(cluster)) as ai:
+        for choice in ("required", {"type": "function", "function": {"name": "wait"}}):
+            raw = await ai.chat.completions.with_raw_response.create(tool_choice=choice, **asked(said))
+            assert raw.headers["x-infctl-recovery"].startswith("continuable")
+            (call,) = raw.parse().choices[0].message.tool_calls or ()
+            assert (call.function.name, call.function.arguments) == CALLS[1]  # type: ignore[union-attr]
+        heard = Heard()
+        await listen(cluster, heard, "", **asked(said, tool_choice="required", parallel_tool_calls=False))
+    assert [tuple(call) for call in heard.calls] == [CALLS[1]] and (heard.content, heard.finish) == ("", "tool_calls")
+
+
+async def test_without_parallel_calls_only_the_first_is_delivered(cluster: Cluster) -> None:
+    heard = Heard()
+    await listen(cluster, heard, "", **asked(answer("So.", [CALLS[1]] * 2), parallel_tool_calls=False))
+    heard.assert_all("So.", CALLS[1:])
+
+
+async def test_a_strict_tool_that_is_not_enforced_is_named(cluster: Cluster) -> None:
+    strict = [{**WAIT, "function": {**WAIT["function"], "strict": True}}]
+    async with openai.AsyncOpenAI(**client(cluster)) as ai:
+        create = ai.chat.completions.with_raw_response.create
+        raw = await create(**asked("{}", tools=strict, response_format={"type": "json_object"}))
+        assert raw.headers["x-infctl-ignored"] == "strict"
+        assert "x-infctl-ignored" not in (await create(**asked("Yes.", tools=strict))).headers
+
+
+SHORT = "<think>So.</think>Yes."
+CUT = written("look", '{"where": "here and there"}')
+
+
+@pytest.mark.parametrize(
+    ("text", "more", "expected"),
+    [
+        ("Nothing to call.", {}, ("", "Nothing to call.", [], "stop")),
+        (SHORT, {"tools": openai.NOT_GIVEN}, ("So.", "Yes.", [], "stop")),
+        (SHORT, {"extra_body": {"separate_reasoning": False}}, ("", SHORT, [], "stop")),
+        (CUT, {"tool_choice": "none"}, ("", CUT, [], "stop")),
+        (written("fly", "{}"), {}, ("", "", [], "stop")),
+        ("One two three", {"stop": [" three"]}, ("", "One two", [], "stop")),
+        (CUT, {"stop": ["and"]}, ("", "", [["look", '{"where": "here ']], "tool_calls")),
+        (CUT, {"max_tokens": 44}, ("", "", [["look", '{"where": "here']], "length")),
+    ],
+)
+async def test_what_the_client_asked_decides_what_is_read(cluster: Cluster, text, more, expected) -> None:
+    heard = Heard()
+    await listen(cluster, heard, "", **asked(text, **more))
+    assert (heard.reasoning, heard.content, heard.calls, heard.finish) == expected
+
+
+async def test_another_gateway_goes_on_in_mid_call(cluster: Cluster) -> None:
+    """The last case here: the gateway that began is killed."""
+    heard, last = Heard(), ""
+    other, _ = await cluster.spawn_gateway("gw2", "gw2")
+
+    async def read(answer: aiohttp.ClientResponse, enough: Callable[[], bool]) -> str:
+        """The id of the request; stops after a whole frame."""
+        nonlocal last
+        assert answer.status == 200, await answer.text()
+        async for raw in answer.content:
+            line = raw.decode().strip()
+            if line.startswith("data: {"):
+                heard.take(ChatCompletionChunk.model_validate_json(line[6:]))
+            last = line[4:] if line.startswith("id: ") else last
+            if not line and enough():
+                break
+        return answer.headers["x-infctl-request-id"]
+
+    headers = {"x-infctl-resume": "on", "x-infctl-journal": "sync"}
+    async with aiohttp.ClientSession(headers=headers, read_bufsize=2**20) as http:
+        async with http.post(f"{cluster.url}/v1/chat/completions", json=asked(ANSWER, stream=True)) as answer:
+            stream = await read(answer, lambda: bool(heard.calls) and len(heard.calls[0][1]) > 30)
+            cluster.processes["gateway"].kill()
+        async with http.get(f"{other}/v1/streams/{stream}", headers={"last-event-id": last}) as answer:
+            assert not heard.finish
+            await read(answer, lambda: False)
+    heard.assert_all()
+    assert heard.ids == [f"call_{stream}_0", f"call_{stream}_1"]

@@ -1,0 +1,272 @@
+"""Tool calls take effect once, whichever process is killed, and a claimed call is never generated again."""
+
+import asyncio
+import json
+import sys
+from subprocess import PIPE
+
+import httpx
+import openai
+import pytest
+import pytest_asyncio
+from tokenizers import Tokenizer
+
+from infctl.adapters.free_port import free_port
+from infctl.ports.store import Delete
+from infctl.sdk import AsyncClient, ToolConflict, ToolFailed, ToolOutcomeUnknown, Unavailable
+from tests.support import paying_agent
+from tests.support.anthropic_events import events_of
+from tests.support.cluster import running
+from tests.support.lenient_timers import LIMITS, lenient_timers
+from tests.support.paying_agent import sql
+from tests.support.stream_client import until
+
+pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
+
+# Mistral's call ids cannot be keys, so this also covers the field that carries them.
+SIM = ("--sim-recite", "--tool-call-parser", "mistral", "--sim-load-seconds", "0")
+FIRST = '[TOOL_CALLS] [{"name": "pay", "arguments": {"invoice": 1}}'
+ONE_CALL = FIRST + "]"
+TWO_CALLS = FIRST + ', {"name": "pay", "arguments": {"invoice": 2, "note": "' + "9" * 600 + '"}}]'
+SCHEMA = {"type": "object"}
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def shared(tmp_path_factory):
+    folder, port = tmp_path_factory.mktemp("tools"), free_port()
+    timers = lenient_timers(folder)
+    limits = {**LIMITS, "detachGraceSeconds": 100}
+    (folder / "gateway.yaml").write_text(json.dumps({"limits": limits}))
+    own = {
+        "slow": ("--sim-decode-seconds", "0.01", "--sim-admin-port", str(port)),
+        "fast": ("--sim-decode-seconds", "0.0002"),
+    }
+    restart = {"firstDelaySeconds": 0.1, "maxDelaySeconds": 0.1, "attempts": 1000}
+    async with running(folder, tuple(own), tp=1, sim=SIM, own=own, restart=restart, **timers) as cluster:
+        cluster.command, cluster.fault_url = timers["gateway"], f"http://127.0.0.1:{port}/fault"
+        cluster.spare, _ = await cluster.spawn_gateway("gw2", "gw2", cluster.command)
+
+        async def spare_serves():
+            return len((await cluster.get(f"{cluster.spare}/ready"))["groups"]) == 2
+
+        await until(spare_serves, 30, "the second gateway is ready")
+        yield cluster
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def cluster(shared):
+    if shared.processes["gateway"].poll() is not None:
+        await shared.start_gateway(shared.command)
+    await shared.healthy("slow", "fast")
+    return shared
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def http():
+    async with httpx.AsyncClient(headers={"x-infctl-group": "fast"}, timeout=120, trust_env=False) as client:
+        yield client
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def client(cluster):
+    async with AsyncClient(cluster.spare, tls=False) as made:
+        yield made
+
+
+@pytest.fixture
+def database(tmp_path):
+    return str(tmp_path / "bank.db")
+
+
+def chat(output, **more):
+    """Return a chat that the simulator answers with `output`."""
+    messages = [{"role": "user", "content": f"Say exactly: {output}"}]
+    tools = [{"type": "function", "function": {"name": "pay", "parameters": SCHEMA}}]
+    return {"model": "tiny", "temperature": 0, "max_tokens": 1000, "messages": messages, "tools": tools, **more}
+
+
+def payer(client, database):
+    @client.tool
+    async def pay(key, invoice):
+        if not invoice:
+            raise TimeoutError("the bank did not respond")
+        return sql(database, "insert into payments values (?, ?) returning rowid", key, invoice)[0][0]
+
+    return pay
+
+
+def kill_gateway(cluster):
+    cluster.processes["gateway"].kill()
+    cluster.processes["gateway"].wait()
+
+
+KILLS = [
+    # the ledger does not involve the worker, so two of its steps suffice for a quick run
+    pytest.param(victim, step, marks=[pytest.mark.long] * (victim == "worker" and step in ("claimed", "recorded")))
+    for victim in ("worker", "gateway", "executor")
+    for step in ("streaming", "claimed", "paid", "recorded")
+]
+
+
+@pytest.mark.parametrize(("victim", "step"), KILLS)
+async def test_a_kill_neither_repeats_nor_loses_a_payment(cluster, http, database, victim, step):
+    agents = []
+
+    async def start_agent(stop_at):
+        argv = (paying_agent.__file__, database, stop_at, json.dumps(chat(TWO_CALLS)), cluster.url, cluster.spare)
+        agents.append(await asyncio.create_subprocess_exec(sys.executable, *argv, stdin=PIPE, stdout=PIPE))
+        return agents[-1]
+
+    async def set_pace(factor, **when):
+        for fault in ({"kind": "clear"}, {"kind": "slow", "factor": factor, **when}):
+            (await http.post(cluster.fault_url, json=fault)).raise_for_status()
+
+    # From the token that the agent waits for, the rest of the response would take minutes.
+    needed = FIRST.partition(' "arguments"')[0] if step == "streaming" else FIRST
+    tokens = len(Tokenizer.from_file(str(cluster.folder / "model" / "tokenizer.json")).encode(needed).ids)
+    await set_pace(20, tokens=tokens + 2, call=True)
+    try:
+        agent = await start_agent(step)
+        key = (await agent.stdout.readline()).decode().strip()
+        if victim == "worker":
+            (await cluster.tree("slow"))[0].kill()
+        else:
+            if victim == "gateway":
+                kill_gateway(cluster)
+            else:
+                agent.kill()
+                agent = await start_agent("")
+            await set_pace(0.02)
+        results = json.loads((await agent.communicate(b"\n"))[0])
+    finally:
+        for agent in agents:
+            if agent.returncode is None:
+                agent.kill()
+            await agent.communicate()
+
+    request = key.split("_")[1]
+    keys = [f"call_{request}_0", f"call_{request}_1"]
+    assert sql(database, "select key, invoice from payments") == [(key, 1), (keys[1], 2)]
+    assert results == {keys[0]: {"receipt": 1}, keys[1]: {"receipt": 2}}
+    recorded = [(await http.get(f"{cluster.spare}/v1/tool-executions/{one}")).json() for one in keys]
+    assert {one["key"]: one["result"] for one in recorded} == results
+    assert recorded[0]["attempts"] == (2 if victim == "executor" and step in ("claimed", "paid") else 1)
+
+    async def recovered():
+        record = await cluster.stream(request)
+        return {"worker": record.migrations > 0, "gateway": record.term == 2, "executor": True}[victim]
+
+    await until(recovered, 30, "the stream's record shows the fault")
+
+
+async def test_every_api_carries_the_key(cluster, client, http, database):
+    pay, body, headers = payer(client, database), chat(ONE_CALL), {"x-infctl-group": "fast"}
+    async with openai.AsyncOpenAI(base_url=f"{cluster.url}/v1", api_key="none", default_headers=headers) as ai:
+        completion = await ai.chat.completions.create(n=2, **body)
+        tools = [{"type": "function", "name": "pay", "parameters": SCHEMA}]
+        response = await ai.responses.create(model="tiny", input=body["messages"], tools=tools, temperature=0)
+    body["tools"] = [{"name": "pay", "input_schema": SCHEMA}]
+    message = (await http.post(f"{cluster.url}/v1/messages", json=body)).json()
+    calls = [*(one.message.tool_calls[0] for one in completion.choices), *response.output, *message["content"]]
+
+    assert [await pay(call) for call in calls * 2] == [1, 2, 3, 4] * 2
+    chat_id, response_id, message_id = (one[-27:] for one in (completion.id, response.id, message["id"]))
+    streams = (f"{chat_id}00", f"{chat_id}01", response_id, message_id)
+    assert sql(database, "select key from payments") == [(f"call_{stream}_0",) for stream in streams]
+    streamed = await http.post(f"{cluster.url}/v1/messages", json={**body, "stream": True})
+    block = events_of(streamed.content)[1]["content_block"]
+    assert block["idempotency_key"] == f"call_{streamed.headers['x-infctl-request-id']}_0"
+
+
+async def generate(http, url, **headers):
+    """Return the request id and the tool call of a new chat."""
+    response = await http.post(f"{url}/v1/chat/completions", json=chat(ONE_CALL), headers=headers)
+    return response.headers["x-infctl-request-id"], response.json()["choices"][0]["message"]["tool_calls"][0]
+
+
+def assert_refused(response):
+    assert (response.status_code, response.json()["error"]["code"]) == (409, "tool_call_claimed")
+
+
+async def test_a_claim_and_a_restart_exclude_each_other(cluster, client, http, database):
+    pay, resume = payer(client, database), {"x-infctl-resume": "on"}
+    (request, call), (unclaimed, its_call) = [await generate(http, cluster.url, **resume) for _ in range(2)]
+    await pay(call)
+
+    diverged = {"last-event-id": "3-00000000"}
+    for url in (cluster.url, cluster.spare):
+        for query in ("", "?rewind=true"):
+            assert_refused(await http.get(f"{url}/v1/streams/{request}{query}", headers=diverged))
+    assert (await http.get(f"{cluster.url}/v1/streams/{unclaimed}?rewind=true", headers=diverged)).status_code == 200
+    assert (await http.get(f"{cluster.url}/v1/streams/{request}")).status_code == 200, "the same output is harmless"
+
+    replaces = {"x-infctl-replaces": request}
+    assert_refused(await http.post(f"{cluster.spare}/v1/chat/completions", json=chat(ONE_CALL), headers=replaces))
+    await generate(http, cluster.spare, **{"x-infctl-replaces": unclaimed})
+    with pytest.raises(ToolConflict, match="restarted"):
+        await pay(its_call)
+    assert len(sql(database, "select * from payments")) == 1
+
+
+async def test_a_takeover_does_not_regenerate_a_claimed_call(cluster, client, http, database):
+    journalled = {"x-infctl-resume": "on", "x-infctl-journal": "sync"}
+    request, call = await generate(http, cluster.url, **journalled, **{"idempotency-key": "rent"})
+    unclaimed, its_call = await generate(http, cluster.url, **journalled)
+    kill_gateway(cluster)
+    # as if it had died before it wrote their tokens
+    await cluster.store.txn([], [Delete(cluster.keys.request_tokens(one), prefix=True) for one in (request, unclaimed)])
+    await payer(client, database)(call)
+
+    assert_refused(await http.get(f"{cluster.spare}/v1/streams/{request}"))
+    headers = {"idempotency-key": "rent"}
+    again = await http.post(f"{cluster.spare}/v1/chat/completions", json=chat(ONE_CALL), headers=headers)
+    assert_refused(again)
+    assert again.headers["x-should-retry"] == "false"
+    taken = (await http.get(f"{cluster.spare}/v1/streams/{unclaimed}?stream=false")).json()
+    assert taken["choices"][0]["message"]["tool_calls"] == [its_call]
+
+
+async def test_an_operator_resolves_unknown_outcomes(cluster, client, http, database):
+    pay, (request, _) = payer(client, database), await generate(http, cluster.url)
+    paid, refused, released = keys = [f"call_{request}_{number}" for number in range(3)]
+    for key in keys:
+        for expected in (TimeoutError, ToolOutcomeUnknown):
+            with pytest.raises(expected, match="the bank did not respond"):
+                await pay(key, invoice=0)
+
+    listed = json.loads((await cluster.cli("tools", "ls", "--state", "unknown", "-o", "json"))[1])
+    assert sorted(item["metadata"]["name"] for item in listed["items"]) == keys
+    _, page, _ = await cluster.cli("tools", "show", paid)
+    assert '{"invoice":0}' in page and "the bank did not respond" in page and f"resolve {paid} --release" in page
+
+    async def resolve(*words):
+        return (await cluster.cli("tools", "resolve", *words))[:2]
+
+    for outcome in ("succeeded", "unchanged"):
+        assert await resolve(paid, "--succeeded", "--result", "17", "--yes") == (0, f"{paid} {outcome}\n")
+    assert await resolve(paid, "--release", "--confirm", paid) == (6, "")
+    assert await resolve(refused, "--failed", "-m", "withdrawn", "--yes") == (0, f"{refused} failed\n")
+    assert await resolve(released, "--release", "--yes") == (2, "")
+    assert await resolve(released, "--release", "--confirm", released) == (0, f"{released} released\n")
+
+    assert await pay(paid, invoice=0) == 17
+    with pytest.raises(ToolFailed, match="withdrawn"):
+        await pay(refused, invoice=0)
+    with pytest.raises(TimeoutError):
+        await pay(released, invoice=0)
+    assert [event.subject for event in await cluster.events("tool.resolved")] == [f"tool/{key}" for key in keys]
+    _, table, _ = await cluster.cli("tools", "ls", "--no-headers")
+    assert [paid, "succeeded", "pay", "anyone", "1"] in [line.split()[:5] for line in table.splitlines()]
+
+
+async def test_nothing_runs_while_etcd_is_away(cluster, client, http, database):
+    _, call = await generate(http, cluster.url)
+    cluster.etcd.freeze()
+    try:
+        async with AsyncClient(cluster.spare, retries=0, tls=False) as impatient:
+            with pytest.raises(Unavailable, match="needs etcd"):
+                await payer(impatient, database)(call)
+    finally:
+        cluster.etcd.thaw()
+    assert sql(database, "select * from payments") == []
+    assert await payer(client, database)(call) == 1

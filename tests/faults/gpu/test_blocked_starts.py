@@ -1,0 +1,74 @@
+"""A group whose GPUs are unusable reports why it waits, and starts once the cause is gone."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+import pytest_asyncio
+
+from tests.support.cluster import Cluster, running
+from tests.support.gpu_cluster import FAST, SPEC, extra, give, gpu_is, looked, says, watching
+from tests.support.gpus import FakeGpus
+
+pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
+
+
+@pytest.fixture(scope="module")
+def gpus(tmp_path_factory: pytest.TempPathFactory) -> Any:
+    fake = FakeGpus(tmp_path_factory.mktemp("gpus"), count=8)
+    yield fake
+    fake.close()
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def cluster(tmp_path_factory: pytest.TempPathFactory, gpus: FakeGpus) -> AsyncIterator[Cluster]:
+    folder = tmp_path_factory.mktemp("cluster")
+    async with running(folder, sim=FAST, gpus={"a": [0, 1], "b": [2, 3]}, **watching(folder, gpus), **SPEC) as made:
+        yield made
+
+
+async def test_a_process_left_on_a_gpu_keeps_a_group_from_starting_until_it_is_gone(
+    cluster: Cluster, gpus: FakeGpus
+) -> None:
+    gpus.nvml.gpu(4, owner=f"4242 {3 << 30}")
+    await looked(cluster)
+    async with extra(cluster, "c", 4):
+        message = await says(cluster, "c", "waiting for node/n1", "GPU 4", "4242", "3.0 GiB")
+        assert await cluster.endpoint("c") is None, message
+        gpus.nvml.gpu(4, owner="")
+        await cluster.ready("c")
+        assert (await cluster.rank("c", 0)).is_running()
+
+
+async def test_a_gpu_that_is_not_there_is_named_and_the_right_one_starts(cluster: Cluster) -> None:
+    wrong = "GPU-deadbeef-0000-0000-0000-000000000000"
+    async with extra(cluster, "c", wrong):
+        await says(cluster, "c", wrong, "is not on this host", "GPU-00000000-0000-0000-0000-000000000005")
+        assert await cluster.endpoint("c") is None
+        await give(cluster, "c", ["GPU-00000000-0000-0000-0000-000000000005"])
+        await cluster.ready("c")
+
+
+async def test_a_recovery_action_from_before_the_start_keeps_a_group_from_starting(
+    cluster: Cluster, gpus: FakeGpus
+) -> None:
+    gpus.nvml.gpu(6, action=1)
+    await gpu_is(cluster, 6, "reset")
+    async with extra(cluster, "c", 6):
+        await says(cluster, "c", "GPU 6", "recovery action 1")
+        gpus.nvml.gpu(6, action=0)
+        await cluster.ready("c")
+        assert (await gpu_is(cluster, 6, "ok")).held is False
+
+
+async def test_without_any_gpu_a_group_does_not_start_and_says_so(cluster: Cluster, gpus: FakeGpus) -> None:
+    before = await cluster.ready("a", "b")
+    gpus.nvml.say(count=0)
+    await looked(cluster)
+    async with extra(cluster, "c", 4):
+        await says(cluster, "c", "reports no GPU on this host")
+        gpus.nvml.say(count=8)
+        await cluster.ready("c")
+    assert [one.launch for one in await cluster.ready("a", "b")] == [one.launch for one in before]

@@ -1,0 +1,321 @@
+"""GPU findings from detection to clearing, including daemon restarts and malformed input.
+
+The tests share one cluster with a fake NVML and the groups `a` and `b`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import tarfile
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+import pytest_asyncio
+
+from infctl.domain.gpu.types import normal_pci
+from infctl.store.codec import decode
+from infctl.store.gpu_records import GpuRecord
+from infctl.store.records import Secret
+from infctl_daemon.proc.exit_records import log_path
+from tests.support.cluster import BIN, Cluster, running
+from tests.support.gpu_cluster import (
+    FAST,
+    SPEC,
+    ended,
+    extra,
+    gpu_at,
+    gpu_is,
+    gpus_of,
+    heard,
+    kill_daemon,
+    looked,
+    next_daemon,
+    says,
+    shown,
+    start,
+    told,
+    watching,
+)
+from tests.support.gpus import FakeGpus, KernelLog
+from tests.support.readapi import address, ask
+from tests.support.stream_client import Seen, body, until, watch
+
+pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
+
+LOST = 0  # the GPU that falls off the bus, of group a
+STRANGE = "0000:99:00"  # no GPU of the stand-in has this address
+
+
+@pytest.fixture(scope="module")
+def gpus(tmp_path_factory: pytest.TempPathFactory) -> Any:
+    fake = FakeGpus(tmp_path_factory.mktemp("gpus"), count=8)
+    yield fake
+    fake.close()
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def cluster(tmp_path_factory: pytest.TempPathFactory, gpus: FakeGpus) -> AsyncIterator[Cluster]:
+    folder = tmp_path_factory.mktemp("cluster")
+    async with running(folder, sim=FAST, gpus={"a": [0, 1], "b": [2, 3]}, **watching(folder, gpus), **SPEC) as made:
+        yield made
+
+
+async def serves(cluster: Cluster, group: str) -> Seen:
+    seen = await watch(cluster.url, body(tokens=5), group=group)
+    assert seen.error is None and len(seen.ids) == 5
+    return seen
+
+
+# input that nobody wrote in good faith
+async def test_junk_in_the_kernel_log_ends_nothing_and_is_said_once(cluster: Cluster, gpus: FakeGpus) -> None:
+    before = await cluster.ready("a", "b")
+    said = cluster.log("noded")
+    forged = f"NVRM: Xid (PCI:0000:{0x10 + 2:02x}:00): 79, GPU has fallen off the bus."
+    for round_ in range(3):
+        gpus.kernel.raw(os.urandom(512))
+        gpus.kernel.raw(b"\0" * 64)
+        gpus.kernel.raw(b"4,")
+        gpus.kernel.raw(b"4,99999999999999999999999999,1,-;NVRM: Xid (PCI:0000:12:00): 79, GPU has fallen\n")
+        gpus.kernel.raw(f"4,{gpus.kernel.number()},12".encode())
+        gpus.kernel.raw(f"4,{gpus.kernel.number()},12,-;NVRM: Xid (PCI:0000:1".encode())
+        gpus.kernel.raw(f"4,{gpus.kernel.number()},12,-;NVRM: Xid (PCI:0000:12:00): ".encode() + b"7" * 8192 + b"\n")
+        gpus.kernel.say(forged, facility=1)
+        gpus.kernel.say("NVRM: Xid (PCI:not:an:address): x, \udcff?".encode("utf-8", "replace").decode())
+        await asyncio.sleep(0.1 * round_)
+    gpus.kernel.xid(7, 63, "Row Remapper: New row marked for remapping")
+
+    async def news() -> bool:
+        found = await gpu_at(cluster, 7)
+        return found is not None and any(one.key == "xid-63" for one in found.findings)
+
+    await until(news, 10, "a good line behind the junk is heard")
+    assert [one.launch for one in await cluster.ready("a", "b")] == [one.launch for one in before]
+    found = await gpu_at(cluster, 2)
+    assert found is not None and found.state == "ok" and not found.held, found
+    fresh = cluster.log("noded")[len(said) :]
+    assert fresh.count("ignoring lines from user space") == 1
+    assert fresh.count("not a kernel log record") + fresh.count("malformed kernel log record") == 1
+    assert "Traceback" not in fresh
+    await serves(cluster, "b")
+
+
+async def test_gpus_that_come_and_go_in_the_count_end_nothing_that_runs(cluster: Cluster, gpus: FakeGpus) -> None:
+    before = await cluster.ready("a", "b")
+    seen, task = await start(cluster, 400, at=10, group="b")
+    for count in (3, 8, 0, 8):
+        gpus.nvml.say(count=count)
+        await looked(cluster)
+    await task
+    assert seen.error is None and len(seen.ids) == 400
+    record = await cluster.stream(seen.stream)
+    assert record is not None and record.migrations == 0
+    assert [one.launch for one in await cluster.ready("a", "b")] == [one.launch for one in before]
+    for index in range(4):
+        await gpu_is(cluster, index, "ok")
+
+
+async def test_a_fault_of_a_gpu_that_nobody_knows_is_not_lost(cluster: Cluster, gpus: FakeGpus) -> None:
+    before = await cluster.ready("a", "b")
+    pci = normal_pci(STRANGE)
+    gpus.kernel.say(f"NVRM: Xid (PCI:{STRANGE}): 79, pid='<unknown>', name=<unknown>, GPU has fallen off the bus.")
+
+    async def look() -> GpuRecord | None:
+        return next((one for one in await gpus_of(cluster) if one.pci == pci and one.findings), None)
+
+    found: GpuRecord = await until(look, 10, "a finding for an address that no GPU has")
+    assert found.state == "lost" and found.held and found.index == -1
+    assert pci in await shown(cluster, "gpu", "ls", "-o", "wide") or found.name in await shown(cluster, "gpu", "ls")
+    (finding,) = found.findings
+    assert [one.kind for one in await told(cluster, finding.id) if one.kind == "gpu.finding"] == ["gpu.finding"]
+    assert [one.launch for one in await cluster.ready("a", "b")] == [one.launch for one in before]
+    await shown(cluster, "gpu", "clear", pci, "--reason", "the slot is empty")
+
+
+# a daemon that cannot hear
+async def test_a_daemon_that_cannot_read_the_kernel_log_is_not_ready_and_says_which(
+    cluster: Cluster, tmp_path: Path, gpus: FakeGpus
+) -> None:
+    there, kernel = tmp_path / "kmsg", KernelLog()
+    config = gpus.write(tmp_path / "node.yaml", kernelLog=str(there))
+    (tmp_path / "bin").mkdir()
+    command = ["env", f"PATH={tmp_path / 'bin'}", str(BIN / "infctl-noded"), "--node", "n2", "--config", str(config)]
+    folders = ["--state-dir", str(tmp_path / "state"), "--run-dir", str(tmp_path / "run")]
+    cluster.spawn("n2", [*command, *folders, "--read-api", "127.0.0.1:0"])
+    try:
+        url = await address(cluster.store, cluster.keys, "n2", 30)
+
+        async def refused() -> list[str]:
+            status, said = await ask(f"{url}/ready")
+            return said["missing"] if status == 503 and "store" not in str(said) else []
+
+        (missing,) = await until(refused, 15, "not ready, and not for the store")
+        assert str(there) in missing and "journalctl" in missing
+        assert (await ask(f"{url}/health"))[0] == 200
+        os.symlink(kernel.path, there)
+
+        async def ready() -> bool:
+            return (await ask(f"{url}/ready"))[0] == 200
+
+        await until(ready, 20, "ready, once the log is there")
+        assert cluster.log("n2").count("cannot read the kernel log; retrying") == 1
+    finally:
+        process = cluster.processes.pop("n2")
+        process.terminate()
+        await asyncio.to_thread(process.wait, 45)
+        kernel.close()
+    assert (await ask(f"{await heard(cluster)}/ready"))[0] == 200
+
+
+async def test_other_versions_of_driver_and_library_stop_new_groups_and_nothing_that_runs(
+    cluster: Cluster, gpus: FakeGpus
+) -> None:
+    before = await cluster.ready("a", "b")
+    seen, task = await start(cluster, 400, at=10, group="b")
+    gpus.nvml.say(init=18)
+    await next_daemon(cluster, await kill_daemon(cluster))
+    async with extra(cluster, "c", 4):
+        await says(cluster, "c", "NVML cannot be used (18)")
+        await task
+        assert seen.error is None and len(seen.ids) == 400
+        assert [one.launch for one in await cluster.ready("a", "b")] == [one.launch for one in before]
+        # the kernel is heard all the same, and which GPU is whose is known from before
+        gpus.kernel.xid(3, 95, "Uncontained: FBHUB. RST: Yes, D-RST: No")
+        assert await ended(cluster, before[1].launch) == "device"
+        gpus.nvml.say(init=0)
+        await cluster.ready("c", timeout=45)
+    await shown(cluster, "gpu", "clear", "n1/3", "--reason", "the card was reset")
+    (a, _) = await cluster.ready("a", "b")
+    assert a.launch == before[0].launch
+
+
+# one fault, to its end
+@dataclass(frozen=True)
+class Fall:
+    """GPU 0 fell off the bus: the finding, the stream that was there, the launch that ended."""
+
+    finding: str
+    name: str
+    stream: str
+    launch: str
+    key: str
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def fall(cluster: Cluster, gpus: FakeGpus) -> Fall:
+    (before,) = await cluster.ready("a")
+    await cluster.ready("b")
+    kv = await cluster.store.get(cluster.keys.secret("a"))
+    assert kv is not None
+    key = decode(Secret, kv.value).api_key
+    with open(log_path(cluster.folder / "node", before.launch), "a") as log:
+        log.write(f"an engine that prints its arguments: --api-key {key}\nand {key} again\nand this is the last line\n")
+    seen, task = await start(cluster, 400, at=40, group="a")
+    gpus.nvml.gpu(LOST, ret=15)
+    gpus.kernel.xid(LOST, 79, "GPU has fallen off the bus.")
+    await task
+    assert seen.error is None and len(seen.ids) == 400
+    assert await ended(cluster, before.launch) == "device"
+    lost = await gpu_is(cluster, LOST, "lost")
+    (finding,) = [one for one in lost.findings if one.key == "xid-79"]
+    await says(cluster, "a", "GPU 0", "waiting for node/n1")
+    await until(lambda: _moved(cluster, seen.stream), 10, "the record of the end")
+    return Fall(finding.id, lost.name, seen.stream, before.launch, key)
+
+
+async def _moved(cluster: Cluster, stream: str) -> bool:
+    record = await cluster.stream(stream)
+    return record is not None and record.migrations == 1 and record.group == "b"
+
+
+async def test_the_commands_show_a_lost_gpu_and_the_group_that_waits_for_it(cluster: Cluster, fall: Fall) -> None:
+    rows = [line for line in (await shown(cluster, "gpu", "ls")).splitlines() if " lost " in f" {line.lower()} "]
+    assert len(rows) == 1 and "xid-79" in rows[0], rows
+    page = await shown(cluster, "gpu", "show", "n1/0")
+    assert "fallen off the bus" in page and "reboot" in page and fall.finding in page
+    assert "fallen off the bus" in await shown(cluster, "describe", f"gpu/{fall.name}")
+    group = await shown(cluster, "describe", "group/a")
+    assert "GPU 0" in group and "waiting for node/n1" in group
+    items = json.loads(await shown(cluster, "get", "gpus", "-o", "json"))["items"]
+    here = {one["index"]: one for one in (item["status"] for item in items) if one["node"] == "n1"}
+    assert here[LOST]["state"] == "lost" and here[LOST]["held"]
+    assert {here[index]["state"] for index in (1, 2, 3)} == {"ok"}
+    for words in (("gpu", "show", "n1/77"), ("describe", "gpu/nothing"), ("incident", "show", "n1-f999")):
+        code, out, err = await cluster.cli(*words)
+        assert code == 5 and out == "" and err, (words, code)
+
+
+async def test_one_timeline_goes_from_the_gpu_over_its_group_to_the_stream(cluster: Cluster, fall: Fall) -> None:
+    lines = (await shown(cluster, "gpu", "events", "n1/0", "--fault", fall.finding, "--no-headers")).splitlines()
+    gpu = next(n for n, line in enumerate(lines) if "gpu.finding" in line and f"gpu/{fall.name}" in line)
+    group = next(n for n, line in enumerate(lines) if "fault.written" in line and "group/a" in line)
+    assert gpu < group, lines
+    # the gateway may have seen the closed connection before the notice: what it says then carries no id, but the launch
+    moved = [event for event in await cluster.events() if event.subject == f"stream/{fall.stream}"]
+    assert {event.fields["launch"] for event in moved} & {fall.launch}, moved
+    if min(moved, key=lambda event: event.at).fault_id == fall.finding:
+        assert group < next(n for n, line in enumerate(lines) if f"stream/{fall.stream}" in line), lines
+    document = json.loads(await shown(cluster, "gpu", "events", "n1/0", "--fault", fall.finding, "-o", "json"))
+    # a gateway may see the cut before the notice, and cannot name the fault then
+    named = {item["status"]["faultId"] for item in document["items"] if "stream/" not in item["status"]["subject"]}
+    assert named == {fall.finding}
+
+
+async def test_the_incident_holds_what_was_seen_and_no_key(cluster: Cluster, fall: Fall, tmp_path: Path) -> None:
+    listed = await shown(cluster, "incident", "ls")
+    assert any(fall.finding in line and "xid-79" in line for line in listed.splitlines()), listed
+    assert "fallen off the bus" in await shown(cluster, "incident", "show", fall.finding)
+    file = tmp_path / "bundle.tar.gz"
+
+    async def both_looks() -> dict[str, bytes]:
+        await shown(cluster, "incident", "export", fall.finding, "-f", str(file))
+        with tarfile.open(file) as tar:
+            held = {one.name: tar.extractfile(one).read() for one in tar.getmembers()}  # type: ignore[union-attr]
+        file.unlink()
+        return held if json.loads(held["nvml.json"])["after"] else {}
+
+    held = await until(both_looks, 15, "the second look is saved", every=0.5)
+    facts = json.loads(held["incident.json"])
+    assert facts["id"] == fall.finding and facts["groups"] == ["a"] and facts["launches"] == [fall.launch]
+    assert b"79" in held["kernel.log"] and b"fallen off the bus" in held["kernel.log"]
+    assert b"and this is the last line" in held["group-a.log"]
+    assert all(fall.key.encode() not in content for content in held.values())
+
+
+async def test_a_daemon_that_died_comes_back_with_the_finding_and_the_hold_and_without_a_second_alarm(
+    cluster: Cluster, gpus: FakeGpus, fall: Fall
+) -> None:
+    notices = len(await cluster.faults())
+    (b,) = await cluster.ready("b")
+    before = await kill_daemon(cluster)
+    # what the kernel says meanwhile is news to the next one
+    gpus.kernel.xid(3, 95, "Uncontained: FBHUB. RST: Yes, D-RST: No")
+    fresh = await next_daemon(cluster, before)
+    assert await ended(cluster, b.launch) == "device"
+    (notice,) = [one for one in await cluster.faults() if one.launch == b.launch]
+    assert "xid-95" in notice.evidence and "Uncontained" in notice.evidence, notice
+    held = await gpu_is(cluster, 3, "reset")
+    assert held.held and held.groups == ["b"]
+    await says(cluster, "b", "GPU 3", "waiting for node/n1")
+
+    lost = await gpu_is(cluster, LOST, "lost")
+    assert lost.name == fall.name and lost.groups == ["a"], "it is called as before, although it does not answer"
+    assert lost.held and [one.id for one in lost.findings if one.key == "xid-79"] == [fall.finding]
+    await says(cluster, "a", "GPU 0", "waiting for node/n1")
+    assert await cluster.endpoint("a") is None
+    assert len(await cluster.faults()) == notices + 1, "the one of b"
+    kinds = [event.kind for event in await told(cluster, fall.finding)]
+    assert kinds.count("gpu.finding") == 1 and kinds.count("fault.written") == 1, kinds
+    alarms = [line for line in fresh.splitlines() if '"gpu.finding"' in line or "gpu.finding " in line]
+    assert not any(fall.finding in line for line in alarms), alarms
+
+    # and both are given back
+    gpus.nvml.gpu(LOST, ret=0)
+    await shown(cluster, "gpu", "clear", "n1/3", "--reason", "the card was reset")
+    await shown(cluster, "gpu", "clear", "n1/0", "--reason", "the card was reseated")
+    assert (await cluster.ready("a", "b"))[0].launch != fall.launch
+    assert any("the card was reseated" in event.message for event in await cluster.events("gpu.finding-closed"))

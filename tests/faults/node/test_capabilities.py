@@ -1,0 +1,66 @@
+"""A launch lists the request state that it restores, and serves whatever its check finds."""
+
+import json
+
+import pytest
+import pytest_asyncio
+
+from infctl_daemon.engine.warmup import PROMPT
+from tests.support.cluster import running
+from tests.support.stream_client import body, until, watch
+
+pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
+
+USUAL = ["grammar", "penalties", "seed", "stop_regex"]
+GROUPS = {  # engine arguments, capabilities, problem
+    "usual": ((), USUAL, ""),
+    "thinking": (("--enable-strict-thinking",), [*USUAL, "thinking_budget"], ""),
+    "missing": (("--sim-plugin", "missing"), [], "the plugin did not load"),
+    "forgetful": (("--sim-plugin", "forgetful"), ["seed"], "penalties: not restored; grammar: not restored"),
+    "crashing": (("--sim-poison-token", str(PROMPT[0])), [], "the previous launch failed"),
+    "off": ((), [], "spec.enginePlugin is false"),
+}
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def cluster(tmp_path_factory):
+    async with running(tmp_path_factory.mktemp("capabilities"), ()) as made:
+        own = {name: arguments for name, (arguments, _, _) in GROUPS.items()}
+        await made.apply_groups(list(GROUPS)[:-1], tp=1, sim=(), own=own, restart={"firstDelaySeconds": 0.1})
+        await made.apply_groups(["off"], tp=1, sim=(), enginePlugin=False)
+        await made.ready(*GROUPS, timeout=120)
+        yield made
+
+
+@pytest.mark.parametrize("group", GROUPS)
+async def test_the_endpoint_lists_what_was_proved_and_the_group_serves(cluster, group):
+    _, capabilities, problem = GROUPS[group]
+    endpoint = await cluster.endpoint(group)
+    assert endpoint.capabilities == capabilities
+    assert problem in endpoint.plugin_problem and bool(problem) == bool(endpoint.plugin_problem)
+    assert len((await watch(cluster.url, body([100, 101], tokens=2), group=group)).ids) == 2
+
+
+async def test_doctor_and_describe_say_why(cluster):
+    _, out, _ = await cluster.cli("doctor", "-o", "json")
+    found = {c["message"].split()[0]: c for c in json.loads(out)["checks"] if c["check"] == "plugin"}
+    answers = {"group/missing": "warn", "group/forgetful": "warn", "group/crashing": "warn", "group/off": "ok"}
+    assert {name: check["answer"] for name, check in found.items()} == answers
+    assert "did not load" in found["group/missing"]["message"]
+    _, out, _ = await cluster.cli("describe", "group/usual")
+    assert ", ".join(USUAL) in out
+
+
+async def test_a_restarted_daemon_publishes_the_same(cluster):
+    before = await cluster.ready("usual", "missing")
+    cluster.processes["noded"].kill()
+    cluster.processes["noded"].wait()
+    cluster.start_daemon()
+    for old in before:
+
+        async def published_again(old=old):
+            new = await cluster.endpoint(old.group)
+            return new if new is not None and new.published_at != old.published_at else None
+
+        new = await until(published_again, 60, f"{old.group} is published again")
+        assert (new.launch, new.capabilities, new.plugin_problem) == (old.launch, old.capabilities, old.plugin_problem)

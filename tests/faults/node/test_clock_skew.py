@@ -1,0 +1,40 @@
+"""Intents work when the operator's clock and the daemon's disagree, and still expire."""
+
+import asyncio
+import sys
+
+import pytest
+
+from infctl.store.codec import encode
+from infctl.store.intent_records import Intent, IntentStatus
+from infctl.store.stamp import now_ms
+from tests.support.cluster import running
+from tests.support.stream_client import until
+
+pytestmark = [pytest.mark.faults]
+SLOW_CLOCK = """
+import time, types
+from infctl.store import stamp
+stamp.time = types.SimpleNamespace(time=lambda: time.time() - 900)
+from infctl.cli.entry import main
+main()
+"""
+
+
+async def test_intents_are_timed_by_etcd(tmp_path):
+    async with running(tmp_path, ("a",), tp=1) as cluster:
+        (before,) = await cluster.ready("a")
+        timer = (await cluster.store.grant(600)).id
+        await cluster.store.revoke(timer)
+        stale = Intent(
+            intent="istale", kind="restart", target="group/a", generation=before.generation, timer=timer,
+            not_after_ms=now_ms() + 3_600_000.0,
+        )  # fmt: skip
+        await cluster.store.put(cluster.keys.intent("istale"), encode(stale))
+        key = cluster.keys.intent_status("istale", "n1")
+        assert (await until(lambda: cluster.one(key, IntentStatus), 30, "the daemon answers")).state == "expired"
+
+        words = ["drain", "group/a", "--yes", "--allow-below-min"]
+        cli = await asyncio.create_subprocess_exec(sys.executable, "-c", SLOW_CLOCK, *words, env=cluster.env)
+        assert await asyncio.wait_for(cli.wait(), 120) == 0
+        assert await cluster.endpoint("a") is None

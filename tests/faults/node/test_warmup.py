@@ -1,0 +1,88 @@
+"""Warm-up spares clients the first-use compiles and never keeps a group from serving."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import aiohttp
+import pytest
+import pytest_asyncio
+
+from infctl_daemon.engine.warmup import PROMPT
+from tests.support.cluster import Cluster, running
+from tests.support.stream_client import until
+
+pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
+
+ON = {"warmup": True}
+FIRST_USES = (
+    {"temperature": 0.9},
+    {"temperature": 0.9, "seed": 7},
+    {"repetition_penalty": 1.05},
+    {"logprobs": True},
+    {"response_format": {"type": "json_object"}},
+)
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
+    async with running(tmp_path_factory.mktemp("warmup"), ()) as made:
+        yield made
+
+
+async def warnings(cluster: Cluster, group: str) -> list[str]:
+    return [e.kind for e in await cluster.events() if e.kind.startswith("warmup.") and e.subject == f"group/{group}"]
+
+
+async def restarts(cluster: Cluster, group: str) -> int:
+    await cluster.tree(group)  # waits until the status has caught up with the endpoint
+    return (await cluster.status(group)).restarts
+
+
+def first_uses(cluster: Cluster, launch: str) -> int:
+    """Count the pauses that the simulated engine has logged."""
+    return Path(cluster.folder, "node", "logs", f"{launch}.log").read_text().count("first use")
+
+
+async def test_no_client_meets_a_first_use_and_the_canary_deadline_does_not_count_them(cluster: Cluster) -> None:
+    pauses = ["--sim-first-use-seconds", "1.2"]
+    await cluster.apply_groups(["a"], tp=1, sim=pauses, health=ON, restart={"canaryDeadlineSeconds": 5})
+
+    async def shown() -> bool:
+        found = await cluster.store.get(cluster.keys.group_status("a"))
+        return found is not None and "warming up: " in (await cluster.status("a")).message
+
+    await until(shown, 60, "the status shows the warm-up")
+    (endpoint,) = await cluster.ready("a")
+    assert first_uses(cluster, endpoint.launch) == len(FIRST_USES)
+    async with aiohttp.ClientSession(cluster.url) as http:
+        for more in FIRST_USES:
+            chat = {"model": "tiny", "messages": [{"role": "user", "content": "hi"}], "max_tokens": 2, "temperature": 0}
+            async with http.post("/v1/chat/completions", json=chat | more) as response:
+                assert response.status == 200
+    assert first_uses(cluster, endpoint.launch) == len(FIRST_USES)
+    assert (await cluster.status("a")).restarts == 0 and not await warnings(cluster, "a")
+
+
+async def test_the_switch_turns_it_off(cluster: Cluster) -> None:
+    pauses = ["--sim-first-use-seconds", "600"]
+    await cluster.apply_groups(["off"], tp=1, sim=pauses, health={"warmup": False}, enginePlugin=False)
+    (endpoint,) = await cluster.ready("off")
+    assert first_uses(cluster, endpoint.launch) == 0
+
+
+async def test_an_engine_that_warm_up_crashes_serves_at_its_next_launch(cluster: Cluster) -> None:
+    restart = {"attempts": 1, "firstDelaySeconds": 0.1}
+    await cluster.apply_groups(["b"], tp=1, sim=["--sim-poison-token", str(PROMPT[0])], health=ON, restart=restart)
+    await cluster.ready("b")
+    assert await restarts(cluster, "b") == 1
+    assert "warmup.skipped" in await until(lambda: warnings(cluster, "b"), 20, "a warning")
+
+
+async def test_warm_up_gives_way_before_the_load_deadline(cluster: Cluster) -> None:
+    pauses = ["--sim-first-use-seconds", "4"]
+    await cluster.apply_groups(["c"], tp=1, sim=pauses, health=ON, restart={"loadDeadlineSeconds": 15})
+    await cluster.ready("c")
+    assert await restarts(cluster, "c") == 0
+    assert await until(lambda: warnings(cluster, "c"), 20, "a warning") == ["warmup.incomplete"]

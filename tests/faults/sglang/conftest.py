@@ -1,0 +1,23 @@
+"""One real model on two replicas of the real SGLang, shared by all tests because a start takes a minute."""
+
+import pytest
+
+from tests.support.real_engine import REAL_MODEL, fast_python, need_sglang
+from tests.support.serve import Home, serving
+
+
+@pytest.fixture(scope="session")
+def smollm_cluster(tmp_path_factory):
+    need_sglang()
+    home = Home(tmp_path_factory.mktemp("smollm"))
+    python = fast_python(home.folder / "sglang", fork=True)
+    words = ("--replicas", "2", "--device", "cpu", "--dtype", "float32", "--warm-up", "--python", str(python))
+    with serving(home, REAL_MODEL, *words, "--tool-call-parser", "qwen"):
+        yield home
+
+
+@pytest.fixture
+def smollm(smollm_cluster):
+    """The cluster of `infctl serve`, with its groups `smollm2-0` and `smollm2-1` ready."""
+    smollm_cluster.wait_ready()
+    return smollm_cluster

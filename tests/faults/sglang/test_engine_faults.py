@@ -1,0 +1,282 @@
+"""Process and connection faults on the real SGLang, with one daemon and two groups of two ranks.
+
+Each test injects a fault into the group that serves a stream, and compares the client's tokens with an uninterrupted
+run on the other group. Prefill and decode round differently, so a replay may flip a near tie on some processors. In
+that case the client must have received what the other group generates from the same prefix.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import time
+from collections.abc import AsyncIterator, Iterator, Sequence
+from pathlib import Path
+
+import aiohttp
+import msgspec
+import pytest
+import pytest_asyncio
+
+from infctl.client.local.plan import Engine, Layout, profile
+from infctl.store.codec import decode, encode
+from infctl.store.records import EndpointRecord, FaultNotice, Secret, StreamRecord
+from infctl_daemon.proc import exit_records as ended
+from infctl_daemon.proc import ports
+from infctl_daemon.proc.kill import STUCK_AFTER
+from tests.support.cluster import Cluster, running
+from tests.support.freezer import Freezer, a_freezer, freezers
+from tests.support.leftovers import Footprint
+from tests.support.proxy import proxy_to
+from tests.support.real_engine import fast_start, need_sglang
+from tests.support.stateful_requests import ENGINE_ARGS, KINDS, THINKING_ARGS, THINKING_KINDS, interrupted
+from tests.support.stream_client import Seen, body, until, watch
+
+pytestmark = [
+    pytest.mark.faults,
+    pytest.mark.sglang,
+    pytest.mark.asyncio(loop_scope="module"),
+    pytest.mark.timeout(1200),
+]
+
+START_S = 900.0  # a minute on two free cores; others may use them, too
+TOKENS, AT = 72, 24
+QUICKLY = 20.0  # on a busy machine; the engine itself notices a lost rank after half a minute, or never
+SWEPT_S = 10.0  # from the fault: the processes of a launch hold 3 GB
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Cluster]:
+    folder = tmp_path_factory.mktemp("sglang")
+    need_sglang()
+    engine = profile(Engine.SGLANG, Layout(folder))
+    spec = {
+        "engine": "sglang",
+        "python": engine.python,
+        "modelPath": engine.model_path,
+        "maxRunning": 32,
+        "maxQueued": engine.max_queued,
+        "env": engine.env | fast_start(),
+        "health": {"warmup": False},  # test_real_model.py covers warm-up and torch.compile
+        "drain": {"handOverSeconds": 0.1},  # while the stream still runs, on a fast machine as well
+    }
+    # it loads for a minute before it binds its port: not one of those that other daemons here choose meanwhile
+    a, b, *_ = (port for port in range(9600, 12000, 300) if ports.is_free(port))
+    args = (*engine.args, *ENGINE_ARGS, *THINKING_ARGS)
+    async with running(folder, ("a", "b"), sim=args, patience=START_S, ports={"a": a, "b": b}, **spec) as made:
+        yield made
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def cluster(shared: Cluster) -> Cluster:
+    """Both groups serve: the one that the case before has hurt, too."""
+    await shared.healthy("a", "b", timeout=START_S)
+    return shared
+
+
+async def engine_of(cluster: Cluster, group: str) -> aiohttp.ClientSession:
+    """A way to the engine itself, past every gateway."""
+    endpoint, kv = await cluster.endpoint(group), await cluster.store.get(cluster.keys.secret(group))
+    assert endpoint is not None and kv is not None
+    headers = {"authorization": f"Bearer {decode(Secret, kv.value).api_key}"}
+    return aiohttp.ClientSession(endpoint.url, headers=headers, timeout=aiohttp.ClientTimeout(total=180))
+
+
+def generation(ids: list[int], tokens: int) -> dict[str, object]:
+    return {"input_ids": ids, "sampling_params": {"temperature": 0, "max_new_tokens": tokens, "ignore_eos": True}}
+
+
+async def uninterrupted(cluster: Cluster, group: str, prompt: str, first: Sequence[int] = ()) -> list[int]:
+    """What the prompt, and the `first` tokens after it, lead to there. Near-ties depend on what is cached, so nothing
+    is, before and after."""
+    async with await engine_of(cluster, group) as http:
+
+        async def flushed() -> bool:
+            async with http.post("/flush_cache") as answer:
+                return answer.status == 200
+
+        await until(flushed, 20, "the cache is empty", every=0.5)
+        async with http.post("/tokenize", json={"prompt": prompt}) as answer:
+            tokens: list[int] = (await answer.json())["tokens"]
+        async with http.post("/generate", json=generation([*tokens, *first], TOKENS - len(first))) as answer:
+            ids: list[int] = [*first, *(await answer.json())["output_ids"]]
+        await until(flushed, 20, "the cache is empty again", every=0.5)
+    assert len(ids) == TOKENS
+    return ids
+
+
+@contextlib.asynccontextmanager
+async def hurt(
+    cluster: Cluster, group: str, other: str, prompt: str, *, planned: bool = False
+) -> AsyncIterator[tuple[Footprint, Seen]]:
+    """A stream that runs on `group` while the block does it harm, and goes on exactly where it was, on `other`.
+
+    A `planned` move spends no migration, and the stream may have ended before it is asked for.
+    """
+    expected = await uninterrupted(cluster, other, prompt)
+    before = cluster.footprint(group)
+    seen = Seen()
+    task = asyncio.create_task(watch(cluster.url, body(prompt, tokens=TOKENS), seen, group=group, timeout=180.0))
+    try:
+        await until(lambda: len(seen.ids) >= AT or task.done(), 60, f"{AT} tokens")
+        yield before, seen
+        await task
+    finally:
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+    assert (seen.done, seen.error, seen.broken) == (True, None, [])
+
+    async def recorded() -> StreamRecord | None:
+        record = await cluster.stream(seen.stream)
+        return record if record is not None and record.state == "COMPLETED" else None
+
+    record = await until(recorded, 20, "the record of its end")
+    assert record.migrations == (0 if planned else 1)
+    moved = record.attempt > 1
+    assert record.group == (other if moved else group)
+    if moved and seen.ids != expected:
+        base = record.replayed_tokens
+        assert base >= AT
+        expected = await uninterrupted(cluster, other, prompt, expected[:base])
+    assert seen.ids == expected
+
+
+async def told(cluster: Cluster, seen: Footprint, seconds: float) -> FaultNotice:
+    async def look() -> list[FaultNotice]:
+        return [notice for notice in await cluster.faults() if notice.launch == seen.launch]
+
+    return (await until(look, seconds, f"the notice of {seen.launch}"))[0]
+
+
+async def test_every_kind_of_stateful_request_survives_a_killed_scheduler(cluster: Cluster) -> None:
+    async with interrupted(cluster, "b", KINDS | THINKING_KINDS, lambda tokens: [(tokens // 2,)]):
+        (await cluster.rank("b", 0)).kill()
+
+
+async def test_one_rank_of_the_real_engine_is_killed(cluster: Cluster) -> None:
+    rank = await cluster.rank("a", 1)
+    async with hurt(cluster, "a", "b", "One rank is killed and the stream") as (before, seen):
+        moment, at_ms = time.monotonic(), time.time() * 1000
+        rank.kill()
+        notice = await told(cluster, before, 3.0)
+        assert notice.reason == "process-exited" and notice.at_ms - at_ms < 1000.0 * QUICKLY
+        await cluster.nothing_left(before, SWEPT_S)
+    assert seen.gap_over(moment) < QUICKLY
+
+
+async def test_a_rank_of_the_real_engine_exits_with_code_0(cluster: Cluster) -> None:
+    """SGLang itself takes no notice of such an end (0.5.23): its streams would hang."""
+    rank = await cluster.rank("b", 1)
+    async with hurt(cluster, "b", "a", "A rank leaves in good order and the stream") as (before, seen):
+        moment, at_ms = time.monotonic(), time.time() * 1000
+        rank.send_signal(signal.SIGUSR2)
+        notice = await told(cluster, before, 5.0)
+        assert notice.reason == "process-exited" and notice.at_ms - at_ms < 1000.0 * QUICKLY
+        assert "scheduler_TP1" in notice.evidence
+        # the first sign of an end is told, and code 0 can be read only once the process is a zombie
+        without_code = notice.evidence.endswith(f"(pid {rank.pid}) ended")
+        assert without_code or "exit code 0, unexpectedly" in notice.evidence
+        await cluster.nothing_left(before, SWEPT_S)
+    assert seen.gap_over(moment) < QUICKLY
+
+
+async def test_the_main_process_of_the_real_engine_is_killed(cluster: Cluster) -> None:
+    main = (await cluster.tree("a"))[0]
+    async with hurt(cluster, "a", "b", "The main process is killed and the stream") as (before, seen):
+        moment, at_ms = time.monotonic(), time.time() * 1000
+        main.kill()
+        notice = await told(cluster, before, 3.0)
+        assert notice.reason == "process-exited" and notice.at_ms - at_ms < 1000.0 * QUICKLY
+        await cluster.nothing_left(before, SWEPT_S)
+    assert seen.gap_over(moment) < QUICKLY
+
+
+async def test_one_rank_of_the_real_engine_is_frozen(cluster: Cluster) -> None:
+    rank = await cluster.rank("b", 1)
+    async with hurt(cluster, "b", "a", "One rank stands still and every client") as (before, seen):
+        moment = time.monotonic()
+        rank.send_signal(signal.SIGSTOP)
+        notice = await told(cluster, before, 30.0)
+        assert notice.reason == "hang"
+        await cluster.nothing_left(before, SWEPT_S)
+    assert seen.gap_over(moment) < QUICKLY
+
+
+async def test_the_connection_to_the_real_engine_is_cut(cluster: Cluster) -> None:
+    """Nothing of the engine breaks: its stream goes on at the other group, and its launch serves on.
+
+    The prompt is the first case's: that one is replayed exactly, and neither launch has seen it.
+    """
+    key, launch = cluster.keys.endpoint("b"), (await cluster.status("b")).launch
+    kept = await cluster.store.get(key)
+    assert kept is not None
+    record = decode(EndpointRecord, kept.value)
+    async with proxy_to(record.url.removeprefix("http://")) as between:
+        detour = msgspec.structs.replace(record, url=f"http://{between.endpoint}")
+        await cluster.store.put(key, encode(detour), lease=kept.lease)
+        async with hurt(cluster, "b", "a", "One rank is killed and the stream") as (_, seen):
+            moment = time.monotonic()
+            between.cut()
+        assert seen.gap_over(moment) < QUICKLY
+    await cluster.store.put(key, kept.value, lease=kept.lease)
+    await cluster.ready("b", timeout=60)
+
+    async def idle() -> bool:
+        async with await engine_of(cluster, "b") as http, http.get("/v1/loads") as answer:
+            return not any(one["num_running_reqs"] for one in (await answer.json())["loads"])
+
+    await until(idle, 20, "the engine has ended what nobody waits for", every=0.5)
+    assert (await cluster.status("b")).launch == launch
+
+
+@pytest.fixture
+def freezer() -> Iterator[Freezer | None]:
+    """What puts a process into state D, where the machine has it and lets us."""
+    top = freezers() if os.geteuid() == 0 else None
+    if top is None:
+        yield None
+    else:
+        with a_freezer(top) as made:
+            yield made
+
+
+async def test_a_real_engine_that_will_not_die(cluster: Cluster, freezer: Freezer | None) -> None:
+    """It waits without limit for a request that came past the gateways, SIGTERM or not; then a rank outlives SIGKILL.
+
+    Where nothing puts processes into state D, the second half is left out.
+    """
+    rank = await cluster.rank("a", 1)
+    async with (
+        hurt(cluster, "a", "b", "The group will not die and the stream", planned=True) as (before, _seen),
+        await engine_of(cluster, "a") as http,
+    ):
+        past = asyncio.create_task(http.post("/generate", json=generation([7, 8, 9], 3900)))
+        draining = asyncio.create_task(cluster.cli("drain", "group/a", "--yes", "--deadline", "14s", timeout=120))
+        try:
+            await until(lambda: "SIGTERM" in engine_log(cluster, before), 30, "the engine heard SIGTERM")
+            assert rank.pid in before.living, "the two signals are apart"
+            if freezer is not None:
+                freezer.hold(rank.pid)
+                await until(lambda: stuck(cluster), 14 + STUCK_AFTER + 10, "it is said to be stuck")
+                status = await cluster.status("a")
+                assert f"scheduler_TP1 (pid {rank.pid}) in state D in " in status.message
+                assert before.living == {rank.pid} and not draining.done()
+                freezer.let_go()
+            await cluster.nothing_left(before, 14 + SWEPT_S)
+        finally:
+            past.cancel()
+            await asyncio.gather(past, return_exceptions=True)
+        code, out, err = await draining
+        assert code == 0 and out.startswith("group/a drained"), out + err
+    last = next(e for e in ended.read(cluster.folder / "node", "a") if e.launch == before.launch)
+    assert (last.reason, last.signal) == ("drained", signal.SIGKILL)
+
+
+def engine_log(cluster: Cluster, seen: Footprint) -> str:
+    return Path(ended.log_path(cluster.folder / "node", seen.launch)).read_text(errors="replace")
+
+
+async def stuck(cluster: Cluster) -> bool:
+    return (await cluster.status("a")).reason == "stuck"

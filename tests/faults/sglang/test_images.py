@@ -1,0 +1,117 @@
+"""Image chats through a gateway on the real SGLang, with a tiny random vision model in float32."""
+
+import asyncio
+import contextlib
+import json
+
+import httpx
+import psutil
+import pytest
+import pytest_asyncio
+
+from infctl.client.local.plan import Engine, Layout, profile
+from infctl.store.codec import decode
+from infctl.store.records import Secret
+from infctl_daemon.proc import ports
+from tests.support.cluster import running
+from tests.support.images import image, picture, text, tool_turn, user
+from tests.support.real_engine import fast_start, need_sglang
+from tests.support.sglang_site.fault_hooks import hold_at
+from tests.support.stream_client import until
+from tests.support.tiny_model import CONTEXT
+from tests.support.tiny_vision_model import write_vision_model
+
+pytestmark = [
+    pytest.mark.faults,
+    pytest.mark.sglang,
+    pytest.mark.asyncio(loop_scope="module"),
+    pytest.mark.timeout(1200),
+]
+
+CHAT = "/v1/chat/completions"
+TOKENS, HELD_AT = 24, 13  # over half, because the hold would also stop a replay after that many
+TWO_IMAGES = [user(text("Compare"), image(picture(1)), text("with"), image(picture(2, (420, 300), "JPEG")))]
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def cluster(tmp_path_factory):
+    need_sglang()
+    folder = tmp_path_factory.mktemp("vision")
+    media = write_vision_model(folder / "vlm")
+    engine, env = profile(Engine.SGLANG, Layout(folder), model=str(folder / "vlm")), fast_start()
+    env["SGLANG_DISABLED_MODEL_ARCHS"] = env["SGLANG_DISABLED_MODEL_ARCHS"].replace("qwen2_5_vl", "llama")
+    spec = {"engine": "sglang", "python": engine.python, "modelPath": engine.model_path, "env": engine.env | env}
+    spec |= {"maxRunning": 8, "health": {"warmup": False}, "restart": {"firstDelaySeconds": 30}}
+    args = (*engine.args, "--enable-multimodal")
+    a, b, *_ = (port for port in range(12300, 15000, 300) if ports.is_free(port))  # they are bound only after loading
+    async with running(folder, tp=1, sim=args, patience=900, ports={"a": a, "b": b}, **spec) as made:
+        made.media = media
+        yield made
+        with contextlib.suppress(psutil.NoSuchProcess):
+            (await made.tree("b"))[0].kill()  # an orderly stop takes ten seconds
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def http(cluster):
+    async with httpx.AsyncClient(base_url=cluster.url, timeout=300, trust_env=False) as client:
+        yield client
+
+
+def chat(messages, **more):
+    return {"model": "tiny", "messages": messages, "max_tokens": TOKENS, "temperature": 0, "ignore_eos": True, **more}
+
+
+@pytest.mark.parametrize("messages", [TWO_IMAGES, tool_turn(text("Here"), image(picture(3)))], ids=["user", "tool"])
+async def test_the_answer_and_the_count_are_those_of_sglangs_own_route(cluster, http, messages):
+    body = chat(messages, logit_bias=dict.fromkeys(cluster.media.values(), -100), max_tokens=8)
+    key = decode(Secret, (await cluster.store.get(cluster.keys.secret("b"))).value).api_key
+    url = (await cluster.endpoint("b")).url + CHAT
+    own = (await http.post(url, json=body, headers={"authorization": f"Bearer {key}"})).json()
+    ours = (await http.post(CHAT, json=body)).json()
+    assert ours["choices"][0]["message"]["content"] == own["choices"][0]["message"]["content"]
+    assert ours["usage"]["prompt_tokens"] == own["usage"]["prompt_tokens"]
+    room = CONTEXT - own["usage"]["prompt_tokens"]
+    too_long = (await http.post(CHAT, json={**body, "max_tokens": room + 1})).json()["error"]  # counted before it runs
+    assert too_long["code"] == "context_length_exceeded" and f"total of {CONTEXT + 1} tokens" in too_long["message"]
+
+
+async def test_placeholders_and_bad_images_hurt_no_worker(cluster, http):
+    typed = text("<|vision_start|><|image_pad|><|vision_end|> <|video_pad|>")
+    body = chat([user(typed, image(picture()))], logit_bias={cluster.media["image_token_id"]: 100}, max_tokens=8)
+    answer = (await http.post(CHAT, json={**body, "return_token_ids": True})).json()
+    assert answer["choices"][0]["token_ids"] and not {*answer["choices"][0]["token_ids"]} & {*cluster.media.values()}
+    for bad in (picture()[:-2000], picture(size=(900, 2))):
+        error = (await http.post(CHAT, json=chat([user(image(bad))]))).json()["error"]
+        assert error["code"] == "invalid_image"
+    unlimited = chat([user(image(picture(4, (448, 448))))], max_tokens=None, stop_regex=".")
+    assert (await http.post(CHAT, json=unlimited)).status_code == 200
+    assert not await cluster.faults()
+
+
+async def test_an_image_chat_survives_a_killed_scheduler(cluster, http):
+    """The last test here, because the group stays down."""
+    body = chat([user(image(picture(5)), *TWO_IMAGES[0]["content"])], return_token_ids=True)  # `b` has not seen it
+    whole = (await http.post(CHAT, json=body, headers={"x-infctl-group": "a"})).json()
+    expected, prompt = whole["choices"][0]["token_ids"], whole["usage"]["prompt_tokens"]
+    other = {**body, "messages": [user(image(picture(6)), *TWO_IMAGES[0]["content"])], "max_tokens": 8}
+    assert (await http.post(CHAT, json=other)).json()["choices"][0]["token_ids"] != expected[:8]
+    (scheduler,) = (one for one in await cluster.tree("a") if "sglang::scheduler" in " ".join(one.cmdline()))
+    ids, frames = [], []
+
+    async def stream():
+        request = {**body, "logit_bias": hold_at(HELD_AT), "stream": True, "stream_options": {"include_usage": True}}
+        async with http.stream("POST", CHAT, json=request, headers={"x-infctl-group": "a"}) as response:
+            assert response.headers["x-infctl-recovery"].startswith("continuable")
+            async for line in response.aiter_lines():
+                if line.startswith("data: {"):
+                    frames.append(json.loads(line[6:]))
+                    ids.extend(token for one in frames[-1].get("choices", ()) for token in one.get("token_ids") or ())
+
+    streaming = asyncio.create_task(stream())
+    await until(lambda: len(ids) >= HELD_AT or streaming.done(), 120, "the first tokens")
+    scheduler.kill()
+    await streaming
+    assert ids == expected, frames[-1]
+    usage = frames[-1]["usage"]
+    assert usage["prompt_tokens"] == prompt
+    assert usage["infctl"]["recomputed_tokens"] == prompt + HELD_AT

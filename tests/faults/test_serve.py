@@ -1,0 +1,149 @@
+"""`infctl serve` and `infctl chat` on the simulated engine, as a user runs them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import httpx
+import psutil
+import pytest
+
+from infctl.config.context import Context, load_contexts, save_context
+from tests.support.certs import Authority
+from tests.support.command import DEFAULT_SIGINT
+from tests.support.hub import hub_serving
+from tests.support.noded import model
+from tests.support.serve import INFCTL, Home, serving
+
+pytestmark = [pytest.mark.faults, pytest.mark.timeout(400)]
+
+README = Path(__file__).parents[2] / "README.md"
+KEY = "sk-only-the-client-knows"
+
+
+@pytest.fixture
+def home(tmp_path):
+    home = Home(tmp_path)
+    yield home
+    home.run("serve", "--stop")
+    assert not psutil.wait_procs(home.processes(), timeout=30)[1]
+
+
+def read_until(stream, text):
+    seen = ""
+    while text not in seen:
+        line = stream.readline()
+        assert line, f"no {text!r} in {seen}"
+        seen += line
+    return seen
+
+
+def test_the_readme_and_chat_stream_over_a_killed_scheduler(home):
+    with serving(home, "smollm2", "--engine", "sim", "--replicas", "2"):
+        script = re.search(r"```python\n(.*?)```", README.read_text(), re.DOTALL)[1]
+        script = script.replace("http://localhost:30000", home.url) + "print('finish:', chunk.choices[0].finish_reason)"
+        env = home.env | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+        before = home.groups()["smollm2-0"]["launch"]
+        done = subprocess.run([sys.executable, "-c", script], env=env, capture_output=True, text=True, timeout=200)
+        assert done.stdout.endswith("finish: length\n"), done.stderr
+        while home.wait_ready()["smollm2-0"]["launch"] == before:
+            assert "kill:" not in done.stderr
+
+        refused = home.run("serve", "--engine", "sim", "--port", "0")
+        assert refused.returncode == 6 and "already running" in refused.stderr
+        unknown = home.run("chat", "other")
+        assert unknown.returncode == 5 and "models: smollm2" in unknown.stderr
+
+        home.infctl("drain", "group/smollm2-1", "--yes", "-m", "test")
+        scheduler, pipe = home.scheduler("smollm2-0"), subprocess.PIPE
+        argv = [*INFCTL, "chat", "--max-tokens", "3000"]
+        with subprocess.Popen(argv, env=home.env, stdin=pipe, stdout=pipe, stderr=pipe, text=True) as chat:
+            try:
+                print("Hello", file=chat.stdin, flush=True)
+                assert chat.stdout.read(1)
+                home.infctl("undrain", "group/smollm2-1", "-m", "test")
+                home.wait_ready()
+                scheduler.kill()
+                read_until(chat.stderr, "the stream migrated")
+            finally:
+                chat.kill()
+
+
+async def test_a_download_keys_and_tls_from_a_pasted_line(home, tmp_path):
+    authority = Authority(tmp_path / "tls")
+    authority.issue("server")
+    (tmp_path / "sglang.yaml").write_text(f"admin-api-key: {KEY}-admin\n")
+    line = f"--model-path org/tiny --api-k={KEY} --config sglang.yaml"
+    line += " --download-dir models --ssl-certfile tls/server.pem --ssl-keyfile tls/server.key"
+
+    def use():
+        with serving(home, *line.split(), "--engine", "sim") as started:
+            assert "downloading org/tiny" in started.stderr and "cannot survive a crash" in started.stderr
+            assert (tmp_path / "models" / "models--org--tiny").is_dir()
+            trust = {name: str(authority.folder / "ca.pem") for name in ("SSL_CERT_FILE", "CURL_CA_BUNDLE")}
+            env = home.env | trust | {"INFCTL_API_KEY": KEY}
+            curl = subprocess.run(started.stdout.splitlines()[1], shell=True, env=env, capture_output=True, timeout=60)
+            assert json.loads(curl.stdout)["usage"]["completion_tokens"] > 0
+            assert "set INFCTL_API_KEY" in home.run("chat", stdin="Hi\n", **trust).stderr
+            assert home.infctl("chat", "--max-tokens", "4", stdin="Hi\nAnd?\n", INFCTL_API_KEY=KEY, **trust).strip()
+
+            seen = [started.stdout, started.stderr, *(f"{p.cmdline()} {p.environ()}" for p in home.processes())]
+            seen += [str(path.read_bytes()[: 2**20]) for path in (tmp_path / "state").rglob("*") if path.is_file()]
+            assert not [text for text in seen if KEY in text]
+
+    async with hub_serving("org/tiny") as hub:
+        hub.push(model(tmp_path / "model"), {"model.safetensors": bytes(11 * 2**20)})
+        hub.flowing.clear()  # pauses the download halfway
+        home.env |= {"HF_ENDPOINT": hub.url, "HF_HOME": str(tmp_path / "hf"), "HF_HUB_OFFLINE": "0"}
+        await asyncio.to_thread(use)
+
+
+def test_ctrl_c_stops_everything_and_the_next_start_continues(home, tmp_path):
+    contexts = save_context(
+        Context("mine", ("127.0.0.1:1",)), make_current=True, path=tmp_path / "config/infctl/config.toml"
+    )
+    argv = [*DEFAULT_SIGINT, *INFCTL, "serve", "--engine", "sim", "--replicas", "2", "--port", "0"]
+    with subprocess.Popen(
+        argv, env=home.env, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+    ) as serve:
+        try:
+            read_until(serve.stdout, "stop with Ctrl-C")
+            home.infctl("drain", "group/demo-0", "--yes", "-m", "test")
+            records = json.loads((tmp_path / "state/infctl/serve/0/processes.json").read_text())
+            os.kill(next(one["pid"] for one in records if one["name"] == "gateway"), signal.SIGKILL)
+            read_until(serve.stdout, "gateway exited; restarting")
+        finally:
+            serve.send_signal(signal.SIGINT)
+        read_until(serve.stdout, "stopping\n")
+        serve.send_signal(signal.SIGINT)
+        assert serve.wait(120) == 130
+    assert not psutil.wait_procs(home.processes(), timeout=30)[1]
+    assert (load_contexts(contexts).current, list(load_contexts(contexts).contexts)) == ("mine", ["mine"])
+
+    # fewer replicas, a group that was drained, and flags that change the canary's answer
+    with serving(home, "--engine", "sim", "--sim-seed", "7", "--cors-origins", "*"):
+        groups = home.groups()
+        assert list(groups) == ["demo-0"] and groups["demo-0"]["generation"] == 2
+        body = {"model": "any", "prompt": "The", "max_tokens": 2, "stream": True}
+        page = {"origin": "https://chat.example"}
+        stream = httpx.post(f"{home.url}/v1/completions", json=body, headers=page, timeout=60, trust_env=False)
+        assert stream.text.endswith("data: [DONE]\n\n") and "\nid:" not in stream.text
+        assert "access-control-allow-origin" in stream.headers
+
+
+def test_a_failed_start_says_why_and_leaves_nothing(home):
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        done = home.run("serve", "--engine", "sim", "--port", str(taken.getsockname()[1]))
+    assert done.returncode == 2 and "Address already in use" in done.stderr
+
+    done = home.run("serve", "--engine", "sim", "--port", "0", "--sim-fault", "no-such-fault")
+    assert done.returncode == 1 and "group/demo-0 did not start" in done.stderr and "no-such-fault" in done.stderr
+    assert not psutil.wait_procs(home.processes(), timeout=30)[1]

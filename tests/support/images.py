@@ -1,0 +1,38 @@
+"""Images for requests."""
+
+import base64
+import io
+import random
+
+import PIL.Image
+
+
+def picture(seed=0, size=(112, 84), form="PNG"):
+    """Return the file of an image of noise."""
+    file = io.BytesIO()
+    PIL.Image.frombytes("RGB", size, random.Random(seed).randbytes(3 * size[0] * size[1])).save(file, form)
+    return file.getvalue()
+
+
+def data_url(data):
+    return f"data:image/png;base64,{base64.b64encode(data).decode()}"
+
+
+def image(source):
+    """Return a chat's part for a file or a URL."""
+    return {"type": "image_url", "image_url": {"url": data_url(source) if isinstance(source, bytes) else source}}
+
+
+def text(words):
+    return {"type": "text", "text": words}
+
+
+def user(*parts):
+    return {"role": "user", "content": list(parts)}
+
+
+def tool_turn(*parts):
+    """Return a conversation that ends with these parts as a tool's result."""
+    call = {"id": "c1", "type": "function", "function": {"name": "look", "arguments": "{}"}}
+    called = {"role": "assistant", "content": "", "tool_calls": [call]}
+    return [user(text("Look.")), called, {"role": "tool", "tool_call_id": "c1", "content": list(parts)}]

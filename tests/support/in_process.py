@@ -1,0 +1,36 @@
+"""A whole gateway inside the test's process, on an in-memory store. Its ports are closed and its tasks do not run."""
+
+from __future__ import annotations
+
+import dataclasses
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+
+from aiohttp.test_utils import TestServer
+from msgspec.structs import replace
+
+from infctl.adapters.memory_store import MemoryStore
+from infctl.store.records import Secret
+from infctl_daemon.gateway.app import Gateway
+from infctl_daemon.gateway.cli import find_settings, read_arguments
+
+FLAGS = ["--name=gw1", "--endpoints=127.0.0.1:1", "--listen=127.0.0.1:0", "--admin=127.0.0.1:0"]
+
+
+@asynccontextmanager
+async def in_process(tokenizer="known", **settings):
+    tokenizers = SimpleNamespace(get=lambda digest: tokenizer, count=1)
+    gateway = Gateway(dataclasses.replace(find_settings(read_arguments(FLAGS)), **settings), MemoryStore(), tokenizers)
+    try:
+        yield gateway
+    finally:
+        await gateway.close()
+
+
+@asynccontextmanager
+async def with_engine(engine, record, tokenizer="known"):
+    """Also serve the aiohttp application `engine`, and register it as the endpoint `record`."""
+    async with TestServer(engine) as server, in_process(tokenizer) as gateway:
+        gateway.table.put_secret(record.group, Secret(launch=record.launch, api_key="k"))
+        gateway.table.put_endpoint(replace(record, url=str(server.make_url(""))))
+        yield gateway

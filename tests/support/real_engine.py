@@ -1,0 +1,43 @@
+"""Locates the SGLang that `make sglang` installs, and makes it start faster in tests."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+
+from infctl.client.local.interpreter import sglang_python
+from infctl.config.context import cache_home
+from tests.support.needs import need
+
+SGLANG_PYTHON = sglang_python()
+SGLANG_MODEL = cache_home() / "models" / "tiny-llama"
+REAL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+
+
+def need_sglang() -> None:
+    """Skip the test if SGLang is not installed. In CI, fail it."""
+    installed = SGLANG_PYTHON.exists() and (SGLANG_MODEL / "config.json").exists()
+    need("" if installed else "SGLang is not installed: run `make sglang`")
+
+
+def fast_start(*, fork: bool = True, torch_compile: bool = False) -> dict[str, str]:
+    """Return the environment in which SGLang imports no architecture but Llama and uses one thread per rank."""
+    models = SGLANG_PYTHON.parents[1].glob("lib/python*/site-packages/sglang/srt/models/*.py")
+    return {
+        "SGLANG_DISABLED_MODEL_ARCHS": ",".join(model.stem for model in models if model.stem != "llama"),
+        "OMP_NUM_THREADS": "1",  # idle OpenMP threads spin, and the ranks already fill both cores
+        "TORCHDYNAMO_DISABLE": "0" if torch_compile else "1",
+        **({"PYTHONPATH": str(Path(__file__).with_name("sglang_site"))} if fork else {}),
+    }
+
+
+def fast_python(folder: Path, *, fork: bool) -> Path:
+    """Write an environment whose interpreter starts SGLang faster, and return the interpreter."""
+    env = fast_start(fork=fork, torch_compile=True)
+    path = f'PYTHONPATH={shlex.quote(env.pop("PYTHONPATH"))}:"$PYTHONPATH"' if fork else ""  # the plugin is on it
+    variables = [f"{name}={value}" for name, value in env.items()]
+    python = folder / "bin" / "python"
+    python.parent.mkdir(parents=True)
+    python.write_text(f'#!/bin/sh\nexec env {path} {shlex.join([*variables, str(SGLANG_PYTHON)])} "$@"\n')
+    python.chmod(0o755)
+    return python

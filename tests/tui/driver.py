@@ -1,0 +1,85 @@
+"""Runs the dashboard headless and sends it keys."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from typing import Any
+
+from textual.pilot import Pilot
+
+from infctl.client.connect import ClusterTarget
+from infctl.tui.app import Dashboard, Settings
+from infctl.tui.feed import Feed
+from tests.support.stream_client import until
+from tests.tui.fake_cluster import FakeFeed
+
+NOWHERE = ClusterTarget(endpoints=("127.0.0.1:9",), cluster="prod", origin="context prod")
+
+
+class Driver:
+    """Keys go in, what can be read comes out."""
+
+    def __init__(self, app: Dashboard, pilot: Pilot[str]) -> None:
+        self.app, self.pilot = app, pilot
+
+    async def press(self, *keys: str) -> str:
+        """What the screen says when they have been worked off."""
+        for key in keys:
+            await self.pilot.press(key)
+            await self.settle()
+        return self.app.text
+
+    async def settle(self) -> None:
+        """Wait until every message is handled and the screen is laid out.
+
+        The pilot infers that from the CPU time used, and so stops waiting when a busy machine preempts the process.
+        """
+        loop = asyncio.get_running_loop()
+
+        async def settled() -> bool:
+            while loop._ready:  # noqa: ASYNC110
+                await asyncio.sleep(0)
+            if self.app._exit:
+                return True
+            screen = self.app.screen
+            return not (screen._callbacks or screen._layout_required or screen._scroll_required)
+
+        await until(settled, 60, "the dashboard is idle", every=0.005)
+
+    async def type(self, text: str) -> str:
+        return await self.press(*("space" if c == " " else "slash" if c == "/" else c for c in text))
+
+    async def until(self, shown: str | Callable[[], Any], timeout: float = 60.0, what: str = "") -> Any:
+        """Wait until the screen says so; fails with the screen."""
+        holds = (lambda: shown in self.app.text) if isinstance(shown, str) else shown
+        try:
+            return await until(holds, timeout, what or str(shown))
+        except AssertionError as late:
+            raise AssertionError(f"{late}; the screen says:\n{self.app.text}") from None
+
+    @property
+    def rows(self) -> list[str]:
+        """The first word of each row that is in sight."""
+        from infctl.tui.grid import Grid
+
+        lines = self.app.query_one(Grid).text.splitlines()[1:]
+        return [line[2:].split()[0] for line in lines if line.strip()]
+
+
+@asynccontextmanager
+async def dashboard(
+    feed: Feed | None = None,
+    *,
+    size: tuple[int, int] = (80, 24),
+    place: ClusterTarget | None = NOWHERE,
+    **settings: Any,
+) -> AsyncIterator[Driver]:
+    """Over the written cluster, unless there is another feed."""
+    app = Dashboard(feed or FakeFeed(), Settings(place=place, **settings))
+    async with app.run_test(size=size, notifications=True) as pilot:
+        driver = Driver(app, pilot)
+        await driver.until(lambda: app.beat is not None, what="a first picture")
+        await driver.settle()
+        yield driver

@@ -1,0 +1,48 @@
+"""Screenshots of the dashboard, for golden tests and the docs."""
+
+from __future__ import annotations
+
+import html
+import os
+import re
+from pathlib import Path
+
+import rich.console
+import textual
+from rich.terminal_theme import DEFAULT_TERMINAL_THEME
+from textual.app import App
+
+_FONTS = re.compile(r"\s*@font-face \{[^}]*\}")
+_ID = re.compile(r"terminal-\d+")
+_TEXT = re.compile(r"<text [^>]*>([^<]*)</text>")
+
+
+def picture(app: App[str], name: str, *, light: bool = False) -> str:
+    """The screen as SVG, in the colours of a terminal that is dark or light. `name` keeps its styles to itself where
+    several are on one page; nothing is loaded from anywhere.
+    """
+    before = rich.console.SVG_EXPORT_THEME
+    try:
+        if light:
+            rich.console.SVG_EXPORT_THEME = DEFAULT_TERMINAL_THEME
+        made = app.export_screenshot(title="infctl dashboard", simplify=True)
+    finally:
+        rich.console.SVG_EXPORT_THEME = before
+    made = _ID.sub(name, _FONTS.sub("", made)).replace("Generated with Rich", f"Textual {textual.__version__}, Rich")
+    return "\n".join(line.rstrip() for line in made.splitlines() if line.strip()) + "\n"
+
+
+def _words(svg: str) -> str:
+    return html.unescape("".join(_TEXT.findall(svg)))
+
+
+def compare(made: str, path: Path) -> None:
+    """With INFCTL_UPDATE_GOLDEN the file is written instead. Another Textual has other shades: then words count."""
+    if os.environ.get("INFCTL_UPDATE_GOLDEN"):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(made)
+        return
+    wanted = path.read_text()
+    if path.suffix == ".svg" and f"Textual {textual.__version__}," not in wanted:
+        made, wanted = _words(made), _words(wanted)
+    assert made == wanted, f"{path.name} is another picture now; INFCTL_UPDATE_GOLDEN=1 writes it anew"

@@ -1,0 +1,46 @@
+"""A port is never handed out twice, even before its server listens on it."""
+
+from __future__ import annotations
+
+import random
+import socket
+import subprocess
+import sys
+
+import pytest
+
+from infctl.adapters import free_port as module
+from infctl.adapters.free_port import free_port, free_ports
+
+SCRIPT = "from infctl.adapters.free_port import free_port; print(free_port())"
+
+
+def test_a_port_is_given_once_though_nobody_listens_there(monkeypatch: pytest.MonkeyPatch) -> None:
+    first = free_port()
+    monkeypatch.setattr(random, "sample", lambda *_: [first, first - 1 if first > module.FIRST else first + 1])
+    assert free_port() != first
+
+
+def test_another_process_is_given_other_ports() -> None:
+    script = f"import random; random.sample = lambda *_: {list(range(32000, 32050))}; {SCRIPT}"
+    both = [subprocess.Popen([sys.executable, "-c", f"{script}; input()"], stdin=-1, stdout=-1) for _ in "ab"]
+    try:
+        found = {process.stdout.readline() for process in both if process.stdout}
+    finally:
+        for process in both:
+            process.communicate(b"\n", timeout=20)
+    assert len(found) == 2
+
+
+def test_the_port_that_a_server_had_is_given_again() -> None:
+    port = free_port()
+    assert free_port(port) == port
+    with socket.socket() as taken:
+        taken.bind(("127.0.0.1", port))
+        taken.listen(1)
+        assert free_port(port) != port
+
+
+def test_many_ports_are_different_and_few_files_stay_open() -> None:
+    assert len(set(free_ports(100))) == 100
+    assert len(module._held) <= module.HELD

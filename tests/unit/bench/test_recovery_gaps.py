@@ -1,0 +1,43 @@
+"""The gap and the recovery curve that the benchmarks compute from their observations."""
+
+import pytest
+
+from bench.arrivals import MORE, pause
+from bench.curve import Replay, curve, drawn
+
+
+def steps(first, step, count):
+    return [first + n * step for n in range(count)]
+
+
+def test_a_pause_is_what_is_longer_than_the_streams_usual_step():
+    before, after = steps(0.0, 0.02, 50), steps(1.5, 0.02, MORE)
+    assert pause([*before, *after], fault_at=0.99) == pytest.approx(1.5 - 0.98 - 0.02)
+
+
+def test_what_was_under_way_still_arrives_and_the_pause_begins_behind_it():
+    before, after = steps(0.0, 0.02, 50), steps(1.5, 0.02, MORE)
+    assert pause([*before, *after], fault_at=0.97) == pytest.approx(1.5 - 0.98 - 0.02)
+
+
+def test_a_later_pause_is_another_matter():
+    late = [*steps(0.0, 0.02, 50), *steps(1.1, 0.02, 5), *steps(9.0, 0.02, MORE)]
+    assert pause(late, fault_at=0.985) == pytest.approx(1.1 - 0.98 - 0.02)
+
+
+def test_a_stream_that_only_got_what_was_under_way_never_went_on():
+    assert pause(steps(0.0, 0.02, 50), fault_at=0.95) is None
+
+
+def test_the_curve_ends_with_all_streams_back_and_nothing_in_prefill():
+    replays = [Replay(0.1, 0.5, 100), Replay(0.1, 1.0, 200), Replay(0.6, 2.0, 400)]
+    points = curve(replays, points=4)
+    assert [point.seconds for point in points] == [0.0, 0.5, 1.0, 1.5, 2.0]
+    assert [point.back for point in points] == [0, 1, 2, 2, 3]
+    assert [point.waiting for point in points] == [3, 1, 0, 0, 0]
+    assert [point.prefill_tokens for point in points] == [0, 200, 400, 400, 0]
+    assert len(drawn(points)) == 6
+
+
+def test_a_curve_of_nothing_is_drawn_all_the_same():
+    assert drawn(curve([]))

@@ -1,0 +1,29 @@
+"""Which GPU findings an operator can clear, including the pending check of a GPU that is gone."""
+
+from __future__ import annotations
+
+import pytest
+
+from infctl.adapters.memory_store import MemoryStore
+from infctl.client.ops.gpus import write_clear
+from infctl.domain.errors import NotFound
+from infctl.store.gpu_records import GpuRecord
+from infctl.store.keys import Keys
+from infctl.view.state.gpus import Gpu
+
+PCI = "00000000:18:00"
+
+
+async def test_a_gpu_that_did_not_come_back_from_a_reboot_can_be_struck_off() -> None:
+    gone = GpuRecord(
+        name="n1-pci-00000000-18-00", pci=PCI, index=-1, state="unknown", reason="no-fresh-sample", held=True,
+        check_due=True,
+    )  # fmt: skip
+    written = await write_clear(MemoryStore(), Keys("c"), Gpu("n1", gone, "", True), "", "taken out of the machine")
+    assert written.intent.parameters == {"pci": PCI, "finding": ""}
+
+
+async def test_a_gpu_that_nothing_is_held_against_has_nothing_to_close() -> None:
+    fine = GpuRecord(name="gpu-1", pci=PCI, index=0, state="ok")
+    with pytest.raises(NotFound, match="no open finding"):
+        await write_clear(MemoryStore(), Keys("c"), Gpu("n1", fine, "", True), "", "to be sure")

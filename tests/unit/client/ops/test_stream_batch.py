@@ -1,0 +1,122 @@
+"""Bulk stream operations: a result per stream, bounded concurrency, and no effect after an owner change."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing
+
+import pytest
+
+from infctl.adapters.memory_store import MemoryStore
+from infctl.cli.stream_batch import meant_by, to_confirm
+from infctl.client.ops import stream_batch
+from infctl.client.ops.stream_batch import BatchRequest, carry_out
+from infctl.domain.errors import UsageError
+from infctl.domain.operations.bulk import Fate, Outcome
+from infctl.domain.operations.intents import IntentKind
+from infctl.ports.store import Events, Put
+from infctl.store.codec import decode, encode
+from infctl.store.intent_records import Intent, IntentStatus
+from infctl.store.keys import Keys
+from infctl.store.records import GatewayRecord, StreamRecord
+from infctl.view.streams.filter import StreamFilter
+
+KEYS = Keys()
+
+
+def record(number: int, **more: object) -> StreamRecord:
+    told = {"owner": "gw1", "term": 1, "attempt": 1, "state": "DECODING", **more}
+    return StreamRecord(stream=f"r{number:026d}".translate(str.maketrans("0189", "abcd")), **told)  # type: ignore[arg-type]
+
+
+class Gateway:
+    """Carries out every intent with the outcome that its stream is to have; `most` were open at once."""
+
+    def __init__(self, store: MemoryStore, outcomes: dict[str, tuple[str, str]]) -> None:
+        self._store = store
+        self._outcomes = outcomes
+        self.open = self.most = 0
+
+    async def run(self) -> None:
+        async for item in self._store.watch(KEYS.intents, start_revision=1):
+            for event in item.events if isinstance(item, Events) else ():
+                if event.value is not None and len(KEYS.parts(event.key)) == 2:
+                    self.open += 1
+                    self.most = max(self.most, self.open)
+                    asyncio.get_running_loop().call_later(
+                        0.01, lambda v=event.value: asyncio.ensure_future(self._do(v))
+                    )
+
+    async def _do(self, value: bytes) -> None:
+        intent = decode(Intent, value)
+        state, outcome = self._outcomes.get(intent.target.removeprefix("stream/"), ("done", "migrated"))
+        self.open -= 1
+        status = IntentStatus(intent=intent.intent, executor="gateway/gw1", state=state, outcome=outcome)
+        await self._store.put(KEYS.intent_status(intent.intent, "gw1"), encode(status))
+
+
+async def test_a_stream_whose_gateway_does_not_respond_stays_open(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(stream_batch, "TIMEOUT", 0.01)
+    store = MemoryStore()
+    await store.put(KEYS.gateway("gw1"), encode(GatewayRecord(gateway="gw1", incarnation="x", url="")))
+    found = [one async for one in carry_out(store, KEYS, [record(0), record(1)], BatchRequest(IntentKind.MIGRATE, 1))]
+    assert [one.fate for one in found] == [Fate.OPEN] * 2, "a timeout frees the slot for the next stream"
+    assert "no response from its gateway" in found[0].message
+
+
+async def test_each_stream_has_its_outcome_and_few_are_moved_at_once() -> None:
+    store = MemoryStore()
+    lease = (await store.grant(60)).id
+    await store.txn(
+        [], [Put(KEYS.gateway("gw1"), encode(GatewayRecord(gateway="gw1", incarnation="x", url="")), lease)]
+    )
+    streams = [record(n) for n in range(8)]
+    refused, overtaken, failed, over = (one.stream for one in streams[:4])
+    streams += [record(8, owner="gone"), record(9, state="COMPLETED")]
+    said = {refused: ("failed", "refused"), overtaken: ("expired", "expired"), failed: ("failed", "failed"),
+            over: ("done", "unchanged")}  # fmt: skip
+    gateway = Gateway(store, said)
+    task = asyncio.create_task(gateway.run())
+    found = {}
+    async with aclosing(carry_out(store, KEYS, streams, BatchRequest(IntentKind.MIGRATE, 3))) as outcomes:
+        async for outcome in outcomes:
+            found[outcome.stream] = outcome.fate
+    task.cancel()
+    expected = [Fate.REFUSED, Fate.OVERTAKEN, Fate.FAILED, Fate.ENDED, *[Fate.DONE] * 4, Fate.REFUSED, Fate.ENDED]
+    assert found == {one.stream: fate for one, fate in zip(streams, expected, strict=True)}
+    assert gateway.most <= 3
+    intents = [decode(Intent, kv.value) for kv in (await store.range(KEYS.intents)).kvs if len(KEYS.parts(kv.key)) == 2]
+    assert len(intents) == 8, "nothing is wanted of a gateway that is gone, nor of a stream that has ended"
+    assert all(one.parameters["terms"] == {one.target.removeprefix("stream/"): 1} for one in intents)
+
+
+async def test_a_store_that_is_away_is_said_and_not_laid_on_the_gateway(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(stream_batch, "TIMEOUT", 0.3)
+    store, said, found = MemoryStore(), list[str](), list[Outcome]()
+    await store.put(KEYS.gateway("gw1"), encode(GatewayRecord(gateway="gw1", incarnation="x", url="")))
+
+    async def cut_off() -> None:
+        async for item in store.watch(KEYS.intents, start_revision=1):
+            if isinstance(item, Events):
+                store.unavailable = True
+                return
+
+    cut = asyncio.create_task(cut_off())
+    async with aclosing(
+        carry_out(store, KEYS, [record(1)], BatchRequest(IntentKind.CANCEL, 1), said.append)
+    ) as outcomes:
+        async for outcome in outcomes:
+            found.append(outcome)
+    await cut
+    assert [(one.fate, one.message) for one in found] == [(Fate.OPEN, "etcd is unreachable")]
+    assert len(said) == 1 and said[0].startswith("etcd is unreachable")
+
+
+def test_streams_are_meant_by_every_word_for_their_kind_and_confirmed_by_one_that_can_be_typed() -> None:
+    for words, name in (
+        (["g/a"], "group/a"), (["hosts/n"], "node/n"), (["group/a", "node/n"], "streams"), (["s/r2"], "streams"),
+    ):  # fmt: skip
+        assert to_confirm(meant_by(words, StreamFilter())) == name
+    for word in ("a", "pool/p", "group/"):
+        with pytest.raises(UsageError):
+            meant_by([word], StreamFilter())

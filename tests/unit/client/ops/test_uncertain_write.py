@@ -1,0 +1,58 @@
+"""If the response to a write is lost, the error says that it may have been applied and how to check."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+import pytest
+
+from infctl.adapters.memory_store import MemoryStore
+from infctl.client.ops.delete import DeleteTarget, delete, look_at
+from infctl.client.ops.intents import set_cordon, write_intent
+from infctl.client.ops.uncertain_write import uncertain_write
+from infctl.domain.errors import StoreDenied, StoreUnavailable
+from infctl.domain.operations.intents import IntentKind
+from infctl.store.codec import encode
+from infctl.store.keys import Keys
+from infctl.store.records import NodeSpec, PoolSpec
+
+K = Keys()
+
+
+async def _drain(store: MemoryStore, _: DeleteTarget) -> None:
+    await write_intent(store, K, IntentKind.DRAIN, "node/n1", parameters={})
+
+
+async def _cordon(store: MemoryStore, _: DeleteTarget) -> None:
+    await set_cordon(store, K, "n1", cordoned=True)
+
+
+async def _delete(store: MemoryStore, pool: DeleteTarget) -> None:
+    await delete(store, K, pool, reason="")
+
+
+@pytest.mark.parametrize(
+    ("write", "said", "hint"),
+    [
+        (_drain, "the drain of node/n1 may have started", "infctl describe node/n1"),
+        (_cordon, "node/n1 may have been cordoned", "infctl describe node/n1"),
+        (_delete, "pool/p may have been deleted", "infctl get pool/p"),
+    ],
+)
+async def test_it_may_have_happened(
+    write: Callable[[MemoryStore, DeleteTarget], Awaitable[None]], said: str, hint: str
+) -> None:
+    store = MemoryStore()
+    await store.put(K.node_spec("n1"), encode(NodeSpec()))
+    await store.put(K.pool_spec("p"), encode(PoolSpec(name="p", model="m")))
+    pool, before = await look_at(store, K, "pool/p"), store.revision
+    store.unclear_writes = 1
+    with pytest.raises(StoreUnavailable, match=said) as caught:
+        await write(store, pool)
+    assert caught.value.hint == hint
+    assert store.revision > before
+
+
+def test_a_refusal_is_an_answer() -> None:
+    with pytest.raises(StoreDenied, match=r"^no$"), uncertain_write("it may be so", "look"):
+        raise StoreDenied("no")

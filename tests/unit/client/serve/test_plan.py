@@ -1,0 +1,190 @@
+"""What `infctl serve --dry-run` makes of an SGLang command line and of the machine."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import sys
+
+import pytest
+import yaml
+
+from infctl.cli.entry import run
+from infctl.config.documents.load import load_documents
+from infctl.domain.engine.flags import BREAKS, OURS
+from tests.support import nvml
+
+CPU = f"org/model --device cpu --python {sys.executable}"
+SIM = "org/model --engine sim"
+
+
+@pytest.fixture
+def serve(capsys, monkeypatch, tmp_path):
+    """Run `infctl serve LINE`, and return its exit code, stdout and stderr."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    return lambda line: (run(["serve", *shlex.split(line)]), *capsys.readouterr())
+
+
+@pytest.fixture
+def plan(serve):
+    """Return the pool's spec, the groups' specs and the notes of a dry run, which `apply` must accept."""
+
+    def dry_run(line):
+        code, out, err = serve(f"--dry-run -o yaml {line}")
+        assert code == 0, err
+        load_documents([("out.yaml", out)])
+        pool, *groups = (document["spec"] for document in yaml.safe_load_all(out))
+        return pool, groups, err
+
+    return dry_run
+
+
+@pytest.fixture
+def gpus(monkeypatch, tmp_path):
+    scenario = nvml.Scenario(tmp_path, count=8)
+    for name, value in (scenario.env | {"LD_LIBRARY_PATH": str(nvml.library().parent)}).items():
+        monkeypatch.setenv(name, value)
+    return scenario
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "org/model --tp 2 --served-model-name chat --context-length 32768 --max-running-requests 8 --dtype half",
+        "--model-path=org/model --tensor-parallel-size=2 --served chat --context-len 32Ki --max-running 8 --dtype half",
+        "--tp-size 4 --tensor 2 org/model --served_model_name=chat --context-l=32.768k --max-run=8 --dtype half",
+        "python3 -m sglang.launch_server --model org/model --config all.yaml --tp 2 --dtype half",
+    ],
+)
+def test_every_spelling_gives_the_same_group(plan, tmp_path, line):
+    (tmp_path / "all.yaml").write_text(
+        "tp: 8\nserved-model-name: chat\ncontext_length: 32768\nmax-running-requests: 8\n"
+    )
+    pool, (group,), _ = plan(f"{line} --engine sim")
+    assert (pool["model"], group["modelPath"], group["engineArgs"]) == ("chat", "org/model", ["--dtype", "half"])
+    assert (group["tensorParallel"], group["contextLength"], group["maxRunning"]) == (2, 32768, 8)
+
+
+def test_a_config_file_comes_before_the_flags_that_override_it(plan, tmp_path):
+    (tmp_path / "c.yaml").write_text(
+        "dtype: half\ntrust-remote-code: true\nenable-lora: false\nlora-paths: [a=/x, b=/y]\n"
+        "json-model-override-args: {n: 1}\nchunked-prefill-size: -1\n"
+    )
+    _, (group,), _ = plan(f"{SIM} --dtype float32 --config=c.yaml")
+    assert shlex.join(group["engineArgs"]) == (
+        "--dtype=half --trust-remote-code --lora-paths a=/x b=/y '--json-model-override-args={\"n\": 1}' "
+        "--chunked-prefill-size=-1 --dtype float32"
+    )
+
+
+def test_data_parallel_limits_are_per_replica_as_in_sglang(plan):
+    _, (group,), _ = plan(f"{CPU} --dp 2 --max-running-requests 5 --max-queued-requests 7")
+    assert (group["dataParallel"], group["maxRunning"], group["maxQueued"]) == (2, 10, 14)
+    assert group["env"]["SGLANG_CPU_OMP_THREADS_BIND"].count("|") == 1
+
+
+def test_dp_attention_becomes_attn_dp_size(plan):
+    _, (group,), _ = plan(f"{SIM} --tp 8 --dp 4 --ep 8 --enable-dp-attention")
+    assert (group["tensorParallel"], group["dataParallel"], group["expertParallel"]) == (8, 1, 8)
+    assert group["engineArgs"] == ["--attn-dp-size", "4"]
+
+
+def test_defaults_of_unsupported_flags_are_accepted(plan):
+    line = "--nnodes 1 --node-rank 0 --tokenizer-path org/model --tokenizer-worker-num 1 --nccl-port 5000"
+    _, (group,), notes = plan(f"{SIM} {line} --weight-version 20260101")
+    assert (group["engineArgs"], group["revision"]) == ([], "v20260101")
+    assert "--nccl-port is ignored" in notes and "streams cannot survive a crash" in notes
+
+
+@pytest.mark.parametrize("flag", sorted({*OURS, *BREAKS} - {"--help"}))
+def test_no_reserved_flag_reaches_the_engine(serve, flag):
+    code, out, err = serve(f"{SIM} --dry-run {flag}=2")
+    assert code in (0, 2), err
+    assert f"{flag}=" not in out and "spec.hosts[]" not in err and "is set by infctl" not in err
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        (f"{SIM} --nnodes 2", "run infctl apply"),
+        (f"{SIM} --disaggregation-mod=prefill", "a group of each role"),
+        (f"{SIM} --incremental", "frames must be cumulative"),
+        (f"{SIM} --config bad.yaml", "--skip-tokenizer-init breaks recovery"),
+        (f"{SIM} --config missing.yaml", "no such file"),
+        (f"{SIM} --tokenizer-path other/model", "copy its files"),
+        (f"{SIM} --tp two", "expected a whole number"),
+        (f"{SIM} --tp", "needs a value"),
+        (f"{SIM} --a=secret", "--a is ambiguous"),
+        (f"{SIM} --model other/model", "more than one model"),
+        (f"{SIM} --port 70000", "from 0 to 65535"),
+        (f"{SIM} --replicas 0", "expected 1 to"),
+        (f"{SIM} --ssl-keyfile k", "must be given together"),
+        (f"{SIM} --enable-determ --speculative-algo EAGLE", "speculative decoding"),
+        ("--tp 2", "no model is given"),
+        ("./nowhere/model", "neither a folder nor"),
+        (".", "not a folder with a config.json"),
+        (CPU, f"SGLang is not installed in {sys.executable}"),
+    ],
+)
+def test_a_line_that_cannot_work_is_refused_before_anything_starts(serve, tmp_path, line, message):
+    (tmp_path / "bad.yaml").write_text("skip-tokenizer-init: true\n")
+    code, out, err = serve(line)
+    assert (code, out) == (2, "") and message in err and "secret" not in err
+    assert not list(tmp_path.glob("state/**/etcd"))
+
+
+def test_the_engine_gets_its_variables_but_no_secret(plan, monkeypatch):
+    variables = {"NCCL_DEBUG": "INFO", "SGLANG_ADMIN_API_KEY": "secret", "HF_TOKEN": "secret", "EDITOR": "vi"}
+    for name, value in (variables | {"HF_ENDPOINT": "https://me:secret@hub.example"}).items():
+        monkeypatch.setenv(name, value)
+    pool, (group,), notes = plan(f"{SIM} --api-key secret --admin-api=secret")
+    assert set(variables) & set(group["env"]) == {"NCCL_DEBUG"}
+    assert "secret" not in f"{pool} {group}" and "SGLANG_ADMIN_API_KEY is not passed" in notes
+
+
+def test_sglang_is_found_beside_its_command(plan, monkeypatch, tmp_path):
+    (tmp_path / "env").mkdir()
+    for name in ("sglang", "python"):
+        (tmp_path / "env" / name).write_text("#!/bin/sh\n")
+        (tmp_path / "env" / name).chmod(0o755)
+    (tmp_path / "sglang").symlink_to("env/sglang")
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.delenv("INFCTL_SGLANG_ENV", raising=False)
+    assert plan("org/model --device cpu")[1][0]["python"] == str(tmp_path / "env" / "python")
+
+
+def indexes(groups):
+    return [[int(uuid[-12:]) for uuid in group["hosts"][0]["gpus"]] for group in groups]
+
+
+def test_free_gpus_are_divided_among_the_replicas(plan, gpus):
+    gpus.gpu(1, owner=f"4242 {2**30}")
+    gpus.gpu(2, ret=15)
+    _, groups, notes = plan("org/model --replicas 2 --tp 2")
+    assert indexes(groups) == [[0, 3], [4, 5]]
+    assert "GPU 1 is skipped: process 4242" in notes and "2 of 6 free GPUs stay idle" in notes
+
+
+def test_small_processes_and_unified_memory_leave_a_gpu_free_and_mig_instances_count(plan, gpus):
+    gpus.say(count=3)
+    gpus.gpu(0, owner=f"4242 {30 << 20}")
+    gpus.gpu(1, numa=1, used=40 << 30)
+    for number in (10, 11):
+        gpus.instance(2, f"MIG-00000000-0000-0000-0000-{number:012d}")
+    assert indexes(plan("org/model --replicas 4")[1]) == [[0], [1], [10], [11]]
+    assert "NCCL cannot connect MIG instances" in plan("org/model --tp 2")[2]
+
+
+def test_visible_devices_and_the_base_gpu_are_honoured(plan, gpus, monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "7,GPU-00000000-0000-0000-0000-000000000006,5,4")
+    assert indexes(plan("org/model --replicas 2 --base-gpu-id 1 --gpu-id-step 2")[1]) == [[6], [4]]
+
+
+@pytest.mark.parametrize(("count", "message"), [(3, "4 needed (2 x 2 ranks), 3 found"), (0, "add --device cpu")])
+def test_too_few_gpus_are_refused(serve, gpus, count, message):
+    gpus.say(count=count)
+    code, _, err = serve("org/model --replicas 2 --tp 2 --python true")
+    assert code == 2 and message in err

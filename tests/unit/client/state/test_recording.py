@@ -1,0 +1,84 @@
+"""A recording replays the recorded state and contains no secrets; other files are rejected."""
+
+from __future__ import annotations
+
+import json
+from contextlib import closing
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from infctl.client.state.recording import Recorder, Recording, apply
+from infctl.domain.errors import ConfigError
+from infctl.store.codec import encode
+from infctl.store.records import GroupSpec, StreamRecord
+from infctl.view.state.snapshot import Snapshot
+
+AT = datetime(2026, 1, 2, tzinfo=UTC)
+
+
+def stream(committed: int) -> bytes:
+    return encode(StreamRecord(stream="r1", owner="gw", term=1, attempt=1, state="DECODING", committed=committed))
+
+
+def recorded(path: Path) -> Recorder:
+    recorder = Recorder(path, "c", "context x")
+    spec = GroupSpec(name="a", pool="p", node="n", model_path="/m", max_running=1, max_queued=1,
+                     env={"HF_TOKEN": "very-secret"})  # fmt: skip
+    recorder.tap(("groups", "a", "spec"), encode(spec))
+    recorder.tap(("streams", "r1"), stream(1))
+    recorder.tap(("streams", "broken"), b"\xff{")
+    recorder.mark(AT, 7, "", ("events",))
+    recorder.mark(AT, 7, "", ("events",))
+    recorder.tap(("streams", "r1"), stream(5))
+    recorder.tap(("streams", "r2"), stream(6))
+    recorder.tap(("streams", "r2"), None)
+    recorder.mark(AT, 8, "", ())
+    recorder.tap(("streams",), None)
+    recorder.mark(AT, 9, "no quorum", ())
+    recorder.close()
+    return recorder
+
+
+def test_what_was_seen_is_seen_again(tmp_path: Path) -> None:
+    recorded(tmp_path / "tape")
+    assert b"very-secret" not in (tmp_path / "tape").read_bytes()
+    s, seen = Snapshot(), []
+    with closing(Recording(tmp_path / "tape")) as tape:
+        assert (tape.head.cluster, tape.head.origin) == ("c", "context x")
+        for moment in tape.moments():
+            changed = apply(s, moment)
+            tokens = {name: record.committed for name, record in s.streams.items()}
+            seen.append((moment.away, moment.missing, s.revision, tokens, changed))
+    assert [one[:4] for one in seen] == [
+        ("", ("events",), 7, {"r1": 1}),
+        ("", (), 8, {"r1": 5}),
+        ("no quorum", (), 9, {}),
+    ]
+    assert seen[0][4] == {("groups", "a", "spec"), ("streams", "r1")}
+    assert s.groups["a"].model_path == "/m"
+
+
+@pytest.mark.parametrize("text", ["", "{}\n", "no json\n", '{"apiVersion": "infctl/v2", "kind": "Tape"}\n'])
+def test_another_file_is_refused(tmp_path: Path, text: str) -> None:
+    path = tmp_path / "file"
+    path.write_text(text)
+    with pytest.raises(ConfigError, match="line 1: not a recording"):
+        Recording(path)
+
+
+def test_a_broken_line_is_named(tmp_path: Path) -> None:
+    recorded(tmp_path / "tape")
+    lines = (tmp_path / "tape").read_text().splitlines()
+    (tmp_path / "tape").write_text("\n".join([*lines[:2], lines[2][: len(lines[2]) // 2]]))
+    with closing(Recording(tmp_path / "tape")) as tape:
+        moments = tape.moments()
+        assert json.loads(lines[1])["revision"] == next(moments).revision
+        with pytest.raises(ConfigError, match="line 3"):
+            next(moments)
+
+
+def test_a_file_that_is_not_there_is_named(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="No such file"):
+        Recording(tmp_path / "nothing")

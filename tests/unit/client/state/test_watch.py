@@ -1,0 +1,81 @@
+"""A watched snapshot equals a fresh read after any sequence of writes, deletes and compactions."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from infctl.adapters.memory_store import MemoryStore
+from infctl.client.state.read import EVERYTHING, read_prefixes
+from infctl.client.state.watch import LiveSnapshot, following, gathering
+from infctl.ports.store import Delete, Interrupted, Relist
+from infctl.store.codec import encode
+from infctl.store.keys import Keys
+from infctl.view.state.reducer import change
+from infctl.view.state.snapshot import Snapshot
+from tests.cli.conftest import K, cluster
+
+
+async def heard(live: LiveSnapshot, revision: int) -> None:
+    async with asyncio.timeout(20):
+        while live.snapshot.revision < revision:
+            await live.news()
+
+
+async def test_it_is_what_a_new_reading_would_be() -> None:
+    store, records = MemoryStore(), cluster()
+    early, late = list(records.items())[::2], list(records.items())[1::2]
+    for key, record in early:
+        await store.put(key, encode(record))
+    async with following(store, K, EVERYTHING) as live:
+        for key, record in late:
+            await store.put(key, encode(record))
+        for key, _ in early:
+            await store.txn([], [Delete(key)])
+        last = await store.put(K.pool_spec("q"), b"not ours")
+        last = await store.put(K.event("last"), encode(records[K.event("e1")]))
+        await heard(live, last)
+        fresh = await read_prefixes(store, K, EVERYTHING)
+        fresh.unreadable, fresh.revision = (), live.snapshot.revision
+        assert live.snapshot == fresh
+
+
+async def test_what_is_told_together_names_every_key_once_and_a_store_that_is_away_is_told() -> None:
+    store, pool = MemoryStore(), cluster()[K.pool_spec("p")]
+    async with following(store, K, ("pools",)) as live:
+        for name in ("x", "y", "x"):
+            await store.put(K.pool_spec(name), encode(pool))
+        changed: set[tuple[str, ...]] = set()
+        while len(changed) < 2:
+            changed |= await live.news()
+        assert changed == {("pools", "x", "spec"), ("pools", "y", "spec")}
+        live._take(K, "pools", Interrupted("no member answers"))
+        assert (await live.news(), live.away) == (frozenset(), "no member answers")
+        live._take(K, "pools", Relist((), 99))
+        assert (await live.news(), live.away, live.snapshot.pools) == (frozenset({("pools",)}), "", {})
+
+
+async def test_streams_are_read_when_everything_else_is_there() -> None:
+    store, records = MemoryStore(), cluster()
+    for key, record in records.items():
+        await store.put(key, encode(record))
+    async with gathering(store, K, EVERYTHING) as live, asyncio.timeout(20):
+        while live.missing:
+            await live.news()
+            assert not live.snapshot.streams or live.missing <= {"streams"}
+        fresh = await read_prefixes(store, K, EVERYTHING)
+        assert live.snapshot.streams == fresh.streams != {}
+
+
+@given(st.permutations(list(cluster())))
+def test_whatever_was_put_is_gone_when_it_is_deleted(order: Iterable[str]) -> None:
+    snapshot, records, keys = Snapshot(), cluster(), Keys("golden")
+    for key in order:
+        change(snapshot, keys.parts(key), encode(records[key]), 7)
+    assert snapshot != Snapshot()
+    for key in order:
+        change(snapshot, keys.parts(key), None, 8)
+    assert snapshot == Snapshot()

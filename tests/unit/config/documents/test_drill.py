@@ -1,0 +1,50 @@
+"""Drill documents: the built-in ones are valid, and errors are reported with their line."""
+
+from __future__ import annotations
+
+import pytest
+
+from infctl.config.documents.drill import find, read_drills, shipped
+from infctl.domain.drill.model import Act, Part
+from infctl.domain.errors import ConfigError, NotFound
+
+HEAD = "apiVersion: infctl/v1\nkind: Drill\nmetadata: {name: x}\nspec:\n  title: t\n  about: a\n"
+
+
+def test_every_shipped_drill_can_be_read_and_has_a_name_of_its_own() -> None:
+    drills = shipped()
+    assert next(iter(drills)) == "kill-rank"
+    assert len({drill.title for drill in drills.values()}) == len(drills)
+
+
+def test_a_document_becomes_a_drill() -> None:
+    text = (
+        HEAD
+        + "  faults: [{act: kill, part: rank, afterSeconds: 2}]\n  promise: {pauseSeconds: 3, errors: [overloaded]}\n"
+    )
+    (drill,) = read_drills(text, "x.yaml")
+    assert (drill.faults[0].act, drill.faults[0].part, drill.faults[0].after) == (Act.KILL, Part.RANK, 2.0)
+    assert (drill.promise.pause, drill.promise.errors) == (3.0, {"overloaded"})
+
+
+@pytest.mark.parametrize(
+    ("faults", "said"),
+    [
+        ("[{act: kill, part: rnk}]", "did you mean rank?"),
+        ("[{act: burst, part: etcd}]", "burst applies to clients, not etcd"),
+        ("[{act: freeze, part: etcd}]", "set lastsSeconds"),
+        ("[{act: kill, part: rank, afterSecond: 2}]", "did you mean afterSeconds?"),
+        ("[]", "at least 1 item"),
+    ],
+)
+def test_what_is_wrong_is_named(faults: str, said: str) -> None:
+    with pytest.raises(ConfigError) as caught:
+        read_drills(f"{HEAD}  faults: {faults}\n", "x.yaml")
+    assert said in str(caught.value)
+    assert "x.yaml:7" in str(caught.value)
+
+
+def test_a_name_that_is_almost_right_is_helped() -> None:
+    with pytest.raises(NotFound) as caught:
+        find("kil-rank")
+    assert caught.value.hint == "did you mean kill-rank?"

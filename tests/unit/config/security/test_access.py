@@ -1,0 +1,104 @@
+"""A gateway reachable from other hosts allows anonymous clients only if configured to."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import jsonschema
+import pytest
+import yaml
+
+from infctl.config.security.access import Access, check_access
+from infctl.domain.errors import ConfigError
+from infctl.ports.tls import TlsFiles
+from infctl_daemon.gateway.main import main
+from tests.support.certs import HAVE_OPENSSL, Authority
+
+HERE, EVERYWHERE = "127.0.0.1", "0.0.0.0"
+
+
+def secret(path: Path, text: str, mode: int = 0o600) -> Path:
+    path.write_text(text)
+    path.chmod(mode)
+    return path
+
+
+@pytest.mark.parametrize("listen", [EVERYWHERE, "10.0.0.1", "::", "gw.rack2"])
+def test_others_are_served_only_with_keys_or_on_purpose(tmp_path: Path, listen: str) -> None:
+    with pytest.raises(ConfigError, match="would serve anyone") as caught:
+        check_access(Access(), listen, HERE)
+    assert "anonymous" in caught.value.hint
+    keys = secret(tmp_path / "keys", "keys: []\n")
+    for good in (Access(anonymous=True), Access(keys_file=keys)):
+        assert check_access(good, listen, HERE) == good
+    for local in (HERE, "::1", "localhost"):
+        check_access(Access(), local, local)
+
+
+def test_operators_need_a_token_from_elsewhere(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="admin listener"):
+        check_access(Access(anonymous=True), HERE, EVERYWHERE)
+    check_access(Access(admin_token_file=secret(tmp_path / "t", "0123456789abcdef")), HERE, EVERYWHERE)
+    with pytest.raises(ConfigError, match="can be read by others"):
+        check_access(Access(admin_token_file=secret(tmp_path / "u", "0123456789abcdef", 0o644)), HERE, HERE)
+
+
+def test_files_that_cannot_be_used_are_found_before_anything_listens(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"none: no such file"):
+        check_access(Access(keys_file=tmp_path / "none"), HERE, HERE)
+    with pytest.raises(ConfigError, match=r"keys\[0\]\.name"):
+        check_access(Access(keys_file=secret(tmp_path / "keys", "keys: [{name: A}]")), HERE, HERE)
+
+
+@pytest.mark.skipif(not HAVE_OPENSSL, reason="openssl is not installed")
+def test_check_config_knows_every_setting_of_access(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    authority = Authority(tmp_path / "ca")
+    cert = str(authority.issue("gw"))
+    file = tmp_path / "gateway.yaml"
+    tls = {"cert": cert, "key": cert.replace(".pem", ".key"), "clientCa": str(authority.folder / "ca.pem")}
+    document = {"endpoints": ["e:1"], "listen": "0.0.0.0:1", "tls": tls, "connections": {"mostPerAddress": 9}}
+    file.write_text(yaml.safe_dump(document))
+    assert main(["check-config", str(file)]) == 0, "who has a certificate is known"
+    assert "mostPerAddress" in capsys.readouterr().out
+    file.write_text(yaml.safe_dump(document | {"tls": {**tls, "clientCa": ""}, "connections": {"headSecond": 3}}))
+    assert main(["check-config", str(file), "--admin", "0.0.0.0:2"]) == 2
+    assert "connections.headSecond: unknown key (did you mean headSeconds?)" in capsys.readouterr().err
+    file.write_text(yaml.safe_dump(document | {"tls": {**tls, "cert": str(file)}}))
+    assert main(["check-config", str(file)]) == 2
+    assert "TLS for clients" in capsys.readouterr().err
+
+
+@pytest.mark.skipif(not HAVE_OPENSSL, reason="openssl is not installed")
+def test_what_other_gateways_or_operators_would_refuse_is_found_by_check_config(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    authority = Authority(tmp_path / "ca")
+    authority.issue("gw", host="DNS:gateway.infctl")
+    authority.issue("old", host="DNS:gateway.infctl", expired=True)
+    authority.issue("client")
+    with pytest.raises(ConfigError, match="admin listener"):
+        check_access(Access(admin_tls=TlsFiles(None, *authority.files("gw").paths[1:])), HERE, EVERYWHERE)
+    ca, file = str(authority.folder / "ca.pem"), tmp_path / "gateway.yaml"
+
+    def said(name: str, **more: str) -> str:
+        pair = {"cert": f"{authority.folder}/{name}.pem", "key": f"{authority.folder}/{name}.key"}
+        document = {"endpoints": ["e:1"], "peerTls": {**pair, **more}, "admin": "0.0.0.0:1"}
+        file.write_text(yaml.safe_dump(document | {"adminTls": {**pair, "clientCa": ca}}))
+        assert main(["check-config", str(file)]) == (0 if name == "gw" and more else 2)
+        return capsys.readouterr().err
+
+    assert said("gw", ca=ca) == ""
+    assert "cert, key and ca are all needed" in said("gw")
+    assert "old.pem has expired" in said("old", ca=ca)
+    assert "client.pem is for another name or address: gateway.infctl is expected" in said("client", ca=ca)
+
+
+def test_the_schema_takes_the_example_and_no_unknown_key(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["check-config", "--schema"]) == 0
+    schema = json.loads(capsys.readouterr().out)
+    jsonschema.Draft202012Validator.check_schema(schema)
+    example = yaml.safe_load((Path(__file__).parents[4] / "configs" / "gateway.example.yaml").read_text())
+    jsonschema.validate(example, schema)
+    with pytest.raises(jsonschema.ValidationError, match="keyFile"):
+        jsonschema.validate(example | {"keyFile": "x"}, schema)

@@ -1,0 +1,47 @@
+"""The token limit and the cache salt that follow from an engine's settings."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from infctl.domain.engine.settings import cache_salt, token_limit
+
+EAGLE = {
+    "speculative_algorithm": "EAGLE",
+    "speculative_eagle_topk": 4,
+    "speculative_num_steps": 3,
+    "speculative_num_draft_tokens": 8,
+}
+LARGE_POOL = {"max_total_num_tokens": 20000, "page_size": 64}
+
+
+@pytest.mark.parametrize(
+    ("settings", "limit"),
+    [
+        ({"max_req_len": 4096, "max_req_input_len": 4090, **LARGE_POOL}, 4096),
+        ({"max_req_len": 4096, "max_req_input_len": 4078, **LARGE_POOL, **EAGLE}, 4084),
+        ({"max_req_input_len": 4090, **LARGE_POOL}, 4096),  # 0.5.23
+        ({"max_req_input_len": 4090, **LARGE_POOL, **EAGLE}, 4084),
+        ({"max_req_input_len": 4090, **LARGE_POOL, **EAGLE, "speculative_algorithm": "NGRAM"}, 4096),
+        ({"max_req_len": 1024, "max_req_input_len": 1018, "max_total_num_tokens": 1024, "page_size": 1}, 1024),
+        ({"max_req_len": 1024, "max_req_input_len": 1018, "max_total_num_tokens": 1024, "page_size": 16}, 994),
+        ({}, 0),
+    ],
+)
+def test_token_limit(settings: dict[str, Any], limit: int) -> None:
+    assert token_limit(settings) == limit
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["dtype", "kv_cache_dtype", "quantization", "json_model_override_args", "context_length", "version", "page_size"],
+)
+def test_a_setting_that_shapes_kv_changes_the_salt(name: str) -> None:
+    assert cache_salt({name: "one"}, ["weights"]) != cache_salt({name: "two"}, ["weights"])
+
+
+@pytest.mark.parametrize("name", ["port", "api_key", "mem_fraction_static", "model_path", "disaggregation_mode"])
+def test_groups_that_differ_in_other_settings_share_their_kv(name: str) -> None:
+    assert cache_salt({name: "one"}, ["weights"]) == cache_salt({name: "two"}, ["weights"])

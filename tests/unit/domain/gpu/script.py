@@ -1,0 +1,121 @@
+"""Test driver for the GPU findings state machine: a host with two GPUs and a manual clock."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from infctl.domain.gpu import events as ev
+from infctl.domain.gpu.findings import machine
+from infctl.domain.gpu.findings.model import Finding
+from infctl.domain.gpu.kernel.line import KernelLine, LineKind, Severity
+from infctl.domain.gpu.sample import GpuSample, NodeSample
+from infctl.domain.gpu.types import FaultClass
+from infctl.domain.gpu.xid.meaning import XidMeaning
+
+A, B = "00000000:18:00", "00000000:2a:00"
+UUIDS = {A: "GPU-aaaa", B: "GPU-bbbb"}
+EPOCH = 1_700_000_000.0
+_TABLE = {
+    13: FaultClass.APP,
+    31: FaultClass.APP,
+    43: FaultClass.APP,
+    63: FaultClass.INFO,
+    74: FaultClass.RESET,
+    79: FaultClass.REBOOT,
+    94: FaultClass.APP,
+    95: FaultClass.RESET,
+    157: FaultClass.HW,
+    12020: FaultClass.REBOOT,
+    12028: FaultClass.DRAIN_RESET,
+}
+_FOLLOWING = {48: FaultClass.DRAIN_RESET, 109: FaultClass.RESET, 119: FaultClass.RESET}
+
+
+def meaning_of(line: KernelLine) -> XidMeaning:
+    number = -1 if line.xid is None else line.xid
+    if number == 149:
+        fatal = line.severity is Severity.FATAL
+        return XidMeaning(number, "", FaultClass.RESET if fatal else FaultClass.DRAIN_RESET, follow_driver=fatal)
+    if number in _FOLLOWING:
+        return XidMeaning(number, "", _FOLLOWING[number], follow_driver=True)
+    return XidMeaning(number, "", _TABLE.get(number, FaultClass.UNKNOWN), derived=number == 45)
+
+
+def gpu(pci: str, **fields: Any) -> GpuSample:
+    given = {"index": [A, B].index(pci), "uuid": UUIDS[pci], "name": "Test GPU", "recovery_action": 0, **fields}
+    return GpuSample(pci=pci, **given)
+
+
+class Script:
+    """`feed` returns the effects of one step; `go` lets seconds pass and feeds each wake that was asked for."""
+
+    def __init__(self, *kept: Finding, boot: str = "boot-1") -> None:
+        self.now = 100.0
+        self.state = machine.restore(kept, boot, "node-1")
+        self.wake: float | None = None
+        self.state, self.begun = machine.begin(self.state, self.now, EPOCH)
+        self.all: list[ev.GpuEffect] = []
+        self.take(self.begun)
+
+    @property
+    def epoch(self) -> float:
+        return EPOCH + self.now - 100.0
+
+    def feed(self, event: ev.GpuEvent) -> tuple[ev.GpuEffect, ...]:
+        self.state, effects = machine.step(self.state, event, self.now, meaning_of)
+        self.take(effects)
+        return effects
+
+    def take(self, effects: tuple[ev.GpuEffect, ...]) -> None:
+        self.all += effects
+        for effect in effects:
+            if isinstance(effect, ev.Wake):
+                self.wake = self.now + effect.delay
+
+    def go(self, seconds: float) -> tuple[ev.GpuEffect, ...]:
+        end, done = self.now + seconds, len(self.all)
+        while self.wake is not None and self.wake <= end:
+            self.now, self.wake = max(self.now, self.wake), None
+            self.feed(ev.Ticked())
+        self.now = end
+        return tuple(self.all[done:])
+
+    def xid(self, number: int, pci: str = A, **more: Any) -> tuple[ev.GpuEffect, ...]:
+        seen = {key: more.pop(key) for key in ("replayed", "count") if key in more}
+        line = KernelLine(LineKind.XID, pci, number, more.pop("text", f"Xid {number}"), **more)
+        return self.feed(ev.LineSeen(line, self.epoch, **seen))
+
+    def line(self, kind: LineKind, pci: str = "", **more: Any) -> tuple[ev.GpuEffect, ...]:
+        return self.feed(ev.LineSeen(KernelLine(kind, pci, text=kind.value, **more), self.epoch))
+
+    def verdict(self, action: int, pci: str = A, before: int = 0) -> tuple[ev.GpuEffect, ...]:
+        return self.xid(154, pci, action=(before, action))
+
+    def look(self, *gpus: GpuSample, **fields: Any) -> tuple[ev.GpuEffect, ...]:
+        """A look at both GPUs; a field given is that of A."""
+        shown = gpus or (gpu(A, **fields), gpu(B))
+        return self.feed(ev.SampleTaken(NodeSample(self.epoch, took_ms=5.0, gpus=shown)))
+
+    def looks(self, times: int, every: float = 5.0, **fields: Any) -> tuple[ev.GpuEffect, ...]:
+        done = len(self.all)
+        for _ in range(times):
+            self.look(**fields)
+            self.go(every)
+        return tuple(self.all[done:])
+
+    def one(self, key: str, pci: str = A) -> Finding:
+        found = self.state.of(pci, key)
+        assert found is not None, f"{key} is not open: {[f.key for f in self.state.open.values()]}"
+        return found
+
+
+def kinds(effects: tuple[ev.GpuEffect, ...]) -> list[type]:
+    return [type(effect) for effect in effects]
+
+
+def judged(effects: tuple[ev.GpuEffect, ...]) -> list[ev.Judge]:
+    return [effect for effect in effects if isinstance(effect, ev.Judge)]
+
+
+def said(effects: tuple[ev.GpuEffect, ...], kind: type[Any]) -> list[Any]:
+    return [effect for effect in effects if isinstance(effect, kind)]

@@ -1,0 +1,104 @@
+"""Parsing of well-formed and malformed tool calls in model output."""
+
+import pytest
+
+from infctl.domain.parsing.output import OutputParser, ParserOptions
+from infctl.domain.parsing.tool_calls import Delta
+from infctl.domain.parsing.tool_choice import schema_of_calls
+from infctl.domain.parsing.tool_formats import call_id
+
+TOOLS = [{"type": "function", "function": {"name": "look"}}]
+GOOD = '{"name": "look", "arguments": {"a": 1}}'
+
+
+def read(text: str, **parsing: object) -> tuple[str, str, list[tuple[str, str]]]:
+    """Thinking, content, calls."""
+    reader = OutputParser(ParserOptions(tools=TOOLS, **parsing))  # type: ignore[arg-type]
+    out: Delta = reader.feed(text)
+    out.add(reader.finish())
+    return out.reasoning, out.content, [(call.name, call.arguments) for call in out.calls]
+
+
+@pytest.mark.parametrize(
+    ("parser", "text", "content", "calls"),
+    [
+        ("qwen25", f"<tool_call>{GOOD}</tool_call> Done.", " Done.", [("look", '{"a": 1}')]),
+        ("qwen25", '<tool_call>{"name": "fly", "arguments": {}}</tool_call>', "", []),
+        ("qwen25", '<tool_call>{"arguments": {"a": 1}, "name": "look"}', "", [("look", '{"a": 1}')]),
+        ("qwen25", '<tool_call>{"arguments": 1, "name": "look", "arguments": 2}', "", [("look", "1")]),
+        ("qwen25", '<tool_call>{"name": "look"}</tool_call>', "", [("look", "{}")]),
+        ("qwen25", '<tool_call>{"name": "look", "arguments": {"a": [1, "x', "", [("look", '{"a": [1, "x')]),
+        ("qwen25", '<tool_call>{"name": "look", "arguments": {"a": 1}</tool_call>', "", [("look", '{"a": 1}')]),
+        ("qwen25", "Write <tool_call> and go on", "Write <tool_call> and go on", []),
+        ("qwen25", "a < b", "a < b", []),
+        ("llama3", GOOD.replace("arguments", "parameters"), "", [("look", '{"a": 1}')]),
+        ("llama3", f"{GOOD}; {GOOD}", "", [("look", '{"a": 1}')] * 2),
+        ("llama3", '{"temperature": 21, "name": "look"}', '{"temperature": 21, "name": "look"}', []),
+        ("llama3", '{"name": "Ada"}', '{"name": "Ada"}', []),
+        ("llama3", '{"na', '{"na', []),
+        ("qwen25", f"<tool_call>{GOOD}</tool", "", [("look", '{"a": 1}')]),
+        ("kimi_k2", "<|tool_call_begin|>functions.fly:0<|tool_call_argument_begin|>{}", "", [("fly", "{}")]),
+        ("mistral", 'So.[TOOL_CALLS]look[ARGS]{"a": 1}', "So.", [("look", '{"a": 1}')]),
+        ("mistral", 'Of [TOOL_CALLS] "x"' + "y" * 300, 'Of [TOOL_CALLS] "x"' + "y" * 300, []),
+    ],
+)
+def test_what_a_text_says(parser, text, content, calls):
+    assert read(text, calls=parser) == ("", content, calls)
+
+
+@pytest.mark.parametrize(
+    ("parser", "text"),
+    [
+        ("qwen", f'<tool_call>{{"name": "fly"}}</tool_call>{f"<tool_call>{GOOD}</tool_call>" * 2} Both.'),
+        ("llama3", f"{GOOD}; {GOOD}"),
+        ("mistral", f"[TOOL_CALLS] [{GOOD}, {GOOD}]"),
+        ("mistral", '[TOOL_CALLS]look[ARGS]{"a": 1}' * 2),
+    ],
+)
+def test_a_single_call_ends_the_output(parser, text):
+    assert read(text, calls=parser, single=True) == ("", "", [("look", '{"a": 1}')])
+
+
+def test_a_single_call_is_kept_of_those_that_a_worker_parsed():
+    reader = OutputParser(ParserOptions(calls="pythonic", tools=TOOLS, single=True))
+    assert [call.arguments for call in reader.read("", [("look", "1"), ("look", "2")]).calls] == ["1"]
+
+
+def test_a_call_breaks_thinking_off_that_was_never_closed():
+    text = f"<think>I will look.\n<tool_call>\n{GOOD}\n</tool_call>"
+    assert read(text, reasoning="qwen3", calls="qwen25") == ("I will look.\n", "", [("look", '{"a": 1}')])
+
+
+def test_thinking_stands_before_the_answer_and_nowhere_else():
+    assert read("\n<think>a</think>b<think>c</think>", reasoning="qwen3") == ("a", "b<think>c</think>", [])
+    assert read("Say <think>a</think>", reasoning="qwen3") == ("", "Say <think>a</think>", [])
+    assert read("a</think>b", reasoning="qwen3", opened=True) == ("a", "b", [])
+
+
+def test_thinking_can_come_in_one_piece():
+    reader = OutputParser(ParserOptions(reasoning="qwen3", stream_reasoning=False))
+    assert [reader.feed(piece).reasoning for piece in ("<think>a", "b", "</think>c", "d")] == ["", "", "ab", ""]
+
+
+def test_what_only_the_engine_can_read_waits_from_its_mark_on():
+    reader = OutputParser(ParserOptions(calls="qwen3_coder", tools=TOOLS))
+    assert reader.feed("Let me see.\n<tool_call>\n<function=look>").content == "Let me see."
+    assert reader.feed("</function>\n</tool_call>") == Delta() == reader.finish()
+    assert reader.unread == "<tool_call>\n<function=look></function>\n</tool_call>"
+
+
+def test_ids_fit_the_templates_that_read_them():
+    assert call_id("qwen25", "rabc", 1, "look", 5) == "call_rabc_1"
+    assert call_id("kimi_k2", "rabc", 1, "look", 5) == "functions.look:6"
+    short = call_id("mistral", "rabc", 1, "look", 5)
+    assert len(short) == 9 and short.isalnum() and short != call_id("mistral", "rabc", 2, "look", 5)
+
+
+def test_definitions_of_tools_move_to_the_root_of_the_grammar():
+    def tool(name: str, definition: str) -> dict[str, object]:
+        return {"function": {"name": name, "parameters": {"$defs": {"X": {"type": definition}}}}}
+
+    assert schema_of_calls([tool("f", "string")], several=True)["$defs"] == {"X": {"type": "string"}}
+    with pytest.raises(ValueError, match="two tools define 'X'"):
+        schema_of_calls([tool("f", "string"), tool("g", "number")], several=True)
+    assert "$defs" not in schema_of_calls([{"function": {"name": "f", "parameters": True}}], several=True)

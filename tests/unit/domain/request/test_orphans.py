@@ -1,0 +1,56 @@
+"""Which engine requests of a dead gateway may be aborted, and when."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from infctl.domain.ids import Epoch, engine_rid
+from infctl.domain.request.orphans import EngineWork, OrphanAction, exact, judge
+
+SID = "r" + "a" * 26
+WORK = EngineWork(SID, "gw1", 1, "DECODING", engine_rid(SID, Epoch(1, 2), 77), "a-23456723")
+
+
+def said(
+    left: EngineWork = WORK,
+    recorded: EngineWork | None = WORK,
+    now: float = 200.0,
+    back: bool = False,
+    answers: bool = False,
+) -> OrphanAction:
+    return judge(left, recorded, since=0.0, now=now, window=120.0, back=back, answers=answers)
+
+
+def test_what_nobody_took_over_is_ended_after_the_whole_time_for_it() -> None:
+    assert said(now=119.9) is OrphanAction.WAIT
+    assert said(now=120.0) is OrphanAction.ABORT
+    assert said(recorded=None) is OrphanAction.ABORT, "the record faded: with it the chance of a takeover"
+
+
+@pytest.mark.parametrize(
+    "recorded",
+    [
+        replace(WORK, term=2),
+        replace(WORK, owner="gw2"),
+        replace(WORK, rid=engine_rid(SID, Epoch(1, 3), 77)),
+        replace(WORK, state="COMPLETED"),
+    ],
+)
+def test_what_somebody_wrote_since_is_left_alone(recorded: EngineWork) -> None:
+    assert said(recorded=recorded) is OrphanAction.LEAVE
+
+
+def test_a_gateway_that_is_there_after_all_keeps_its_work() -> None:
+    assert said(back=True) is OrphanAction.LEAVE
+    assert said(answers=True) is OrphanAction.WAIT
+
+
+@pytest.mark.parametrize(
+    "rid", ["", "r", SID, SID + "-", SID + "-00010002", "canary-00", "r" + "b" * 26 + WORK.rid[27:]]
+)
+def test_a_name_that_is_not_the_streams_own_in_full_is_never_ended(rid: str) -> None:
+    work = replace(WORK, rid=rid)
+    assert not exact(work) and said(left=work, recorded=work) is OrphanAction.LEAVE
+    assert exact(WORK)

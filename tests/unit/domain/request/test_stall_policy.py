@@ -1,0 +1,60 @@
+"""What becomes of a request on a stalled worker, with the default stall time and hang deadline."""
+
+from dataclasses import replace
+
+import pytest
+
+from infctl.domain.request.stall_policy import Action, Affected, Stall, decide
+
+SHORT = Affected(tokens=0, age=0.0, prefill=0.1)
+LONG = replace(SHORT, prefill=5.0)
+PENALISED = replace(SHORT, compiles=True)
+RUNNING = replace(SHORT, tokens=127)
+
+
+def first_action(request, sent_after=0.0, *, answers=True, **stall):
+    """Return the first action other than staying, and the second of the stall at which it comes."""
+    for second in range(2, 301):
+        now = Stall(second, 2.0, 300.0, unreachable=0.0 if answers else second, **stall)
+        if (action := decide(now, replace(request, age=second - sent_after))) is not Action.STAY:
+            return action, second
+    return None
+
+
+@pytest.mark.parametrize(
+    ("request_", "expected"),
+    [
+        (RUNNING, (Action.MOVE, 2)),
+        (replace(RUNNING, movable=False), None),
+        (SHORT, (Action.MOVE_SUSPECT, 31)),
+        (LONG, (Action.MOVE_UNUSUAL, 170)),
+        (PENALISED, (Action.MOVE_UNUSUAL, 121)),
+        (replace(PENALISED, tokens=1), (Action.MOVE_UNUSUAL, 121)),
+        (replace(LONG, prefill=20.0), (Action.MOVE_UNUSUAL, 180)),
+        (replace(SHORT, moved=True), (Action.FAIL, 298)),
+    ],
+)
+def test_a_request_that_was_there_when_the_stall_began(request_, expected):
+    assert first_action(request_) == expected
+
+
+def test_a_request_sent_after_the_stall_began_is_no_suspect():
+    assert first_action(SHORT, sent_after=1.0) == (Action.MOVE, 2)
+    assert first_action(LONG, sent_after=1.0)[0] is Action.MOVE_UNUSUAL, "it may be what the scheduler took next"
+    assert first_action(LONG, sent_after=2.5)[0] is Action.MOVE
+
+
+def test_an_engine_that_does_not_answer_is_left_soon_and_only_once():
+    assert first_action(SHORT, answers=False) == (Action.MOVE_SUSPECT, 2)
+    assert first_action(LONG, answers=False) == (Action.MOVE_SUSPECT, 10)
+    assert first_action(replace(LONG, moved=True), answers=False) == (Action.FAIL, 298)
+
+
+def test_an_unfit_worker_is_left_at_once():
+    assert first_action(LONG, unfit=True) == (Action.MOVE, 2)
+
+
+def test_a_stream_waits_for_a_prefill_only_if_its_own_replay_would_take_longer():
+    assert first_action(RUNNING, step=8.0) == (Action.MOVE, 2)
+    assert first_action(replace(RUNNING, prefill=30.0), step=8.0) == (Action.MOVE, 8)
+    assert first_action(replace(RUNNING, prefill=30.0)) == (Action.MOVE, 2)

@@ -1,0 +1,76 @@
+"""Circuit breakers: when a failing worker's circuit opens, and how a trial request closes it."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+import pytest
+
+from infctl.domain.request.events import Break
+from infctl.domain.routing.circuit_breaker import (
+    AT_ONCE,
+    FAILURES,
+    FIRST,
+    FORGOTTEN,
+    LONGEST,
+    TRIAL,
+    CircuitBreaker,
+    too_many,
+)
+from infctl_daemon.gateway.routing.circuit_breakers import CircuitBreakers
+
+
+def broken(times: int) -> CircuitBreaker:
+    breaker = CircuitBreaker()
+    for n in range(times):
+        breaker = breaker.failed(100.0 + n)
+    return breaker
+
+
+def test_it_rests_after_several_failures_in_a_row_and_not_before() -> None:
+    assert broken(FAILURES - 1).allows(102.0)
+    rests = broken(FAILURES)
+    assert not rests.allows(102.0 + FIRST / 2) and rests.allows(102.0 + FIRST)
+
+
+def test_connections_that_break_together_are_one_failure_and_those_far_apart_are_none_in_a_row() -> None:
+    together = CircuitBreaker()
+    for n in range(100):
+        together = together.failed(5.0 + n * AT_ONCE / 200)
+    assert together.failures == 1
+    apart = CircuitBreaker()
+    for n in range(20):
+        apart = apart.failed(60.0 * n)
+    assert apart.failures == 1 and apart.allows(20 * 60.0)
+
+
+def test_after_the_rest_one_tries_it_and_the_others_wait_for_what_becomes_of_it() -> None:
+    rests = broken(FAILURES)
+    trial = rests.sent(110.0)
+    assert not trial.allows(110.1) and trial.allows(110.0 + TRIAL)
+    assert trial.spoke().allows(110.2)
+    again = trial.failed(110.05)
+    assert not again.allows(110.05 + 1.5 * FIRST) and again.allows(110.05 + 2 * FIRST)
+
+
+def test_rests_grow_up_to_the_longest() -> None:
+    breaker, now, rests = broken(FAILURES), 200.0, []
+    for _ in range(8):
+        breaker = breaker.sent(now).failed(now + 1.0)
+        rests.append(breaker.closed_until - now - 1.0)
+        now = breaker.closed_until
+    assert rests == sorted(rests) and rests[-1] == LONGEST
+
+
+@pytest.mark.parametrize(("bad", "groups", "held"), [(1, 1, False), (3, 3, False), (1, 4, False), (2, 4, True)])
+def test_half_of_four_or_more_at_once_are_too_many(bad: int, groups: int, held: bool) -> None:
+    assert too_many(bad, groups) is held
+
+
+def test_workers_that_went_without_a_notice_are_forgotten() -> None:
+    time = [0.0]
+    breakers = CircuitBreakers(lambda: time[0], defaultdict(int))
+    for number in range(1000):
+        time[0] += 10.0
+        breakers.on_failure(f"a-{number}", Break.EOF, "closed")
+    assert len(breakers._known) <= FORGOTTEN / 10.0 + 1

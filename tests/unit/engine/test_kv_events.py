@@ -1,0 +1,35 @@
+"""Which launches publish KV events to their daemon."""
+
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from infctl.store.records import GroupSpec, PoolSpec
+from infctl_daemon.engine.kv_events import sockets, wanted
+
+SPEC = GroupSpec(name="a", pool="p", node="n", model_path="/m", max_running=8, max_queued=8)
+POOL = PoolSpec(name="p", model="m")
+PATHS = sockets(Path("/run/infctl/node"), "a-1", 2)
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        ({}, True),
+        ({"role": "prefill", "engine_args": ["--kv-cache-dtype", "fp8"]}, True),
+        ({"role": "decode"}, False),
+        ({"engine_args": ["--kv-events-config", "{}"]}, False),
+        ({"engine_args": ["--kv-events={}"]}, False),
+        ({"engine_args": ["--disable-radix-cache"]}, False),
+    ],
+)
+def test_by_the_spec(change, expected):
+    assert wanted(replace(SPEC, **change), POOL, (0, 5, 23), PATHS) is expected
+
+
+def test_not_where_they_are_useless_or_could_stop_the_engine():
+    assert not wanted(SPEC, replace(POOL, routing="least-loaded"), (1, 0, 1), PATHS)
+    assert not wanted(SPEC, POOL, (), PATHS)
+    assert not wanted(SPEC, POOL, (0, 5, 20), PATHS)
+    assert not wanted(SPEC, POOL, (1, 0, 1), sockets(Path("/long" * 20), "a-1", 1))

@@ -1,0 +1,60 @@
+"""The check of SGLang's version before a launch, against a real interpreter and a package that must not be imported."""
+
+import asyncio
+import shutil
+from pathlib import Path
+
+import pytest
+
+from infctl.domain.causes import Evidence, Recovery, classify, traits
+from infctl.domain.errors import StartFailed
+from infctl_daemon.engine import version
+from tests.unit.engine.test_argv import spec
+
+
+def install(folder: Path, number: str) -> None:
+    for old in folder.glob("sglang*"):
+        shutil.rmtree(old)
+    (folder / "sglang").mkdir()
+    (folder / "sglang" / "__init__.py").write_text("raise SystemExit('imported')")
+    if number:
+        info = folder / f"sglang-{number}.dist-info"
+        info.mkdir()
+        (info / "METADATA").write_text(f"Name: sglang\nVersion: {number}\n")
+
+
+def check(folder: Path) -> tuple[version.Version, str]:
+    warnings: list[str] = []
+    return asyncio.run(version.check(spec(), {"PYTHONPATH": str(folder)}, warnings.append)), "".join(warnings)
+
+
+@pytest.mark.parametrize(
+    ("number", "found", "warning"),
+    [
+        ("0.5.23", (0, 5, 23), ""),
+        ("1.0.1.post1", (1, 0, 1), ""),
+        ("1.1", (1, 1), "newer than tested"),
+        ("0.5.20", (0, 5, 20), "older than tested"),
+        ("0.0.0.dev1+gabc", (), "cannot tell"),
+        ("", (), "cannot tell"),
+    ],
+)
+def test_a_version_that_may_work_is_launched(tmp_path: Path, number: str, found: version.Version, warning: str) -> None:
+    install(tmp_path, number)
+    got, warned = check(tmp_path)
+    assert got == found
+    assert warning in warned if warning else not warned
+
+
+def test_a_version_that_is_too_old_is_refused_for_good_until_it_is_upgraded(tmp_path: Path) -> None:
+    install(tmp_path, "0.5.9")
+    with pytest.raises(StartFailed, match=r"SGLang 0\.5\.9 .* too old; .* 0\.5\.23 to 1\.0\.1") as caught:
+        check(tmp_path)
+    assert traits(classify(Evidence(start_failed=True, start_reason=caught.value.reason))).recovery is Recovery.NEVER
+    install(tmp_path, "1.0.1")
+    assert check(tmp_path) == ((1, 0, 1), "")
+
+
+def test_an_interpreter_without_sglang_is_named(tmp_path: Path) -> None:
+    with pytest.raises(StartFailed, match="SGLang is not installed in /"):
+        check(tmp_path)

@@ -1,0 +1,66 @@
+"""Cancel-to-idle: which load reports count, and when excess requests raise an alarm."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from types import SimpleNamespace
+from typing import Any
+
+from infctl.adapters.memory_store import MemoryStore
+from infctl.domain.request.abort_check import ALARM_AFTER, AbortLatency, Excess, fresh
+from infctl_daemon.gateway.admin.abort_check import AbortCheck
+from infctl_daemon.gateway.metrics import CANCEL_TO_IDLE, WASTED
+from infctl_daemon.gateway.telemetry.latency import LatencyTracker
+from infctl_daemon.runtime.metrics import Histogram, MetricStore
+from tests.unit.gateway.delivery.test_readers import context
+
+
+def test_an_excess_is_an_alarm_when_it_lasts_and_only_once() -> None:
+    excess, alarm = Excess().step(3, 2, 10.0)
+    assert not alarm
+    excess, alarm = excess.step(3, 2, 10.0 + ALARM_AFTER)
+    assert alarm
+    assert excess.step(3, 2, 99.0)[1] is False
+    excess, _ = excess.step(2, 2, 100.0)
+    assert excess == Excess(), "over: the next one begins anew"
+
+
+def test_an_excess_that_went_away_in_between_is_none() -> None:
+    excess, _ = Excess().step(3, 2, 0.0)
+    excess, _ = excess.step(2, 2, 4.0)
+    excess, alarm = excess.step(3, 2, ALARM_AFTER + 1)
+    assert not alarm and excess.since == ALARM_AFTER + 1
+
+
+def test_counts_are_fresh_when_every_scheduler_wrote_again() -> None:
+    assert fresh((1.0, 1.0), (2.0, 2.0))
+    assert not fresh((1.0, 1.0), (2.0, 1.0))
+    assert not fresh((), (2.0,)) and not fresh((), ())
+
+
+def test_times_are_told_as_a_histogram_is() -> None:
+    times = AbortLatency()
+    assert times.summary() == {"count": 0, "p50_ms": 0.0, "p99_ms": 0.0, "max_ms": 0.0}
+    for n in range(1, 1001):
+        times.add(n / 1000.0)
+    assert times.summary() == {"count": 1000, "p50_ms": 745.0, "p99_ms": 995.0, "max_ms": 1000.0}
+
+
+async def test_what_an_engine_made_for_nobody_is_worked_out_by_its_pace() -> None:
+    stamps = itertools.count(1.0)
+
+    async def loads(launch: str, patience: float) -> list[Any]:
+        return [SimpleNamespace(num_running_reqs=0, num_waiting_reqs=0, timestamp=next(stamps))]
+
+    tracker, book, clock = LatencyTracker(), MetricStore(), itertools.count(100.0)
+    tracker.first_token("it", "a-1", 0.1, 0.0)
+    tracker.ended("it", "a-1", tokens=11, now=1.0)  # a tenth of a second for each
+    engines = SimpleNamespace(loads=loads)
+    table = SimpleNamespace(record=lambda launch: "there", faulted=lambda launch: None, load={})
+    check = AbortCheck(context(now=lambda: next(clock), metrics=book), table, engines, None, tracker, MemoryStore())
+    engines.on_abort("a-1")
+    await asyncio.wait_for(check._tasks["a-1"], 60)
+    (seconds,) = book.rows(CANCEL_TO_IDLE).values()
+    assert isinstance(seconds, Histogram)
+    assert book.rows(WASTED)[()] == round(seconds.total / 0.1) > 0

@@ -1,0 +1,242 @@
+"""A client that resumes at any position gets the same output as over an unbroken connection."""
+
+import asyncio
+import json
+from collections import defaultdict
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from infctl.domain.ids import Epoch
+from infctl.domain.model import Contract, Limits
+from infctl.domain.request import events as ev
+from infctl.domain.request import machine
+from infctl.domain.request.replay import Sampling
+from infctl.store.keys import Keys
+from infctl_daemon.gateway.delivery.event_id import EventId, fits, read_event_id
+from infctl_daemon.gateway.delivery.response_writer import ResponseWriter
+from infctl_daemon.gateway.errors import ClientError
+from infctl_daemon.gateway.protocols.chat.response import ChatResponseEncoder
+from infctl_daemon.gateway.protocols.completions.response import CompletionResponseEncoder
+from infctl_daemon.gateway.protocols.generate.response import GenerateResponseEncoder
+from infctl_daemon.gateway.request.context import RequestContext
+from infctl_daemon.gateway.request.generation import GenerationJob, GenerationRequest, RequestBatch
+from infctl_daemon.gateway.streams.registry import StreamRegistry
+from infctl_daemon.gateway.streams.stream import Stream
+from infctl_daemon.gateway.tokenizer.checksum import crc_of
+from infctl_daemon.gateway.tokenizer.detokenizer import Detokenizer
+from infctl_daemon.gateway.upstream.frames import UNFINISHED_META, Frame
+from infctl_daemon.runtime.metrics import MetricStore
+from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER, ids_of
+
+PROMPT = ids_of("say: ")
+ASKED = GenerationRequest(model="m", prompt=PROMPT, sampling={}, max_new=99)
+BUNDLE = RequestBatch([ASKED], stream=True, token_ids=True, include_usage=True)
+FORMS = {
+    "completion": partial(CompletionResponseEncoder, BUNDLE, 1, TOKENIZER, "r1"),
+    "chat": partial(ChatResponseEncoder, BUNDLE, 1, TOKENIZER, "r1"),
+    "generate": partial(GenerateResponseEncoder, BUNDLE, "rev"),
+}
+
+
+def context(**fields):
+    """Return a gateway context whose clock does not move and that defers nothing."""
+    usual = {
+        "name": "gw", "incarnation": 7, "keys": Keys(), "limits": Limits(), "recorder": SimpleNamespace(on=False),
+        "counters": defaultdict(int), "metrics": MetricStore(), "now": lambda: 0.0, "call_soon": lambda work: work(),
+        "stopping": False, "spawn": asyncio.ensure_future,
+    }  # fmt: skip
+    return SimpleNamespace(**usual | fields)
+
+
+class Recorded:
+    """A dispatcher without workers, which notes the launches that it was told to abort on."""
+
+    def __init__(self):
+        self.aborted = []
+
+    def abort(self, launch, rid, settled):
+        self.aborted.append(launch)
+
+
+def observe(stream, observer):
+    stream._events.add(stream)
+    stream._events.observers.append(observer)
+
+
+def stream_of(stops=()) -> Stream:
+    state = machine.Request("r1", 600.0, phase=machine.Phase.PREFILLING, epoch=Epoch(1, 1), launch="a-1")
+    job = GenerationJob(ASKED, PROMPT, Sampling(99), tuple(stops))
+    detokenizer = Detokenizer(TOKENIZER, PROMPT, stops=stops)
+    return Stream(
+        context(),
+        Recorded(),
+        StreamRegistry(SimpleNamespace(silent=defaultdict(int))),
+        state,
+        job,
+        detokenizer,
+        (Contract.CONTINUABLE, ""),
+        RequestContext(),
+    )
+
+
+def frame_of(stream: Stream, ids: list[int], *, odd: bool = False) -> Frame:
+    """The engine's next one; an odd one had to be taken apart."""
+    frame = Frame(len(stream.tokens), ids, UNFINISHED_META)
+    if not odd:
+        said = json.dumps(TOKENIZER.decode(stream.tokens + ids).rstrip("\ufffd"))
+        frame.raw = f'data: {{"text":{said},"output_ids":{json.dumps(stream.tokens + ids)}'.encode()
+        frame.end = len(frame.raw) - 1
+    return frame
+
+
+def say(stream: Stream, ids: list[int], *, odd: bool = False) -> None:
+    """As an attempt does: the first tokens by an event, the next ones the short way."""
+    if not stream.grow(Epoch(1, 1), "a-1", len(stream.tokens), frame_of(stream, ids, odd=odd)):
+        stream.feed(ev.TokensArrived(Epoch(1, 1), "a-1", len(stream.tokens), len(ids)), ids)
+
+
+class Reader:
+    """A client: what it was sent, as one frame after the other."""
+
+    def __init__(self, kind: str) -> None:
+        self.answer = ResponseWriter(FORMS[kind](), BUNDLE)
+        self.part = self.answer.join("r1", GenerationJob(ASKED, PROMPT, Sampling(99), ()))
+        self.ids: list[int] = []
+        self.text = ""
+        self.marks: list[str] = []
+        self.roles = 0
+        self.end = ""
+
+    def read(self) -> None:
+        self.answer._collect()
+        sent, self.answer._last = b"".join(self.answer._last), []
+        for line in sent.decode().split("\n"):
+            if line.startswith("id: "):
+                self.marks.append(line[4:])
+            elif line.startswith("data: {"):
+                self._frame(json.loads(line[6:]))
+
+    def _frame(self, frame) -> None:
+        if "output_ids" in frame:
+            self.ids, self.text = frame["output_ids"], frame["text"]
+            self.end = str(frame["meta_info"]["finish_reason"] or "")
+            return
+        for choice in frame["choices"]:
+            delta = choice.get("delta", choice)
+            self.roles += "role" in delta
+            self.ids += choice.get("token_ids", [])
+            self.text += delta.get("text", delta.get("content", ""))
+            self.end = choice["finish_reason"] or self.end
+
+
+@settings(max_examples=150, deadline=None)
+@given(
+    kind=st.sampled_from(sorted(FORMS)),
+    text=st.text(alphabet="ab S😀TOP", min_size=1, max_size=12),
+    cut=st.integers(0, 60),
+    back=st.integers(0, 60),
+    whole=st.booleans(),
+    stops=st.sampled_from([[], ["STOP"]]),
+    odd=st.sets(st.integers(0, 60)),
+    slow=st.sets(st.integers(0, 60)),
+)
+def test_a_client_that_comes_back_anywhere_misses_nothing_and_sees_nothing_twice(
+    kind, text, cut, back, whole, stops, odd, slow
+):
+    ids = ids_of(text)
+    cut, back = min(cut, len(ids)), min(max(cut, back), len(ids))
+    stream, unbroken, first = stream_of(stops), Reader(kind), Reader(kind)
+    stream.show(unbroken.part)
+    stream.show(first.part)
+    for token in ids[:cut]:
+        say(stream, [token])
+        first.read()
+    stream.subscribers.remove(first.part)
+    for number, token in enumerate(ids[cut:back]):
+        say(stream, [token], odd=number in odd)
+        if number not in slow:
+            unbroken.read()
+            assert (unbroken.ids, unbroken.marks[-1]) == (stream.tokens, f"{len(stream.tokens)}-{stream.crc:08x}")
+    if whole:
+        say(stream, ids[back:])
+        stream.feed(ev.AttemptFinished(Epoch(1, 1), "a-1", "length", len(ids)))
+    second = Reader(kind)
+    stream.show(second.part, cut)
+    if not whole:
+        second.read()
+        say(stream, ids[back:])
+        stream.feed(ev.AttemptFinished(Epoch(1, 1), "a-1", "length", len(ids)))
+    second.read()
+    unbroken.read()
+    joined = second.ids if kind == "generate" else first.ids + second.ids
+    said = second.text if kind == "generate" else first.text + second.text
+    assert joined == unbroken.ids == ids
+    assert said == unbroken.text
+    assert second.end == unbroken.end and unbroken.end
+    assert first.roles + second.roles <= 1 or not cut
+    if second.marks:
+        assert second.marks[-1] == f"{len(ids)}-{crc_of(ids):08x}"
+
+
+@pytest.mark.parametrize("odd", [set(), {4}, {2, 3, 7}])
+@pytest.mark.parametrize("joins", [0, 5, 9])
+@pytest.mark.parametrize("slow", [False, True])
+def test_what_an_engine_said_is_handed_on_and_read_only_once_somebody_needs_it(odd, joins, slow):
+    ids = ids_of("a 😀 for all of them")
+    stream, reader, late = stream_of(), Reader("generate"), Reader("completion")
+    stream.show(reader.part)
+    for number, token in enumerate(ids):
+        say(stream, [token], odd=number in odd)
+        if not slow:
+            reader.read()
+            assert reader.ids == ids[: number + 1]
+            assert reader.text == TOKENIZER.decode(reader.ids).rstrip("\ufffd")
+        if number == joins:
+            stream.show(late.part)
+            assert not stream._unread
+    stream.feed(ev.AttemptFinished(Epoch(1, 1), "a-1", "length", len(ids)))
+    reader.read()
+    late.read()
+    assert reader.ids == late.ids == ids and reader.text == late.text == stream.text == "a 😀 for all of them"
+
+
+def test_many_tokens_at_once_do_not_overtake_those_that_wait_for_a_slow_client():
+    many = ids_of("many ") * 60
+    stream, reader = stream_of(), Reader("generate")
+    stream.show(reader.part)
+    for ids, odd in (([65], False), ([66], True), (many, False), ([67], True)):
+        say(stream, ids, odd=odd)
+    reader.read()
+    assert reader.ids == [65, 66, *many, 67] and reader.text == TOKENIZER.decode(reader.ids)
+
+
+async def test_a_stream_that_failed_says_so_to_whoever_comes_back():
+    stream = stream_of()
+    say(stream, [65])
+    stream.feed(ev.CancelRequested("client"))
+    late = Reader("completion")
+    stream.show(late.part, 1)
+    assert late.answer.done.is_set() and late.answer.error == stream.error
+    stream._close()
+
+
+def test_a_position_counts_only_with_the_digest_of_what_was_sent():
+    ids = [5, 6, 7]
+    assert fits(EventId((2,), crc_of([5, 6])), [ids])
+    assert not fits(EventId((2,), crc_of([5, 7])), [ids])
+    assert not fits(EventId((4,), crc_of([5, 6, 7, 8])), [ids])
+    assert not fits(EventId((2, 0), crc_of([5, 6])), [ids])
+
+
+@pytest.mark.parametrize("text", ["7", "-1-00000000", "7-xyz", "7-0000000", "1..2-00000000", "7-00000000 ", "1." * 900])
+def test_an_id_that_is_none_of_ours_is_refused(text):
+    with pytest.raises(ClientError):
+        read_event_id(text)
+
+
+def test_no_id_means_from_the_start():
+    assert read_event_id("") is None and read_event_id("1.2-0000000a") == EventId((1, 2), 10)

@@ -1,0 +1,139 @@
+"""Chat responses with reasoning and tool calls, including formats that a worker must parse."""
+
+import asyncio
+import json
+from typing import Any
+
+import pytest
+from tokenizers import Tokenizer, decoders, models, pre_tokenizers
+
+from infctl.domain.parsing.output import ParserOptions
+from infctl.domain.request.replay import Sampling
+from infctl_daemon.gateway.delivery.response_writer import ResponseWriter
+from infctl_daemon.gateway.protocols.chat import remote_parse
+from infctl_daemon.gateway.protocols.chat.parsed_response import ParsedChatResponseEncoder
+from infctl_daemon.gateway.request.generation import GenerationJob, GenerationRequest, RequestBatch
+from infctl_daemon.gateway.routing.worker_rpc import NoWorkerResponse, WorkerResponse
+
+TOKENIZER = Tokenizer(models.BPE({c: i for i, c in enumerate(sorted(pre_tokenizers.ByteLevel.alphabet()))}, []))
+TOKENIZER.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
+TOKENIZER.decoder = decoders.ByteLevel()
+TOOLS = [{"type": "function", "function": {"name": "look"}}]
+CALL = '<tool_call>{"name": "look", "arguments": {"a": 1}}</tool_call>'
+
+
+def answered(parsing: ParserOptions, text: str, *, stream: bool = False, ask: Any = None) -> ResponseWriter:
+    """Return a response that has received `text` and finished."""
+    asked = GenerationRequest(model="m", prompt=[1, 2], sampling={}, max_new=9)
+    batch = RequestBatch([asked], stream=stream, include_usage=True, parsing=parsing)
+    answer = ResponseWriter(ParsedChatResponseEncoder(batch, 1, TOKENIZER, ask, "r1"), batch)
+    part = answer.join("r1", GenerationJob(asked, [1, 2], Sampling(9), ()))
+    ids = TOKENIZER.encode(text).ids
+    part.tokens(ids, text, len(ids), 0, "")
+    part.finish("stop", None, "")
+    return answer
+
+
+def test_a_response_has_reasoning_tool_calls_and_reasoning_tokens() -> None:
+    answer = answered(ParserOptions("qwen3", "qwen25", TOOLS), f"<think>So.</think>{CALL}")
+    whole = json.loads(json.dumps(answer.body(), default=vars_of))
+    (choice,) = whole["choices"]
+    function = {"name": "look", "arguments": '{"a": 1}'}
+    assert choice["finish_reason"] == "tool_calls"
+    assert choice["message"] == {
+        "role": "assistant",
+        "content": None,
+        "reasoning_content": "So.",
+        "tool_calls": [{"index": 0, "id": "call_r1_0", "type": "function", "function": function}],
+    }
+    assert whole["usage"]["completion_tokens_details"] == {"reasoning_tokens": len("<think>So.</think>")}
+
+
+def vars_of(thing: Any) -> Any:
+    return {name: getattr(thing, name) for name in thing.__struct_fields__}
+
+
+def test_reasoning_that_stays_in_the_content_is_counted() -> None:
+    parsing = ParserOptions(inline="qwen3")
+    assert answered(parsing, "<think>So.</think>Yes.", stream=True).usage().reasoning_tokens == 18
+    assert answered(parsing, "Yes.", stream=True).usage().reasoning_tokens == 0
+    whole = answered(parsing, "<think>So.</think>Yes.").body()
+    assert (whole["choices"][0]["message"]["content"], whole["usage"].reasoning_tokens) == (
+        "<think>So.</think>Yes.",
+        18,
+    )
+
+
+def test_output_without_reasoning_counts_no_reasoning_tokens() -> None:
+    usage = answered(ParserOptions("qwen3"), "Yes.").usage()
+    assert usage.reasoning_tokens == 0 and usage.completion_tokens == 4
+
+
+async def test_a_worker_parses_formats_that_the_gateway_cannot() -> None:
+    questions: list[Any] = []
+
+    async def ask(path: str, body: dict[str, Any]) -> WorkerResponse:
+        questions.append((path, body))
+        if path == "/separate_reasoning":
+            return WorkerResponse("a", 200, b'{"reasoning_text":"So.","text":"Go!"}')
+        return WorkerResponse(
+            "a", 200, b'{"normal_text":"Go","calls":[{"tool_index":0,"name":"look","parameters":"{}"}]}'
+        )
+
+    answer = answered(ParserOptions("gpt-oss", "pythonic", TOOLS), "marks of all kinds", ask=ask)
+    assert not answer.done.is_set(), "the answer waits for the worker"
+    await asyncio.wait_for(answer.done.wait(), 15)
+    (choice,) = answer.body()["choices"]
+    assert (choice["message"]["reasoning_content"], choice["message"]["content"]) == ("So.", "Go")
+    assert answer.usage().reasoning_tokens == len("So.")
+    assert choice["message"]["tool_calls"][0]["function"] == {"name": "look", "arguments": "{}"}
+    assert questions == [
+        ("/separate_reasoning", {"text": "marks of all kinds", "reasoning_parser": "gpt-oss"}),
+        ("/parse_function_call", {"text": "Go!", "tool_call_parser": "pythonic", "tools": TOOLS}),
+    ]
+
+
+async def times_out(path: str, body: dict[str, Any]) -> WorkerResponse:
+    await asyncio.sleep(60)
+    raise AssertionError
+
+
+async def no_worker(path: str, body: dict[str, Any]) -> WorkerResponse:
+    raise NoWorkerResponse("none is ready")
+
+
+async def malformed(path: str, body: dict[str, Any]) -> WorkerResponse:
+    return WorkerResponse("a", 200, b'{"normal_text": 5, "reasoning_text": []}')
+
+
+@pytest.mark.parametrize("ask", [times_out, no_worker, malformed])
+@pytest.mark.parametrize("stream", [False, True])
+async def test_without_a_worker_the_text_is_content(ask: Any, stream: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(remote_parse, "TIMEOUT", 0.05)
+    answer = answered(ParserOptions("gpt-oss", "pythonic", TOOLS), "[look(a=1)]", stream=stream, ask=ask)
+    await asyncio.wait_for(answer.done.wait(), 15)
+    if stream:
+        assert b'"content":"[look(a=1)]"' in b"".join(answer._last)
+    else:
+        assert answer.body()["choices"][0]["message"]["content"] == "[look(a=1)]"
+
+
+async def test_text_that_would_stall_a_worker_is_not_sent() -> None:
+    """SGLang's parser is exponential in the number of arguments and runs on the worker's event loop."""
+
+    async def ask(path: str, body: dict[str, Any]) -> WorkerResponse:
+        raise AssertionError("it was asked")
+
+    text = "[look(" + ",".join(f"a{n}={n}" for n in range(40)) + ")]"
+    answer = answered(ParserOptions("", "pythonic", TOOLS), text, ask=ask)
+    await asyncio.wait_for(answer.done.wait(), 15)
+    assert answer.body()["choices"][0]["message"]["content"] == text
+
+
+def test_a_deeply_nested_tool_name_does_not_cut_the_response_short() -> None:
+    """The name is nested beyond the JSON decoder's recursion limit, and a valid call follows."""
+    broken = '<tool_call>{"name": ' + "[" * 2000 + "]" * 2000 + "}</tool_call>"
+    answer = answered(ParserOptions("", "qwen25", TOOLS), broken + CALL, ask=no_worker)
+    (choice,) = answer.body()["choices"]
+    assert choice["finish_reason"] == "tool_calls"
+    assert [call["function"] for call in choice["message"]["tool_calls"]] == [{"name": "look", "arguments": '{"a": 1}'}]

@@ -1,0 +1,89 @@
+"""The events of a background stream depend only on its tokens, and a failed stream ends in a valid way."""
+
+import json
+import re
+from types import SimpleNamespace
+
+import pytest
+from tokenizers import Tokenizer
+
+from infctl.domain.request.events import ErrorType
+from infctl_daemon.engine.sim.model import write_model
+from infctl_daemon.gateway.errors import ClientError
+from infctl_daemon.gateway.protocols.responses.response import ResponsesEncoder
+from infctl_daemon.gateway.protocols.usage import Usage
+from infctl_daemon.gateway.request.detokenize import detokenizer_of
+from infctl_daemon.gateway.request.prepared import ServedVariant
+from infctl_daemon.gateway.request.validation import validate
+from tests.unit.gateway.protocols.test_responses_request import translated
+
+TEXT = "100% \N{GRINNING FACE} 漢字 EN and on EN"  # it ends with what could begin the stop string
+USAGE = Usage.of(1, 1)
+
+
+@pytest.fixture(scope="module")
+def served(tmp_path_factory):
+    write_model(folder := tmp_path_factory.mktemp("sim") / "model")
+    record = SimpleNamespace(sampling_defaults={}, reasoning_parser="", tool_call_parser="", eos_ids=[])
+    return ServedVariant(record, Tokenizer.from_file(str(folder / "tokenizer.json")))
+
+
+class Reader:
+    """One response to the same background request."""
+
+    def __init__(self, served, after=-1):
+        batch = translated(background=True, stream=True, stop="END").batch([10], served.record, served.tokenizer)
+        self.job = validate(batch.answers[0], [10], context_length=999, vocab_size=9999, deterministic=False)
+        self.encoder = ResponsesEncoder(batch, 0, served, "r1", lambda stream: None)
+        self.encoder.start_after(after)
+        self.choice = self.encoder.choice_encoder(0, "r1", self.job)
+        self.detokenizer = detokenizer_of(self.job, served)
+        self.ids = served.tokenizer.encode(TEXT, add_special_tokens=False).ids
+
+    def tokens(self, ids):
+        return events(self.choice.tokens(ids, self.detokenizer.feed(ids), b"id: 1\n\n", "note"))
+
+    def read(self, step):
+        found = [one for at in range(0, len(self.ids), step) for one in self.tokens(self.ids[at : at + step])]
+        last = self.choice.finish("stop", None, self.detokenizer.finish(None))
+        return found + events(last + self.encoder.final_frames(USAGE))
+
+
+def events(raw):
+    found = re.findall(rb"event: (\S+)\ndata: (.*)\n\n", raw)
+    assert raw == b"".join(b"event: %s\ndata: %s\n\n" % pair for pair in found)
+    return [json.loads(data) for _, data in found]
+
+
+def test_batching_changes_no_event_and_a_reader_starts_after_any(served):
+    whole = Reader(served).read(1)
+    assert "".join(one.get("delta", "") for one in whole) == TEXT
+    for after in range(-1, len(whole)):
+        for step in (2, 5, 1000):
+            assert Reader(served, after).read(step) == whole[after + 1 :]
+
+
+def test_a_failure_keeps_the_partial_output(served):
+    reader = Reader(served)
+    seen = reader.tokens(reader.ids[:4])
+    seen += events(reader.encoder.error_frames(ClientError(ErrorType.UNAVAILABLE, "no worker"), USAGE))
+    assert [one["sequence_number"] for one in seen] == list(range(len(seen)))
+    error, failed = seen[-2:]
+    assert (error["type"], error["error"]["retryable"], failed["response"]["status"]) == ("error", True, "failed")
+    (item,) = failed["response"]["output"]
+    assert (item["status"], item["content"][0]["text"]) == ("incomplete", "".join(e.get("delta", "") for e in seen))
+
+
+def test_a_hand_over_uses_no_sequence_number(served):
+    reader = Reader(served)
+    seen = reader.tokens(reader.ids[:4])
+    (moved,) = events(reader.encoder.error_frames(ClientError(ErrorType.UNAVAILABLE, "", code="moved"), USAGE))
+    assert moved["sequence_number"] == seen[-1]["sequence_number"]
+
+
+def test_a_move_to_another_variant_repeats_no_event(served):
+    first, second = Reader(served), Reader(served)
+    seen = first.tokens([])
+    second.encoder.replace(first.encoder)
+    second.choice = second.encoder.choice_encoder(0, "r1", second.job)
+    assert len(seen) == 2 and seen + second.read(1) == Reader(served).read(1)

@@ -1,0 +1,95 @@
+"""`truncation: "auto"` of the Responses API, with a template that gives one token for each character."""
+
+import json
+import math
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from infctl_daemon.gateway.errors import ClientError
+from infctl_daemon.gateway.protocols.responses.request import render_responses
+from tests.unit.gateway.protocols.test_chat_request import ENDPOINT, TOKENIZER
+from tests.unit.gateway.protocols.test_responses_request import translated
+
+CONTEXT = 4000
+
+
+async def rendered(items, context=CONTEXT, **fields):
+    """Return the prompt's lines, and the number of renderings."""
+    renderings = []
+
+    async def post(like, path, body, *args, **options):
+        renderings.append(body)
+        lines = (f"{m['role']} {m.get('tool_call_id', '')}{m['content']}\n" for m in body["messages"])
+        return SimpleNamespace(status=200, group="a", body=json.dumps({"tokens": list("".join(lines).encode())}))
+
+    served = SimpleNamespace(record=replace(ENDPOINT, context_length=context), tokenizer=TOKENIZER, later_system=True)
+    request = translated(input=items, **{"truncation": "auto", "max_output_tokens": 100, **fields})
+    batch = await render_responses(request, 0, served, SimpleNamespace(post=post), "")
+    return bytes(batch.answers[0].prompt).decode().splitlines(keepends=True), len(renderings)
+
+
+def say(role, text):
+    return {"role": role, "content": text}
+
+
+def dialogue(turns, size=50):
+    return [say(role, f"{n} ".ljust(size, "x")) for n in range(turns) for role in ("user", "assistant")][:-1]
+
+
+def call(name):
+    return {"type": "function_call", "call_id": name, "name": "look", "arguments": "{}"}
+
+
+def output(name, size):
+    return {"type": "function_call_output", "call_id": name, "output": " " + "x" * size}
+
+
+async def test_a_conversation_that_fits_is_rendered_once_and_whole():
+    lines, renderings = await rendered(dialogue(10))
+    assert (len(lines), renderings) == (19, 1)
+
+
+@pytest.mark.parametrize("turns", [35, 100, 5000])
+async def test_the_oldest_turns_go_and_the_instructions_stay(turns):
+    items = dialogue(turns)
+    lines, renderings = await rendered([items[0], say("developer", "Be kind."), *items[1:]], instructions="Be brief.")
+    assert lines[:3] == ["system Be brief.\n", "system Developer instructions:\n", "Be kind.\n"]
+    assert lines[3:] == [f"{item['role']} {item['content']}\n" for item in items[3 - len(lines) :]]
+    assert lines[3].startswith("user ") and 0.9 * CONTEXT < len("".join(lines)) <= CONTEXT - 100
+    assert renderings <= 4
+
+
+@pytest.mark.parametrize("size", range(500, 1300, 100))
+async def test_an_agent_keeps_its_task_and_each_call_with_its_output(size):
+    """Some models reuse their call ids in each turn, and a client may put a message between a call and its output."""
+    step = [call("a"), call("b"), output("a", size), say("assistant", "Wait."), output("b", 10)]
+    lines, _ = await rendered([say("user", "Old."), say("assistant", "Done."), say("user", "Task."), *step * 20])
+    assert lines[0] == "user Task.\n" and CONTEXT - size - 300 < len("".join(lines)) <= CONTEXT - 100
+    assert [line[:6] for line in lines[1:]] == ["assist", "tool a", "assist", "tool b"] * (len(lines) // 4)
+
+
+async def test_the_search_is_bounded_when_bytes_say_nothing_about_tokens():
+    hidden = {"type": "reasoning", "summary": [{"text": "y" * 25_000}]}  # the template leaves it out
+    lines, renderings = await rendered([*dialogue(256, size=4), hidden, say("user", "So?")])
+    assert lines[-1] == "user So?\n" and 0.9 * CONTEXT < len("".join(lines)) <= CONTEXT - 100
+    assert renderings <= 4 + math.log2(512)
+
+
+async def test_a_large_token_limit_takes_at_most_a_quarter_of_the_context():
+    lines, _ = await rendered(dialogue(100), max_output_tokens=10**6)
+    assert 0.7 * CONTEXT < len("".join(lines)) <= 0.75 * CONTEXT
+
+
+async def test_the_last_message_is_never_cut():
+    assert (await rendered([*dialogue(3)[:-1], say("user", "x" * 3950)]))[0] == ["user " + "x" * 3950 + "\n"]
+    with pytest.raises(ClientError, match="maximum context length"):
+        await rendered([*dialogue(3)[:-1], say("user", "x" * 9000)])
+
+
+async def test_without_truncation_only_the_input_must_fit():
+    lines, _ = await rendered(dialogue(200), context=30_000, truncation="disabled", max_output_tokens=29_000)
+    assert len(lines) == 399
+    with pytest.raises(ClientError, match="maximum context length"):
+        await rendered(dialogue(200), truncation="disabled")

@@ -1,0 +1,115 @@
+"""Stored responses: who may read them, their bounds, and what happens when etcd is full or down."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+
+from infctl.domain.errors import StoreUnavailable
+from infctl.store.keys import Keys
+from infctl.store.roles import Role, grants
+from infctl.store.stream_records import ResponseRecord
+from infctl_daemon.gateway.auth.principal import Principal
+from infctl_daemon.gateway.errors import ClientError
+from infctl_daemon.gateway.resume import response_store
+from infctl_daemon.gateway.resume.response_store import ResponseDeleted, ResponseSettings, ResponseStore
+from tests.support.in_process import in_process
+from tests.support.stream_client import until
+
+pytestmark = pytest.mark.asyncio
+
+ID = "r" + "2" * 26
+
+
+def record(size=10):
+    return ResponseRecord(principal="ann", input=[{"content": "x" * size}], response={"status": "completed"})
+
+
+@asynccontextmanager
+async def stores(**settings):
+    """Yield a gateway and two running stores on its etcd."""
+    async with in_process() as gateway:
+        given = gateway.context, gateway.store, ResponseSettings(**settings), gateway.token_log.space
+        pair = ResponseStore(*given), ResponseStore(*given)
+        tasks = [asyncio.create_task(part.run()) for one in pair for part in (one, one.lease)]
+        try:
+            await until(lambda: all(one.lease.id for one in pair), 30, "leases")
+            yield gateway, *pair
+        finally:
+            for task in tasks:
+                task.cancel()
+
+
+async def in_etcd(gateway):
+    prefix = gateway.context.keys.response("")
+    return {kv.key.removeprefix(prefix) for kv in (await gateway.store.range(prefix)).kvs}
+
+
+async def test_only_its_principal_or_an_operator_finds_a_response():
+    async with in_process() as gateway:
+        gateway.response_store.put(ID, record())
+        find, delete = gateway.responses.find, gateway.responses.delete
+        for call in (find, delete):
+            with pytest.raises(ClientError) as refused:
+                await call(f"resp_{ID}", Principal("bob"))
+            assert refused.value.status == 404
+        for principal in (Principal("ann"), Principal("ops", operator=True)):
+            assert (await find(f"resp_{ID}", principal)).input == record().input
+
+
+async def test_only_gateways_and_admins_have_the_keys_in_etcd():
+    keys = Keys()
+    for key in (keys.response(ID), keys.response_deleted(ID)):
+        found = {role: one.write for role in Role for one in grants(keys, role) if key.startswith(one.prefix)}
+        assert found == {Role.GATEWAY: True, Role.ADMIN: True}
+
+
+async def test_the_oldest_leave_memory_and_etcd_when_the_size_limit_is_reached():
+    async with stores(max_bytes=100_000) as (gateway, ours, theirs):
+        for name in "abcdefghijkl":
+            ours.put(name, record(10_000))
+            await until(lambda name=name: theirs.get(name), 30, "it is shared")
+        ours.put("huge", record(50_000))
+        assert await in_etcd(gateway) == set("defghijkl")
+        assert [await ours.get(name) for name in ("c", "huge")] == [None, None]
+
+
+async def test_a_response_expires_everywhere(monkeypatch):
+    async with stores(retention=600) as (_, ours, theirs):
+        ours.put("a", record())
+        stored = await until(lambda: theirs.get("a"), 30, "it is shared")
+        monkeypatch.setattr(response_store, "now_ms", lambda: stored.expires_ms)
+        assert [await ours.get("a"), await theirs.get("a")] == [None, None]
+
+
+async def test_a_deletion_hides_a_late_write():
+    async with stores() as (_, ours, theirs):
+        await theirs.delete("a")
+        ours.put("a", record())
+        await ours.drain(30)
+        for one in (ours, theirs):
+            with pytest.raises(ResponseDeleted):
+                await one.get("a")
+
+
+async def test_a_filling_etcd_gets_nothing_until_it_has_room():
+    async with stores() as (gateway, ours, theirs):
+        gateway.token_log.space.used = 0.5
+        ours.put("a", record())
+        await ours.drain(30)
+        assert await ours.get("a") and await in_etcd(gateway) == set()
+        gateway.token_log.space.used = 0.1
+        await until(lambda: theirs.get("a"), 30, "it is shared")
+
+
+async def test_without_etcd_a_gateway_serves_its_own_responses(monkeypatch):
+    async def down(*args, **options):
+        raise StoreUnavailable("down")
+
+    async with in_process() as gateway:
+        monkeypatch.setattr(gateway.store, "txn", down)
+        gateway.response_store.put(ID, record())
+        assert await gateway.responses.find(f"resp_{ID}", Principal("ann"))
+        with pytest.raises(ClientError) as refused:
+            await gateway.responses.find(f"resp_{ID[:-1]}3", Principal("ann"))
+        assert refused.value.status == 503

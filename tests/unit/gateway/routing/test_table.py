@@ -1,0 +1,117 @@
+"""The cached routing candidates always equal a fresh computation."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from infctl.domain.routing.peer_load import PeerLoad
+from infctl.store.records import EndpointRecord, FaultNotice, Generation, PoolSpec, Secret
+from infctl_daemon.gateway.routing.lease_grace import FOREVER, Liveness
+from infctl_daemon.gateway.routing.table import RoutingTable
+
+groups = st.sampled_from(["a", "b", "c"])
+numbers = st.integers(1, 2)
+switch = st.booleans()
+news = st.lists(
+    st.one_of(
+        st.tuples(st.just("endpoint"), groups, numbers, switch),
+        st.tuples(st.just("endpoint"), groups, numbers, switch),
+        st.tuples(st.just("secret"), groups, numbers),
+        st.tuples(st.just("secret"), groups, numbers),
+        st.tuples(st.just("generation"), groups, numbers, switch),
+        st.tuples(st.just("fault"), groups, numbers),
+        st.tuples(st.sampled_from(["gone endpoint", "gone secret"]), groups),
+        st.tuples(st.sampled_from(["quarantine", "release", "over", "forget", "rests", "alive", "refused"]),
+                  groups, numbers),
+        st.tuples(st.sampled_from(["quarantine", "release"]), groups, numbers),
+        st.tuples(st.just("busy"), groups, numbers, switch),
+        st.tuples(st.just("company"), numbers),
+        st.tuples(st.just("vocabulary")),
+        st.tuples(st.sampled_from(["pool", "gone pool"]), groups),
+        st.tuples(st.just("later"), numbers),
+    ),
+    max_size=25,
+)  # fmt: skip
+
+
+def record(group: str, number: int) -> EndpointRecord:
+    return EndpointRecord(
+        group=group, pool="p", node="n", generation=number, launch=f"{group}-{number}", url="http://h:1", model="m",
+        revision="r", tokenizer="/t", tokenizer_digest=group, context_length=100 * number, vocab_size=9, max_running=4,
+        max_queued=4,
+    )  # fmt: skip
+
+
+class World:
+    def __init__(self) -> None:
+        self.clock = 0.0
+        self.known = {"a", "b"}
+        self.rests: set[str] = set()
+        tokenizers: Any = SimpleNamespace(get=lambda digest: digest if digest in self.known else None, count=2)
+        self.tokenizers = tokenizers
+        self.table = RoutingTable(tokenizers)
+        self.table.unverified._now = lambda: self.clock
+        self.table.open_circuits = lambda: frozenset(self.rests)
+
+    def apply(self, what: str, group: str = "", number: Any = 1, more: bool = False) -> None:
+        table, launch = self.table, f"{group}-{number}"
+        match what:
+            case "endpoint":
+                table.put_endpoint(record(group, number), until=self.clock + 9 if more else FOREVER)
+            case "secret":
+                table.put_secret(group, Secret(launch=launch, api_key="k"))
+            case "generation":
+                table.put_generation(group, Generation(generation=number, launch=launch, fenced=more))
+            case "fault":
+                notice = FaultNotice(fault_id="f", group=group, launch=launch, generation=number, reason="x")
+                table.put_fault(notice)
+            case "gone endpoint":
+                table.delete_endpoint(group)
+            case "gone secret":
+                table.delete_secret(group)
+            case "quarantine":
+                table.quarantine(launch, "why", silent=number == 1)
+            case "release" | "over" | "forget":
+                getattr(table, what)(launch)
+            case "rests":
+                self.rests ^= {launch}
+            case "alive" | "refused":
+                table.unverified.probed(launch, Liveness(what))
+            case "busy":
+                table.set_load(launch, 3)
+                table.observe_load(launch, kv_pressure=more)
+            case "company":
+                table.update_peers(PeerLoad(gateways=int(group)))
+            case "pool":
+                table.put_pool(group, PoolSpec(name=group, model=f"of-{group}"))
+            case "gone pool":
+                table.delete_pool(group)
+            case "vocabulary":
+                self.known.add("c")
+                self.tokenizers.count = 3
+            case "later":
+                self.clock += 2.0
+
+
+@pytest.mark.parametrize("settled", [True, False], ids=["with two groups", "from nothing"])
+@settings(max_examples=700)
+@given(told=news)
+def test_whatever_happens_it_knows_what_looking_again_would_tell(settled: bool, told: list[tuple[Any, ...]]) -> None:
+    world = World()
+    world.table.put_pool("p", PoolSpec(name="p", model="m"))
+    for group in ("a", "b") if settled else ():
+        world.apply("generation", group)
+        world.apply("secret", group)
+        world.apply("endpoint", group)
+    assert len(world.table.endpoints()) == (2 if settled else 0)
+    for what, *about in told:
+        world.apply(what, *about)
+        known, models = list(world.table.endpoints()), world.table.models()
+        world.table._changed()
+        assert known == list(world.table.endpoints()), what
+        assert models == world.table.models(), what

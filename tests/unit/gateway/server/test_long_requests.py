@@ -1,0 +1,133 @@
+"""Requests that run for long: their deadlines, their keys in etcd, and their relay by another gateway."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from dataclasses import replace
+
+import aiohttp
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestClient, TestServer, make_mocked_request
+from msgspec.structs import replace as replace_field
+
+from infctl.domain.request import events as ev
+from infctl.store.stamp import now_ms, text_of
+from infctl_daemon.gateway.auth.principal import ANYONE
+from infctl_daemon.gateway.delivery.respond import ResumeOptions
+from infctl_daemon.gateway.journal.renewal import RENEW_AFTER, idempotency_key
+from infctl_daemon.gateway.resume import peers
+from infctl_daemon.gateway.resume.stored_request import read_stored, wanted
+from tests.support.in_process import in_process, with_engine
+from tests.support.stream_client import until
+from tests.unit.gateway.admin.test_metrics_collector import endpoint
+from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER
+
+BODY = {"model": "m", "prompt": [1, 2], "max_tokens": 1000}
+
+
+@contextlib.asynccontextmanager
+async def silent_worker():
+    """Yield a gateway that journals, and its client. The worker accepts requests and never answers."""
+
+    async def hang(request):
+        await asyncio.Event().wait()
+
+    engine = web.Application()
+    engine.router.add_post("/generate", hang)
+    async with (
+        with_engine(engine, endpoint("a"), TOKENIZER) as gateway,
+        TestClient(TestServer(gateway.client_app)) as client,
+    ):
+        parts = (gateway.expiring_lease, gateway._live_lease, gateway.journal, gateway.token_log)
+        tasks = [asyncio.create_task(part.run()) for part in parts]
+        try:
+            await until(lambda: gateway.expiring_lease.id, 10, "a lease")
+            yield gateway, client
+        finally:
+            for stream in list(gateway.registry.streams.values()):
+                stream.feed(ev.CancelRequested("test"))
+            for task in tasks:
+                task.cancel()
+
+
+def grow(stream, count):
+    state = stream.state
+    stream.feed(ev.TokensArrived(state.epoch, state.launch, state.committed, count), [70] * count)
+
+
+@pytest.mark.parametrize(
+    ("limits", "header", "named"),
+    [
+        ({"no_progress": 0.05}, "", "limits.noProgressSeconds"),
+        ({"request_deadline": 0.05}, "", "limits.requestDeadlineSeconds"),
+        ({"request_deadline": 0.05}, "1e300", "limits.requestDeadlineSeconds"),
+        ({"request_deadline": 900}, "0.05", "x-infctl-deadline"),
+        ({"no_progress": 0.001}, "0.05", "x-infctl-deadline"),
+    ],
+)
+async def test_the_error_names_the_limit(limits, header, named):
+    async with silent_worker() as (gateway, client):
+        gateway.set_limits(replace(gateway.context.limits, **limits))
+        response = await client.post("/v1/completions", json=BODY, headers={"x-infctl-deadline": header})
+        assert response.status == 504 and f"({named})" in (await response.json())["error"]["message"]
+
+
+async def test_a_long_request_outlives_its_first_lease_and_is_taken_over_without_a_deadline():
+    async with silent_worker() as (gateway, client):
+        headers = {"x-infctl-resume": "on", "idempotency-key": "k"}
+        response = await client.post("/v1/completions", json=BODY | {"stream": True, "n": 2}, headers=headers)
+        keys, store, lease = gateway.context.keys, gateway.store, gateway.expiring_lease
+        running, ended = gateway.registry.streams.values()
+
+        async def stored():
+            return read_stored(keys, (await store.txn([], wanted(keys, response.headers["x-infctl-request-id"]))).gets)
+
+        async def journalled(count):
+            found = await stored()
+            return found and len(found.choices[0].tokens) == count and found.choices[-1].complete
+
+        grow(ended, 3)
+        ended.feed(ev.AttemptFinished(ended.state.epoch, ended.state.launch, "stop", 3))
+        for count in (200, 400):
+            grow(running, 200)
+            running.feed(ev.TimerFired("deadline", running.state.epoch))
+            await until(lambda count=count: journalled(count), 10, "its tokens are journalled")
+
+        old, lease.id = lease.id, (await store.grant(lease.ttl)).id
+        for now in (0.0, RENEW_AFTER):
+            await gateway.renewal.renew_due(now)
+        await store.revoke(old)
+
+        assert await journalled(400) and await store.get(idempotency_key(gateway.context, ANYONE.name, "k"))
+        found = await stored()
+        long_ago = {"started_at": text_of(now_ms() - 3_600_000), "deadline_at": text_of(now_ms() - 3_000_000)}
+        records = [replace_field(one.record, **long_ago) for one in found.choices]
+        taken = gateway.takeover._restore(records, found).client_request.streams[0]
+        assert not records[0].deadline
+        assert taken.state.no_progress == 600 and taken.state.deadline > gateway.context.now()
+
+
+@pytest.mark.parametrize("owner_answers", [True, False])
+async def test_a_relay_waits_for_a_whole_response_while_its_owner_answers(monkeypatch, owner_answers):
+    probes = 0
+
+    async def has(request):
+        nonlocal probes
+        probes += 1
+        return web.json_response({"incarnation": 1, "has": True}, status=200 if owner_answers else 500)
+
+    async def show(request):
+        await until(lambda: owner_answers and probes > 12, 60, "twice the timeout has passed")
+        return web.json_response({"error": {"message": "the owner's", "type": "cancelled"}}, status=499)
+
+    owner = web.Application()
+    owner.router.add_get("/v1/has/r1", has)
+    owner.router.add_get("/v1/streams/r1", show)
+    monkeypatch.setattr(peers, "RELAY_READ_TIMEOUT", 0.03)
+    monkeypatch.setattr(peers, "PROBE_TIMEOUT", 30.0)
+    async with TestServer(owner) as server, in_process() as gateway:
+        request, url = make_mocked_request("GET", "/"), str(server.make_url(""))
+        with pytest.raises(peers.ClientError if owner_answers else aiohttp.ServerTimeoutError, match="the owner"):
+            await gateway.takeover._peers.relay(request, url, "r1", ANYONE, ResumeOptions(stream=False))

@@ -1,0 +1,140 @@
+"""Model names, key permissions and CORS on the client port."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import re
+from functools import partial
+
+import pytest
+import yaml
+from aiohttp import web
+from aiohttp.test_utils import TestClient, TestServer
+from msgspec.structs import replace
+
+from infctl.config.origin import origin
+from infctl.config.security.access import Access
+from infctl.store.records import PoolSpec, Secret
+from infctl_daemon.gateway.server.unserved import UNSERVED
+from tests.support.in_process import in_process
+from tests.support.real_engine import SGLANG_PYTHON
+from tests.unit.gateway.admin.test_metrics_collector import endpoint
+from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER
+
+KEYS = {"all": [], "limited": ["small"]}
+PAGE = "https://chat.example.com"
+
+
+@pytest.fixture
+def serving(tmp_path):
+    """Serve `org/big` and `small`, told apart by their context lengths, on a worker that only knows /server_info."""
+    keys = [{"name": k, "sha256": hashlib.sha256(k.encode()).hexdigest(), "models": v} for k, v in KEYS.items()]
+    (file := tmp_path / "keys.yaml").write_text(
+        yaml.safe_dump({"apiVersion": "infctl/v1", "kind": "ApiKeys", "keys": keys})
+    )
+
+    async def hang(request):
+        await asyncio.Event().wait()
+
+    async def info(request):
+        return web.json_response({"tp_size": 2, "api_key": "k", "launch_command": "sglang --api-key k", "new": "k"})
+
+    @contextlib.asynccontextmanager
+    async def start(**settings):
+        engine = web.Application()
+        engine.add_routes([web.post("/generate", hang), web.get("/server_info", info)])
+        async with TestServer(engine) as server, in_process(TOKENIZER, access=Access(file), **settings) as gateway:
+            for group, model, length, aliases in (("a", "org/big", 99, ["best", "small"]), ("b", "small", 9, ["fast"])):
+                record = replace(endpoint(group), model=model, context_length=length, url=str(server.make_url("")))
+                gateway.table.put_pool(group, PoolSpec(name=group, model=model, aliases=aliases))
+                gateway.table.put_secret(group, Secret(launch=record.launch, api_key="k"))
+                gateway.table.put_endpoint(replace(record, pool=group))
+            gateway.table.source = "store"
+            async with TestClient(TestServer(gateway.client_app)) as client:
+                yield client
+
+    return start
+
+
+def key(name):
+    return {"authorization": f"Bearer {name}"}
+
+
+@pytest.mark.parametrize(
+    ("settings", "caller", "expected"),
+    [
+        ({}, "all", {"best": 99, "small": 9, "fast:sql": 9, "other": 404, None: 400}),
+        ({}, "limited", {"best": 404, "org/big": 404, "best:sql": 404, "fast": 9, None: 9}),
+        ({"default_model": "best"}, "all", {None: 99, "other": 404}),
+        ({"default_model": "best", "accept_any_model": True}, "all", {"other": 99, "fast": 9}),
+        ({"default_model": "best", "accept_any_model": True}, "limited", {"other": 9, None: 9, "best": 404}),
+        ({"accept_any_model": True}, "all", {"other": 404}),
+    ],
+)
+async def test_a_name_reaches_only_a_model_that_the_key_may_use(serving, settings, caller, expected):
+    async with serving(**settings) as client:
+        found = {}
+        for name in expected:
+            response = await client.post("/tokenize", json={"model": name, "prompt": "a"}, headers=key(caller))
+            found[name] = (await response.json()).get("max_model_len", response.status)
+        assert found == expected
+
+
+async def test_a_key_sees_only_its_models_and_no_secret(serving):
+    async with serving() as client:
+        for caller, listed in (("all", ["org/big", "best", "small", "fast"]), ("limited", ["small", "fast"])):
+            cards = await (await client.get("/v1/models", headers=key(caller))).json()
+            assert [card["id"] for card in cards["data"]] == listed
+        for path in ("/v1/models/org/big", "/v1/models/org%2Fbig", "/v1/models/best", "/server_info?model=best"):
+            statuses = [(await client.get(path, headers=key(name))).status for name in ("all", "limited", "unknown")]
+            assert statuses == [200, 404, 401], path
+        assert await (await client.get("/server_info", headers=key("limited"))).json() == {"tp_size": 2}
+        assert (await client.get("/health_generate")).status != 401
+
+
+@pytest.mark.parametrize(
+    ("origins", "allowed", "preflight"),
+    [((), None, 401), (("https://other.example.com",), None, 403), ((PAGE,), PAGE, 204), (("*",), "*", 204)],
+)
+async def test_only_configured_origins_may_read_responses(serving, origins, allowed, preflight):
+    page = {"origin": PAGE}
+    asking = {"access-control-request-method": "POST", "access-control-request-headers": "x-api-key"}
+    body = {"model": "best", "prompt": [1], "stream": True}
+    async with serving(cors_origins=frozenset(origins)) as client:
+        responses = [
+            await client.options("/v1/completions", headers=page | asking),
+            await client.get("/v1/models", headers=page),
+            await client.get("/v1/models", headers=page | key("all")),
+            await client.post("/v1/completions", json=body, headers=page | key("all")),
+        ]
+        assert [one.status for one in responses] == [preflight, 401, 200, 200]
+        for one in responses:
+            assert one.headers.get("access-control-allow-origin") == allowed
+            assert ("access-control-allow-credentials" in one.headers) == (allowed == PAGE)
+        if allowed:
+            assert responses[0].headers["access-control-allow-headers"] == "x-api-key"
+            assert "x-infctl-request-id" in responses[-1].headers["access-control-expose-headers"]
+
+
+def test_origins_are_spelled_as_browsers_send_them():
+    given = [" HTTPS://Chat.example.com:443/", "http://[::1]:3000", "http://localhost:8080", "*"]
+    assert list(map(origin, given)) == [PAGE, *given[1:]]
+    for wrong in ("chat.example.com", "https://*.example.com", f"{PAGE}/app", "null"):
+        with pytest.raises(ValueError, match="expected an origin"):
+            origin(wrong)
+
+
+async def test_every_route_of_the_installed_sglang_is_served_or_explained():
+    sources = list(SGLANG_PYTHON.parents[1].glob("lib/python*/site-packages/sglang/srt/entrypoints/*.py"))
+    if not sources:
+        pytest.skip("SGLang is not installed")
+    route = r'^ *@(?:app|router)\.\w+\(\s*(?:os\.environ\.get\("\w+", )?"(/[^"]*)"'
+    unnamed = partial(re.sub, r"\{.*?\}", "{}")
+    files = [path for path in sources if path.stem in ("http_server", "v1_loads", "elastic_ep")]
+    theirs = {path for file in files for path in re.findall(route, file.read_text(), re.MULTILINE)}
+    async with in_process() as gateway:
+        ours = {unnamed(resource.canonical) for resource in gateway.client_app.router.resources()}
+    assert len(theirs) > 60 and set(map(unnamed, theirs)) - ours == set()
+    assert all(re.search("; .*(use|send) ", why) for why in UNSERVED.values())

@@ -1,0 +1,54 @@
+"""An internal error in the request pipeline leaves no stream running."""
+
+from __future__ import annotations
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import make_mocked_request
+
+from infctl_daemon.gateway.errors import ClientError
+from infctl_daemon.gateway.protocols.generate.request import read_generate
+from infctl_daemon.gateway.request.context import BODY
+from infctl_daemon.gateway.server import pipeline as module
+from infctl_daemon.gateway.server.model_names import ResolvedModel
+from tests.support.in_process import with_engine
+from tests.support.stream_client import until
+from tests.unit.gateway.admin.test_metrics_collector import endpoint
+from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER
+
+
+async def serve(gateway):
+    request = make_mocked_request("POST", "/generate")
+    request[BODY] = b'{"model": "m", "input_ids": [1, 2], "stream": true}'
+    return await gateway.pipeline.serve(request, "generate", read_generate(request[BODY]), ResolvedModel("m", "m"))
+
+
+async def test_a_request_that_waited_for_room_does_not_start_at_a_gateway_that_is_stopping() -> None:
+    async with with_engine(web.Application(), endpoint("a"), TOKENIZER) as gateway:
+
+        async def enter(*args):
+            gateway.context.stopping = True
+
+        gateway.admission.enter = enter
+        with pytest.raises(ClientError, match="shutting down"):
+            await serve(gateway)
+        assert not gateway.table.dispatched
+
+
+async def test_no_worker_goes_on_for_a_client_that_cannot_be_answered(monkeypatch: pytest.MonkeyPatch) -> None:
+    heard: dict[str, str] = {}
+
+    async def hear(request: web.Request) -> web.StreamResponse:
+        heard[request.path] = (await request.json())["rid"]
+        return web.Response()
+
+    engine = web.Application()
+    engine.router.add_post("/generate", hear)
+    engine.router.add_post("/abort_request", hear)
+    monkeypatch.setattr(module, "recovery_header", lambda *args: 1 / 0)
+    async with with_engine(engine, endpoint("a"), TOKENIZER) as gateway:
+        with pytest.raises(ZeroDivisionError):
+            await serve(gateway)
+        await until(lambda: not gateway.registry.streams, 10, "its stream is over")
+        await until(lambda: "/abort_request" in heard, 10, "it is called back")
+        assert len(set(heard.values())) == 1, "by the name under which it was asked, if that got through"

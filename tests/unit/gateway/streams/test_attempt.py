@@ -1,0 +1,127 @@
+"""Engine frames and connection ends become stream events; invalid frames produce no tokens."""
+
+from functools import partial
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import msgspec
+import pytest
+
+from infctl.domain.ids import Epoch
+from infctl.domain.model import Contract
+from infctl.domain.request import events as ev
+from infctl.domain.request.events import Break
+from infctl_daemon.gateway.health.detector import FailureDetector
+from infctl_daemon.gateway.streams.attempt import Attempt
+from infctl_daemon.gateway.streams.ports import Placement
+from infctl_daemon.gateway.streams.registry import StreamRegistry
+from infctl_daemon.gateway.upstream.connection import ConnectionEnd
+from tests.unit.gateway.delivery.test_readers import context
+
+EPOCH = Epoch(1, 2)
+
+
+@pytest.fixture
+def told():
+    return []
+
+
+@pytest.fixture
+def attempt(told):
+    events = Mock(attempt_ended=lambda attempt: told.append("released"))
+    gateway = Mock(context=context(), replays=Mock(on_failure=lambda stream, event: told.append(event)))
+    gateway.context.spawn = lambda work: None
+    gateway.ownership.confirm = lambda stream, event: told.append(event)
+    gateway.quarantine.on_failure.return_value = False
+    gateway.attempt_failed = partial(FailureDetector.attempt_failed, gateway)
+    stream = Mock(contract=Contract.CONTINUABLE, job=Mock(logprobs=None), shows_meta=False, tokens=[1] * 10)
+    stream.grow.return_value = False
+    stream.feed.side_effect = stream.complete.side_effect = lambda event, more=None: told.append(event)
+    return Attempt(stream, EPOCH, Placement(launch="a-1"), b"", 4096, events, gateway, Mock())
+
+
+def suspected(attempt):
+    return [call.args[1] for call in attempt.failures.quarantine.on_failure.mock_calls]
+
+
+def say(attempt, ids, finish=None, **extra):
+    meta = {"id": "r", "finish_reason": finish}
+    data = msgspec.json.encode({"text": "", "output_ids": ids, "meta_info": meta, **extra})
+    attempt.on_frame(attempt.upstream.frames.read(data))
+
+
+def test_tokens_are_placed_after_the_committed_ones(attempt, told):
+    say(attempt, [7])
+    say(attempt, [7, 8, 9])
+    assert told == [ev.TokensArrived(EPOCH, "a-1", 10, 1), ev.TokensArrived(EPOCH, "a-1", 11, 2)]
+    assert attempt.stream.feed.call_args.args[1] == [8, 9]
+
+
+def test_the_end_counts_every_token_of_the_stream(attempt, told):
+    say(attempt, [7, 8], {"type": "stop", "matched": 8})
+    assert told == [
+        ev.TokensArrived(EPOCH, "a-1", 10, 2),
+        "released",
+        ev.AttemptFinished(EPOCH, "a-1", "stop", 12),
+    ]
+    assert attempt.stream.complete.call_args.args[1] == 8
+
+
+@pytest.mark.parametrize(
+    ("status", "kind"),
+    [(400, Break.ERROR_FRAME), (503, Break.OVERLOADED), (500, Break.ENGINE_FAILED), (None, Break.ABORTED)],
+)
+def test_an_abort_is_no_end_and_its_ids_are_no_tokens(attempt, told, status, kind):
+    say(attempt, [0], {"type": "abort", "message": "m", "status_code": status})
+    assert told == ["released", ev.AttemptBroken(EPOCH, "a-1", kind, "m")]
+    assert suspected(attempt) == [], "an answer is no sign of a dead worker"
+
+
+def test_an_engines_words_are_one_line_that_the_store_takes(attempt, told):
+    say(attempt, [0], {"type": "abort", "message": "no\nroom " + "x" * 10_000, "status_code": 500})
+    assert told[1].why.startswith("no room x") and len(told[1].why) < 1000
+
+
+@pytest.mark.parametrize(
+    ("end", "kind", "suspect"),
+    [
+        (ConnectionEnd(False, 0, False, "refused"), Break.REFUSED, True),
+        (ConnectionEnd(True, 200, False, "connection closed"), Break.EOF, True),
+        (ConnectionEnd(True, 200, False, "connection reset: x", reset=True), Break.RESET, True),
+        (ConnectionEnd(True, 401, False, "response ended", b"Unauthorized"), Break.UNAUTHORIZED, True),
+        (ConnectionEnd(True, 403, False, "response ended"), Break.UNAUTHORIZED, True),
+        (ConnectionEnd(True, 400, False, "response ended", b"bad"), Break.ERROR_FRAME, False),
+        (ConnectionEnd(True, 503, False, "response ended"), Break.OVERLOADED, False),
+        (ConnectionEnd(True, 500, False, "response ended"), Break.ENGINE_FAILED, False),
+    ],
+)
+def test_each_way_a_connection_ends_has_its_name(attempt, told, end, kind, suspect):
+    attempt.on_end(end)
+    assert told[0] == "released" and told[1].kind is kind
+    assert suspected(attempt) == ([kind] if suspect else [])
+
+
+def test_after_its_end_an_attempt_says_nothing_more(attempt, told):
+    say(attempt, [7], {"type": "length", "length": 1})
+    before = list(told)
+    attempt.on_end(ConnectionEnd(True, 200, True, "connection closed"))
+    assert told == before
+
+
+def test_an_error_frame_is_about_the_request(attempt, told):
+    attempt.on_frame(attempt.upstream.frames.read(b'{"error":{"message":"no","code":400}}'))
+    assert told[1] == ev.AttemptBroken(EPOCH, "a-1", Break.ERROR_FRAME, "no")
+
+
+def test_a_decode_worker_is_not_taken_for_busy_with_prompts_that_another_one_reads():
+    prompt = SimpleNamespace(job=SimpleNamespace(prompt_tokens=9000))
+    on_pair = Mock(silent=True, launch="d-1", prefill=SimpleNamespace(launch="p-1"), stream=prompt, base=0)
+    registry = StreamRegistry(Mock())
+    for launch in ("d-1", "p-1"):
+        registry.join(launch, on_pair)
+    assert (registry.pending_prefill("d-1"), registry.pending_prefill("p-1")) == (0, 9000)
+
+
+def test_a_bug_of_ours_is_no_word_about_the_worker(attempt, told):
+    attempt.on_end(ConnectionEnd(True, 200, False, "a bug", bug=True))
+    assert told == [ev.GatewayFailed("a bug")] and suspected(attempt) == []

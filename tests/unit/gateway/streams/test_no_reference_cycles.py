@@ -1,0 +1,86 @@
+"""Ended objects are freed by reference counting, because the gateway rarely collects garbage."""
+
+import asyncio
+import gc
+import weakref
+from types import SimpleNamespace
+
+import pytest
+
+from infctl.domain.ids import Epoch
+from infctl.domain.request import events as ev
+from infctl_daemon.gateway.streams.attempt import Attempt, PrefillAttempt
+from infctl_daemon.gateway.streams.ports import Placement
+from infctl_daemon.gateway.upstream import connection as upstream
+from infctl_daemon.gateway.upstream.connection import EngineConnection
+from infctl_daemon.gateway.upstream.request import http_request
+from tests.unit.gateway.delivery.test_readers import say, stream_of
+from tests.unit.gateway.upstream.test_connection import HEAD, Listener
+
+
+@pytest.fixture(autouse=True)
+def no_collection():
+    gc.collect()
+    gc.disable()
+    yield
+    gc.enable()
+
+
+async def test_an_ended_stream():
+    stream = stream_of()
+    say(stream, [65])
+    stream.feed(ev.AttemptFinished(Epoch(1, 1), "a-1", "length", 1))
+    assert stream.ended.is_set()
+    seen = weakref.ref(stream)
+    del stream
+    assert seen() is None
+
+
+async def test_a_stream_on_a_pair():
+    stream = stream_of()
+    events = SimpleNamespace(attempt_ended=lambda attempt: None, leave=lambda launch, attempt: None)
+    stream.attempt = Attempt(stream, Epoch(1, 1), Placement(launch="a-1"), b"", 1000, events, None, None)
+    stream.attempt.prefill = PrefillAttempt(stream.attempt, "p-1", b"{}", 1000)
+    stream.feed(ev.AttemptFinished(Epoch(1, 1), "a-1", "length", 0))
+    assert stream.ended.is_set()
+    seen = weakref.ref(stream)
+    del stream
+    assert seen() is None
+
+
+async def test_a_connection_that_was_refused(monkeypatch):
+    monkeypatch.setattr(upstream, "CONNECT_TIMEOUT", 0.05)
+
+    async def refuse(*_, **__):
+        raise ConnectionRefusedError
+
+    monkeypatch.setattr(asyncio.get_running_loop(), "create_connection", refuse)
+    listener = Listener()
+    one = EngineConnection(listener, b"", 1000)
+    one.start("127.0.0.1", 1)
+    gone = asyncio.Event()
+    weakref.finalize(one, gone.set)
+    del one
+    async with asyncio.timeout(20):
+        await listener.ended
+        await gone.wait()
+
+
+async def test_a_connection_to_an_engine():
+    async def serve(reader, writer):
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(HEAD + b"0\r\n\r\n")
+        writer.close()
+
+    server = await asyncio.start_server(serve, "127.0.0.1", 0)
+    async with server:
+        port = server.sockets[0].getsockname()[1]
+        listener = Listener()
+        one = EngineConnection(listener, http_request("http://h", "", b"{}"), 1000)
+        one.start("127.0.0.1", port)
+        async with asyncio.timeout(20):
+            await listener.ended
+            gone = asyncio.Event()
+            weakref.finalize(one, gone.set)
+            del one
+            await gone.wait()

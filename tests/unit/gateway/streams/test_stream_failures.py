@@ -1,0 +1,46 @@
+"""An internal error fails only the affected stream."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+import pytest
+
+from infctl.domain.ids import Epoch
+from infctl.domain.request import events as ev
+from infctl.domain.request.events import ErrorType
+from infctl.domain.request.machine import Phase
+from infctl_daemon.gateway.streams.stream import Stream
+from tests.unit.gateway.delivery.test_readers import Reader, observe, say, stream_of
+
+
+def shown() -> tuple[Stream, Reader]:
+    stream, reader = stream_of(), Reader("completion")
+    stream.show(reader.part)
+    return stream, reader
+
+
+def test_a_token_that_we_cannot_take_in_ends_its_stream_and_leaves_the_worker_alone(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    stream, reader = shown()
+    say(stream, [65])
+    monkeypatch.setattr(type(stream.detok), "feed", lambda *_: 1 // 0)
+    say(stream, [66])
+    assert stream.state.phase is Phase.FAILED and stream.ended.is_set()
+    assert reader.answer.error is not None and reader.answer.error[0] is ErrorType.INTERNAL
+    assert stream._dispatcher.aborted == ["a-1"], "its engine does not go on for nobody"
+    assert "ZeroDivisionError" in capsys.readouterr().out
+
+
+def test_an_end_that_we_cannot_make_is_an_end_all_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+    stream, reader = shown()
+    recorded: list[str] = []
+    observer = Mock(state_changed=lambda one: recorded.append(one.why_failed))
+    observe(stream, observer)
+    say(stream, [65])
+    monkeypatch.setattr(type(stream.detok), "finish", lambda *_: 1 // 0)
+    stream.feed(ev.AttemptFinished(Epoch(1, 1), "a-1", "stop", 1))
+    assert stream.ended.is_set() and observer.closed.call_count == 1
+    assert reader.answer.error is not None and reader.answer.error[0] is ErrorType.INTERNAL
+    assert recorded[-1].startswith("internal: ")

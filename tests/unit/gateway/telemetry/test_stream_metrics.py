@@ -1,0 +1,96 @@
+"""Each failover is counted once under the right labels, and logged without the stream's text."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from structlog.testing import capture_logs
+
+from infctl.domain.ids import Epoch
+from infctl.domain.request import events as ev
+from infctl.domain.request.events import Break, ErrorType
+from infctl.domain.request.fault_cause import cause_of
+from infctl.domain.request.replay import FinishHere
+from infctl.store.fault_impact import damage_of
+from infctl.store.records import EventRecord
+from infctl_daemon.gateway.metrics import ENDED, MIGRATIONS
+from infctl_daemon.gateway.telemetry.fault_impact import FaultImpactTracker
+from infctl_daemon.gateway.telemetry.stream_metrics import StreamMetrics
+from tests.unit.gateway.delivery.test_readers import context, observe, say, stream_of
+
+
+@pytest.mark.parametrize(
+    ("seen", "noticed", "word"),
+    [
+        (Break.EOF, "", "connection-cut"),
+        (Break.FROZEN, "", "hang"),
+        (Break.EOF, "xid", "xid"),
+        (Break.FAULT, "made up by a later version", "other"),
+        (None, "", "other"),
+    ],
+)
+def test_a_notice_names_the_fault_and_without_one_the_connection_does(seen: Break, noticed: str, word: str) -> None:
+    assert cause_of(seen, noticed) == word
+
+
+@pytest.mark.parametrize(
+    ("then", "ended", "moved", "cost"),
+    [
+        (ev.CancelRequested("client"), "cancelled", "cancelled", []),
+        (ev.TermSeen(2), "handed-over", "handed-over", []),
+        (ev.Condemned("it ends engines"), "poison", "failed", [(0, 0, 0, 1)]),
+        (ev.TimerFired("deadline", Epoch(1, 1)), "deadline", "failed", [(0, 1, 1, 0)]),
+        (ev.NothingLeft, "completed", "resumed", [(1, 0, 0, 0)]),
+    ],
+)
+async def test_a_stream_that_moves_when_it_ends_is_counted_as_it_ended(
+    then: Any, ended: str, moved: str, cost: list[tuple[int, ...]]
+) -> None:
+    """`cost`: of one fault, how many went on and how many did not, with how many tokens, and who could not have."""
+    stream = stream_of()
+    table = SimpleNamespace(faulted=lambda launch: None, record=lambda launch: None, dispatched={})
+    stream._dispatcher.dispatch = lambda stream, order: (
+        FinishHere("stop") if then is ev.NothingLeft else ev.NoWorker(order.epoch, ErrorType.UNAVAILABLE, "none")
+    )
+    metrics = StreamMetrics(stream.context, table)
+    observe(stream, metrics)
+    say(stream, [5])
+    with capture_logs() as lines:
+        stream.feed(ev.LaunchLost("a-1", Break.ENGINE_FAILED, "the engine quotes: open sesame"))
+        if then is not ev.NothingLeft:
+            stream.feed(then)
+        stream.feed(ev.AbortSettled(stream.state.epoch))
+        await asyncio.sleep(0)
+    book = stream.context.metrics
+    assert {labels: value for labels, value in book.rows(ENDED).items() if value} == {(ended,): 1}
+    assert {labels: value for labels, value in book.rows(MIGRATIONS).items() if value} == {("process", moved): 1}
+    assert lines[0]["event"] == "stream.migrating" and lines[0]["failure_reason"] == "abort-500"
+    assert "sesame" not in str(lines)
+    costs = [damage_of(event) for _, event in metrics.impacts.events()]
+    assert [(one.went_on, one.ended, one.lost, one.bound) for one in costs if one] == cost
+
+
+async def test_a_faults_impact_is_written_at_once_and_again_when_it_changes(monkeypatch) -> None:
+    monkeypatch.setattr("infctl_daemon.gateway.telemetry.fault_impact.POLL_INTERVAL", 0.05)
+    table = SimpleNamespace(record=lambda launch: None, dispatched={})
+    impacts, told = (
+        FaultImpactTracker(context(now=asyncio.get_running_loop().time), table),
+        asyncio.Queue[tuple[str, EventRecord]](),
+    )
+    telling = asyncio.create_task(impacts.run(lambda event, record: told.put_nowait((event, record))))
+    seen = []
+    for _ in range(2):
+        impacts.resumed("a-1", "process-exited", 0.02, 7)
+        seen.append(await asyncio.wait_for(told.get(), 60))
+    impacts.noticed("a-1", "process-exited", 1000.0, "f1")
+    seen.append(await asyncio.wait_for(told.get(), 60))
+    table.dispatched["a-1"] = 1, 4000.0  # a request went there, and nobody says so
+    seen.append(await asyncio.wait_for(told.get(), 60))
+    telling.cancel()
+    assert len({event for event, _ in seen}) == 1, "one event for a fault"
+    costs = [damage for _, event in seen if (damage := damage_of(event))]
+    assert [one.went_on for one in costs] == [1, 2, 2, 2]
+    assert [one.late for one in costs] == [None, None, 0.0, 3.0]

@@ -1,0 +1,24 @@
+"""Fetching an image ends at its deadline. The other cases are in tests/faults/gateway/test_images.py."""
+
+import asyncio
+
+import aiohttp
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+
+from infctl_daemon.gateway.errors import ClientError
+from infctl_daemon.gateway.request.images import ImageLimits, ImageLoader
+
+
+async def test_a_host_that_never_finishes_its_response():
+    async def endless(request):
+        await web.StreamResponse().prepare(request)
+        await asyncio.Event().wait()
+
+    app = web.Application()
+    app.router.add_get("/", endless)
+    async with TestServer(app) as server, aiohttp.ClientSession() as http:
+        loader = ImageLoader(ImageLimits(fetch_seconds=0.1), [f"127.0.0.1:{server.port}"], http)
+        with pytest.raises(ClientError, match=r"image 1 could not be fetched: .*images\.fetchSeconds"):
+            await loader.load([str(server.make_url("/"))])

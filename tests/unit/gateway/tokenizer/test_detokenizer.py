@@ -1,0 +1,194 @@
+"""Incremental decoding gives the same text as decoding at once, however the ids are split."""
+
+import pytest
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+from tokenizers import Tokenizer, decoders, models, pre_tokenizers
+
+from infctl_daemon.gateway.tokenizer.byte_vocab import pieces_of
+from infctl_daemon.gateway.tokenizer.detokenizer import Detokenizer
+
+
+def byte_tokenizer() -> Tokenizer:
+    """Every byte is a token, as at the worst split of a byte-level BPE."""
+    alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
+    tokenizer = Tokenizer(models.BPE(vocab={c: i for i, c in enumerate(alphabet)}, merges=[]))
+    tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
+    tokenizer.decoder = decoders.ByteLevel()
+    return tokenizer
+
+
+TOKENIZER = byte_tokenizer()
+
+
+def ids_of(text: str) -> list[int]:
+    return TOKENIZER.encode(text).ids
+
+
+@given(st.text(alphabet=st.characters(blacklist_categories=("Cs",)), max_size=20), st.integers(1, 7))
+def test_any_cut_gives_the_same_text(text, size):
+    detok = Detokenizer(TOKENIZER, ids_of("prompt "))
+    ids = ids_of(text)
+    out = "".join(detok.feed(ids[i : i + size]) for i in range(0, len(ids), size))
+    assert out + detok.finish(None) == text == detok.text
+
+
+@given(st.text(alphabet="ab S😀éTOP\ufffd", min_size=10, max_size=40), st.integers(33, 80), st.booleans())
+def test_a_batch_decodes_like_single_ids(text, cut, broken):
+    ids = ids_of(text)
+    if broken:
+        ids = [*ids[:20], *ids_of("😀")[:2], *ids[20:]]  # no character ends there
+    quick, slow = (Detokenizer(TOKENIZER, ids_of("say: "), stops=["STOP"]) for _ in range(2))
+    assert quick.feed(ids[:cut]) == "".join(slow.feed([token]) for token in ids[:cut])
+    for token in ids[cut:]:
+        assert quick.feed([token]) == slow.feed([token])
+    assert quick.finish(None) == slow.finish(None) and quick.text == slow.text
+
+
+def mixed_tokenizer() -> Tokenizer:
+    """Include tokens that span two characters, special tokens, and literal added tokens."""
+    alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
+    tokenizer = Tokenizer(models.BPE({c: i for i, c in enumerate([*alphabet, "aÃ", "©Ã", "©b", "ðŁ"])}, []))
+    tokenizer.decoder = decoders.ByteLevel()
+    tokenizer.add_special_tokens(["<end>"])
+    tokenizer.add_tokens(["two words", "\ufffd!", "é?"])
+    return tokenizer
+
+
+MIXED = mixed_tokenizer()
+SOME_IDS = st.lists(st.sampled_from([*ids_of("ab 😀é"), *range(256, 265)]), max_size=8)  # 264 is not a token
+
+
+@settings(max_examples=500)
+@example([ids_of("é"), [260] * 5, ids_of("éa")], True)  # the context begins in the middle of a character
+@given(st.lists(SOME_IDS, max_size=4), st.booleans())
+def test_table_lookup_matches_the_library(batches, skip):
+    quick, slow = (Detokenizer(MIXED, ids_of("x"), skip_special_tokens=skip) for _ in range(2))
+    for ids in batches:
+        assert quick.feed(ids) == "".join(slow.feed([token]) for token in ids)
+    quick.finish(None)
+    assert quick.text == MIXED.decode([token for ids in batches for token in ids], skip_special_tokens=skip)
+
+
+def test_every_byte_token_maps_to_its_byte():
+    raw = pieces_of(TOKENIZER, True).raw
+    text = "".join(map(chr, range(0x800))) + "€😀"
+    assert b"".join(raw[token] for token in ids_of(text)) == text.encode()
+    assert sorted(raw[token] for token in range(256)) == [bytes([byte]) for byte in range(256)]
+
+
+@pytest.mark.parametrize("prompt", [ids_of("hello\ufffd"), ids_of("hello😀")[:-1]])
+def test_a_partial_character_in_the_prompt_does_not_leak_into_the_output(prompt):
+    detok = Detokenizer(TOKENIZER, prompt)
+    assert [detok.feed([token]) for token in ids_of("abé")[:-1]] == ["a", "b", ""]
+    assert detok.finish(None) == "\ufffd"
+
+
+def test_half_an_emoji_is_never_shown():
+    detok = Detokenizer(TOKENIZER, ids_of("x"))
+    pieces = [detok.feed([token]) for token in ids_of("a😀b")]
+    assert "".join(pieces) == "a😀b"
+    assert not any("\ufffd" in piece for piece in pieces)
+
+
+def test_a_stop_string_is_held_back_and_cut():
+    detok = Detokenizer(TOKENIZER, ids_of("x"), stops=["STOP"])
+    shown = "".join(detok.feed([token]) for token in ids_of("go STxx STOP"))
+    assert shown == "go STxx "
+    assert detok.finish("STOP") == ""
+    assert detok.text == "go STxx "
+
+
+def test_what_looked_like_a_stop_string_comes_out_at_the_end():
+    detok = Detokenizer(TOKENIZER, ids_of("x"), stops=["STOP"])
+    assert detok.feed(ids_of("a STO")) == "a "
+    assert detok.finish(None) == "STO"
+
+
+def test_no_stop_trim_leaves_the_stop_string():
+    detok = Detokenizer(TOKENIZER, ids_of("x"), stops=["END"], no_stop_trim=True)
+    detok.feed(ids_of("the END"))
+    detok.finish("END")
+    assert detok.text == "the END"
+
+
+def test_a_stop_token_is_cut_off_the_text():
+    bang = ids_of("!")[0]
+    detok = Detokenizer(TOKENIZER, ids_of("x"), ends={bang})
+    assert [detok.feed([token]) for token in ids_of("hey!")] == ["h", "e", "y", ""]
+    assert (detok.finish(bang), detok.text) == ("", "hey")
+
+
+def test_a_stop_token_is_emitted_if_the_stream_continues():
+    detok = Detokenizer(TOKENIZER, ids_of("x"), ends=set(ids_of("!")))
+    assert [detok.feed(ids_of("hey!")), detok.feed(ids_of("a!"))] == ["hey", "!a"]
+    assert (detok.finish(None), detok.text) == ("!", "hey!a!")
+
+
+@pytest.mark.parametrize("text", ["", "plain"])
+def test_an_empty_tail_adds_nothing(text):
+    detok = Detokenizer(TOKENIZER, [])
+    detok.feed(ids_of(text))
+    assert detok.finish(None) == "" and detok.text == text
+
+
+def test_a_run_of_tokens_without_text_is_not_quadratic():
+    """The library decodes them all again at each step, and a client can force them with `logit_bias`."""
+    detok = Detokenizer(TOKENIZER, ids_of("prompt "))
+    (half, *_), asked = ids_of("é"), 0
+    detok.feed((half,))
+    stream = detok._stream
+
+    class Counted:
+        def step(self, tokenizer, ids):
+            nonlocal asked
+            asked += 1
+            return stream.step(tokenizer, ids)
+
+    detok._stream = Counted()
+    for _ in range(3999):
+        detok.feed((half,))
+    assert 0 < asked < 200
+    assert detok.text + detok.finish(None) == TOKENIZER.decode([half] * 4000)
+
+
+@pytest.mark.parametrize(
+    ("said", "stop"), [("a STOP", "STOP"), ("a STO", ""), ("STOP and on", ""), ("a😀", "😀"), ("", "")]
+)
+def test_stopped_finds_the_stop_string_that_the_last_token_completed(said, stop):
+    assert Detokenizer(TOKENIZER, [], stops=["STOP", "😀"]).stopped(ids_of(said)) == stop
+    assert Detokenizer(TOKENIZER, []).stopped(ids_of(said)) == ""
+
+
+def fallback_tokenizer() -> Tokenizer:
+    """As in Llama 2: a character that is not in the vocabulary is spelt as byte tokens."""
+    vocab = [*(f"<0x{byte:02X}>" for byte in range(256)), "a", "▁"]
+    tokenizer = Tokenizer(models.BPE({token: i for i, token in enumerate(vocab)}, [], byte_fallback=True))
+    steps = [decoders.Replace("▁", " "), decoders.ByteFallback(), decoders.Fuse(), decoders.Strip(" ", 1, 0)]
+    tokenizer.decoder = decoders.Sequence(steps)
+    return tokenizer
+
+
+FALLBACK = fallback_tokenizer()
+SPELT = st.text(alphabet="a▁é漢😀", min_size=1, max_size=24)
+
+
+@settings(max_examples=300)
+@example("😀😀", "漢字", 0, 1)
+@example("漢😀", "漢" * 24, 2, 40)
+@given(SPELT, SPELT, st.integers(0, 3), st.sampled_from([1, 2, 40]))
+def test_byte_fallback_output_is_whole_wherever_the_prompt_is_cut(prompt, answer, early, size):
+    before, ids = FALLBACK.encode("a" + prompt).ids, FALLBACK.encode(answer).ids
+    early = min(early, len(FALLBACK.encode(answer[0]).ids) - 1)  # bytes of the first character that are in the prompt
+    detok, ids = Detokenizer(FALLBACK, before + ids[:early]), ids[early:]
+    out = "".join(detok.feed(ids[i : i + size]) for i in range(0, len(ids), size))
+    assert out == answer.replace("▁", " ") == detok.again(ids) and not detok.finish(None)
+
+
+def test_a_cut_character_spoils_no_other_byte_tokens():
+    detok = Detokenizer(FALLBACK, FALLBACK.encode("漢字").ids)
+    assert detok.feed(FALLBACK.encode("漢字😀").ids[:-2]) + detok.finish(None) == "漢字\ufffd\ufffd"
+
+
+def test_a_stop_string_is_found_among_byte_tokens():
+    assert Detokenizer(FALLBACK, [256], stops=["。"]).stopped(FALLBACK.encode("漢字。").ids) == "。"

@@ -1,0 +1,54 @@
+"""Counting in pieces never refuses a text that fits, and stops early on one that does not."""
+
+from __future__ import annotations
+
+import random
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from tokenizers import Tokenizer, models, pre_tokenizers, trainers
+
+from infctl_daemon.gateway.tokenizer.token_count import exceeds
+
+DICE = random.Random(1)
+WORDS = ["".join(DICE.choices("abcdefgh", k=DICE.randint(2, 40))) for _ in range(200)]
+TEXTS = {
+    "words": " ".join(DICE.choices(WORDS, k=8000)),
+    "spaces": " " * 300_000,
+    "special tokens": "<|reserved_special_token_10|>" * 5000,
+    "dense at the end": " " * 200_000 + "7" * 20_000,
+    "many bytes a letter": "漢😀" * 12_000,
+}
+
+
+@pytest.fixture(scope="module")
+def tokenizer() -> Tokenizer:
+    made = Tokenizer(models.BPE())
+    made.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=True)
+    trainer = trainers.BpeTrainer(
+        initial_alphabet=pre_tokenizers.ByteLevel.alphabet(),
+        special_tokens=["<|reserved_special_token_10|>"],
+        show_progress=False,
+    )
+    made.train_from_iterator([*WORDS, " " * 64], trainer)
+    return made
+
+
+@pytest.mark.parametrize("name", TEXTS)
+async def test_a_text_at_the_limit_passes_and_a_fifth_more_does_not(tokenizer: Tokenizer, name: str) -> None:
+    tokens = len(tokenizer.encode(TEXTS[name]))
+    assert not await exceeds(tokenizer, TEXTS[name], tokens)
+    assert await exceeds(tokenizer, TEXTS[name], int(tokens / 1.2))
+
+
+async def test_little_of_a_huge_text_is_encoded(tokenizer: Tokenizer) -> None:
+    encoded: list[str] = []
+
+    def encode(texts: list[str], **options: Any) -> Any:
+        encoded.extend(texts)
+        return tokenizer.encode_batch_fast(texts, **options)
+
+    text = " ".join(DICE.choices(WORDS, k=400_000))
+    assert await exceeds(SimpleNamespace(encode_batch_fast=encode), text, 131_072)
+    assert sum(map(len, encoded)) < len(text) / 10

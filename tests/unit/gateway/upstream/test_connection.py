@@ -1,0 +1,123 @@
+"""Engine connections: fragmented frames, errors and connect timeouts."""
+
+import asyncio
+import socket
+import struct
+import time
+
+import pytest
+
+from infctl_daemon.gateway.upstream import connection as module
+from infctl_daemon.gateway.upstream.connection import EngineConnection
+from infctl_daemon.gateway.upstream.poller import Poller
+from infctl_daemon.gateway.upstream.request import http_request
+
+HEAD = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n"
+
+
+class Listener:
+    def __init__(self):
+        self.ids: list[int] = []
+        self.ended = asyncio.get_running_loop().create_future()
+
+    def on_frame(self, frame):
+        self.ids += frame.ids
+
+    def on_drained(self, fast_paths, number): ...
+
+    def on_end(self, end):
+        self.ended.set_result(end)
+
+
+def frame(count, blank=b"\n\n"):
+    ids = b",".join(b"%d" % n for n in range(1, count + 1))
+    return b'data: {"text":"t","output_ids":[' + ids + b'],"meta_info":{"id":"r","finish_reason":null}}' + blank
+
+
+async def heard(pieces, before=lambda: None, poller=None, reset=False):
+    """What a listener is told by an engine that sends `pieces`, each as a chunk and a packet of its own."""
+
+    async def serve(reader, writer):
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(HEAD)
+        for piece in pieces:
+            writer.write(b"%x\r\n%s\r\n" % (len(piece), piece))
+            await writer.drain()
+            await asyncio.sleep(0.01)
+        if reset:
+            writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        else:
+            writer.write(b"0\r\n\r\n")
+        writer.close()
+
+    server = await asyncio.start_server(serve, "127.0.0.1", 0)
+    async with server:
+        port = server.sockets[0].getsockname()[1]
+        listener = Listener()
+        one = EngineConnection(listener, http_request("http://h", "", b"{}"), 1000)
+        one.start("127.0.0.1", port, None, poller)
+        before()
+        async with asyncio.timeout(20):
+            end = await listener.ended
+        return listener.ids, end
+
+
+@pytest.mark.parametrize("together", [False, True])
+@pytest.mark.parametrize(
+    "pieces",
+    [
+        [frame(1), frame(2), frame(3)],
+        [frame(1) + frame(2), frame(3)],
+        [frame(1)[:20], frame(1)[20:] + frame(2)[:-1], b"\n", frame(3)],
+        [frame(1), frame(2, b""), b"\n\n" + frame(3)],
+    ],
+    ids=["whole", "two at once", "in pieces", "cut before its end"],
+)
+async def test_frames_are_the_same_however_they_come(pieces, together):
+    ids, end = await heard([*pieces, b"data: [DONE]\n\n"], poller=Poller() if together else None)
+    assert ids == [1, 2, 3]
+    assert end.done
+
+
+@pytest.mark.parametrize("together", [False, True])
+async def test_a_connection_that_is_reset_is_told_as_such_after_all_that_came(together):
+    ids, end = await heard([frame(1), frame(2)], poller=Poller() if together else None, reset=True)
+    assert ids == [1, 2]
+    assert "reset" in end.why
+
+
+async def test_a_chunk_that_lies_about_its_length_is_no_frame():
+    listener = Listener()
+    one = EngineConnection(listener, b"", 1000)
+    one.data_received(HEAD + b"%x\r\n%s\r\n" % (len(frame(1)), frame(1)))
+    one.data_received(b"%x\r\n%s\r\n" % (len(frame(2)) - 1, frame(2)))
+    assert listener.ids == [1]
+    assert "invalid HTTP" in (await listener.ended).why
+
+
+async def test_a_gateway_that_stood_still_does_not_blame_the_worker_for_it(monkeypatch):
+    monkeypatch.setattr(module, "CONNECT_TIMEOUT", 0.3)
+    ids, end = await heard([frame(2), b"data: [DONE]\n\n"], before=lambda: time.sleep(0.8))
+    assert (ids, end.connected) == ([1, 2], True)
+
+
+async def test_a_worker_that_never_answers_is_given_up_in_time(monkeypatch):
+    monkeypatch.setattr(module, "CONNECT_TIMEOUT", 0.3)
+
+    async def never(*_, **__):
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(asyncio.get_running_loop(), "create_connection", never)
+    listener = Listener()
+    EngineConnection(listener, b"", 1000).start("127.0.0.1", 1)
+    async with asyncio.timeout(20):
+        end = await listener.ended
+    assert (end.connected, end.why) == (False, "connection timed out")
+
+
+async def test_a_bug_of_ours_is_told_as_one_with_its_traceback(capsys):
+    listener = Listener()
+    listener.on_frame = lambda frame: 1 // 0
+    EngineConnection(listener, b"", 1000).data_received(HEAD + b"%x\r\n%s\r\n" % (len(frame(1)), frame(1)))
+    assert "invalid HTTP" not in (await listener.ended).why
+    assert "ZeroDivisionError" in capsys.readouterr().out

@@ -1,0 +1,59 @@
+"""The line protocol between the NVML child and its parent."""
+
+from __future__ import annotations
+
+import pytest
+
+from infctl.domain.gpu.events import DeviceEvent
+from infctl.domain.gpu.sample import GpuSample, NodeSample, Owner
+from infctl_daemon.gpu.nvml.protocol import (
+    BadLine,
+    EventLine,
+    EventsLine,
+    InitLine,
+    Line,
+    QuietCommand,
+    SampleCommand,
+    SampleLine,
+    ask_line,
+    command,
+    decode,
+    encode,
+    quiet_line,
+)
+
+GPU = GpuSample(0, "00000000:10:00", owners=(Owner(7, None),), missing={"power": "NOT_SUPPORTED"})
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        InitLine(18, "other versions"),
+        SampleLine(NodeSample(1.5, gpus=(GPU,)), asks=3),
+        EventLine(DeviceEvent(8, 2.0, "00000000:10:00", xid=79, count=2)),
+        EventsLine(False, "TIMEOUT"),
+    ],
+)
+def test_every_line_comes_back_as_it_was(line: Line) -> None:
+    raw = encode(line)
+    assert raw.endswith(b"\n") and raw.count(b"\n") == 1
+    assert decode(raw) == line
+
+
+@pytest.mark.parametrize(
+    "raw", [b"", b"{}", b"NVRM: hello", b'{"kind":"sample"}', b'{"kind":"kind"}', b"\xff\xfe", b"[" * 5000, b"null"]
+)
+def test_what_is_no_line_is_refused_and_shown_in_short(raw: bytes) -> None:
+    with pytest.raises(BadLine) as caught:
+        decode(raw)
+    assert len(str(caught.value)) < 600
+
+
+def test_commands_are_read_as_they_are_written_and_anything_else_is_none() -> None:
+    assert command(ask_line(["00000000:10:00", "0000:11:00.0"]).strip()) == SampleCommand(
+        ("00000000:10:00", "00000000:11:00")
+    )
+    assert command(quiet_line("00000000:10:00", 2.5).strip()) == QuietCommand("00000000:10:00", 2.5)
+    for raw in (b"", b"quiet", b"quiet x 1", b"quiet 0:10:0 nan", b"quiet 0000:10:00 often", b"stop", b"\xff"):
+        assert command(raw) is None
+    assert command(b"ask nonsense") == SampleCommand()

@@ -1,0 +1,91 @@
+"""A starting daemon probes a gateway that is missing from the store before it aborts that gateway's streams."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any
+
+import aiohttp
+import pytest
+from aiohttp import web
+
+from infctl.adapters.memory_store import MemoryStore
+from infctl.domain.ids import Epoch, engine_rid
+from infctl.domain.model import Limits
+from infctl.ports.store import Put
+from infctl.store.codec import encode
+from infctl.store.keys import Keys
+from infctl.store.records import StreamRecord
+from infctl_daemon.node.groups import orphans as room
+from infctl_daemon.node.groups.orphans import OrphanReaper
+from infctl_daemon.proc.procfs import loopback_id
+from tests.support.stream_client import until
+
+STREAM = "r" + "a" * 26
+LAUNCH = "a-22222222"
+RID = engine_rid(STREAM, Epoch(1, 1), 7)
+
+
+class EngineStub:
+    def __init__(self) -> None:
+        self.aborted: list[str] = []
+
+    async def abort(self, rid: str) -> None:
+        self.aborted.append(rid)
+
+
+def nothing(*_: Any, **__: Any) -> None: ...
+
+
+def test_a_gateway_at_another_hosts_loopback_cannot_be_asked_and_keeps_its_streams() -> None:
+    def record(peer: str, loopback: str) -> StreamRecord:
+        return StreamRecord(
+            stream=STREAM, owner="gw1", term=1, attempt=1, state="DECODING", owner_peer=peer, owner_loopback=loopback
+        )
+
+    assert not room._can_probe(record("http://127.0.0.1:1", "another-boot/1"))
+    assert room._can_probe(record("http://127.0.0.1:1", loopback_id()))
+    assert room._can_probe(record("http://10.0.0.1:1", "another-boot/1"))
+
+
+async def test_a_gateway_that_lost_its_lease_keeps_its_streams_for_as_long_as_it_answers(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(room, "RETRY_DELAY", 0.05)
+    asked = 0
+
+    async def health(_: web.Request) -> web.Response:
+        nonlocal asked
+        asked += 1
+        return web.Response()
+
+    app = web.Application()
+    app.router.add_get("/health", health)
+    gateway = web.AppRunner(app, access_log=None)
+    await gateway.setup()
+    await web.TCPSite(gateway, "127.0.0.1", 0).start()
+    url = f"http://127.0.0.1:{gateway.addresses[0][1]}"
+    store, keys, engine = MemoryStore(), Keys(), EngineStub()
+    record = StreamRecord(
+        stream=STREAM, owner="gw1", term=1, attempt=1, state="DECODING", rid=RID, launch=LAUNCH, owner_url=url
+    )
+    await store.txn([], [Put(keys.stream(STREAM), encode(record), 0)])
+    async with aiohttp.ClientSession() as http:
+        log = SimpleNamespace(info=nothing, warning=nothing)
+        context: Any = SimpleNamespace(
+            store=store, keys=keys, http=http, limits=Limits(resume_window=0.05), node="n1", log=log,
+            events=SimpleNamespace(say=nothing),
+        )  # fmt: skip
+        launch = SimpleNamespace(name=LAUNCH, engine=engine)
+        loops: Any = {"a": SimpleNamespace(executor=SimpleNamespace(launch=launch))}
+        orphans = OrphanReaper(context, loops)
+        try:
+            orphans.begin()
+            await until(lambda: asked >= 5, 10, "it was asked again and again")
+            assert engine.aborted == []
+            await gateway.cleanup()
+            await until(lambda: engine.aborted == [RID], 10, "nobody answers any more")
+        finally:
+            await asyncio.wait_for(orphans.close(), 5)
+            await gateway.cleanup()

@@ -1,0 +1,63 @@
+"""A group that was draining before a daemon restart gets no new requests, even before the store is listed."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from infctl.adapters.memory_store import MemoryStore
+from infctl.domain.group import events as ev
+from infctl.store.codec import decode, encode
+from infctl.store.intent_records import Hold
+from infctl.store.keys import Keys
+from infctl.store.records import EndpointRecord, GroupSpec, NodeLease
+from infctl_daemon.engine.identity import ModelIdentity
+from infctl_daemon.node.cluster.leases import SpareLease
+from infctl_daemon.node.cluster.snapshot import ClusterSnapshot
+from infctl_daemon.node.cluster.transactions import GroupTransactions, Registration
+from infctl_daemon.node.launch.registrar import Registrar
+
+KEYS = Keys("default")
+SPEC = GroupSpec(name="a", pool="p", node="n1", model_path="/m", max_running=1, max_queued=1)
+MODEL = ModelIdentity("r", "", "", 1, 1, ())
+
+
+@pytest.mark.parametrize(
+    ("held", "listed", "state"),
+    [
+        ("draining", False, "draining"),
+        ("drained", False, "ready"),  # nothing runs then; the machine ends what should not
+        ("", False, "ready"),
+        ("draining", True, "ready"),  # what was listed is in the world, and the world says nothing of a drain
+    ],
+)
+async def test_a_drain_of_an_earlier_life_is_asked_for_until_everything_was_listed(
+    held: str, listed: bool, state: str
+) -> None:
+    store = MemoryStore()
+    lease = (await store.grant(60)).id
+    await store.put(KEYS.node_lease("n1"), encode(NodeLease(node="n1", boot_id="b", incarnation="i")), lease=lease)
+    claims = GroupTransactions(store, KEYS, "n1", SpareLease(store))
+    at = await claims.claim_launch(SPEC, 0, lease)
+    assert isinstance(at, Registration)
+    if held:
+        await store.put(KEYS.group_hold("a"), encode(Hold(group="a", intent="i", by="group/a", state=held)))
+    context: Any = SimpleNamespace(
+        node="n1", store=store, keys=KEYS, claims=claims, read_api="", advertise="h", lease=lambda: lease,
+        world=ClusterSnapshot(listed=listed),
+    )  # fmt: skip
+    launch: Any = SimpleNamespace(
+        name=at.launch, spec=SPEC, pool=SimpleNamespace(model="m"), model=MODEL, api_key="k",
+        url_at=lambda address: f"http://{address}:1",
+        parsers=None, version="", engine=None, bootstrap_port=0, token_limit=1, rank_stopped=False, kv_feed=None,
+        capabilities=[], plugin_problem="",
+    )  # fmt: skip
+
+    told = await Registrar(context, "a").publish(launch, at.generation, "ready", lambda: False)
+
+    assert told == ev.EndpointPublished(at.launch, at.generation, "ready")
+    kv = await store.get(KEYS.endpoint("a"))
+    assert kv is not None and decode(EndpointRecord, kv.value).state == state
+    await store.close()

@@ -1,0 +1,20 @@
+"""On a full disk, log lines are dropped and the caller continues."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+WRITES = """
+from infctl_daemon.runtime import log
+log.configure()
+for n in range(5):
+    log.get("x").info("no room for this", text="a" * 10_000)
+print("goes on", flush=True)
+"""
+
+
+def test_a_full_disk_ends_nobody_who_logs() -> None:
+    with open("/dev/full", "w") as full:
+        done = subprocess.run([sys.executable, "-c", WRITES], stdout=subprocess.PIPE, stderr=full, timeout=60)
+    assert done.stdout == b"goes on\n"

@@ -1,0 +1,66 @@
+"""The modules that a daemon imports at start-up; no config file and an empty one give the same settings."""
+
+from __future__ import annotations
+
+import os
+import ssl
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from infctl_daemon.node.options import find_settings, read_arguments
+from infctl_daemon.runtime.memory import no_authorities
+
+NEVER = {"rich", "typer", "textual", "httpx", "torch", "opentelemetry", "requests"}
+"""Modules that no daemon uses, or only one that was asked for traces."""
+
+
+def loaded(module: str) -> set[str]:
+    code = f"import sys, {module}; print(*sys.modules)"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    return set(done.stdout.split())
+
+
+def test_a_node_daemon_loads_neither_models_of_files_nor_what_watches_gpus() -> None:
+    found = loaded("infctl_daemon.node.main")
+    assert found & {*NEVER, "pydantic", "tokenizers", "infctl_daemon.node.gpu.watch"} == set()
+
+
+def test_a_gateway_loads_no_models_of_files() -> None:
+    found = loaded("infctl_daemon.gateway.main")
+    assert found & {*NEVER, "pydantic", "yaml", "psutil"} == set()
+
+
+@pytest.mark.parametrize(
+    ("module", "not_needed"),
+    [
+        ("infctl_daemon.node.check_config", {"infctl.config.documents.kinds", "infctl.config.daemons.gateway"}),
+        ("infctl_daemon.gateway.check_config", {"infctl.config.documents.kinds", "infctl.config.daemons.node"}),
+        ("infctl.config.documents.load", {"infctl.config.daemons.gateway", "infctl.config.daemons.node"}),
+    ],
+)
+def test_who_reads_one_kind_of_file_makes_no_models_of_the_others(module: str, not_needed: set[str]) -> None:
+    assert loaded(module) & not_needed == set()
+
+
+@pytest.mark.parametrize("given", [None, "/given.pem"])
+def test_no_authority_is_read_meanwhile_and_afterwards_all_is_as_before(
+    monkeypatch: pytest.MonkeyPatch, given: str | None
+) -> None:
+    monkeypatch.delenv("SSL_CERT_FILE", raising=False)
+    if given:
+        monkeypatch.setenv("SSL_CERT_FILE", given)
+    with no_authorities():
+        assert ssl.create_default_context().cert_store_stats()["x509"] == 0
+    assert os.environ.get("SSL_CERT_FILE") == given
+
+
+def test_no_file_and_a_file_that_says_nothing_are_the_same_settings(tmp_path: Path) -> None:
+    file = tmp_path / "node.yaml"
+    file.write_text("kind: NodeConfig\n")
+    flags = ["--endpoints", "127.0.0.1:1"]
+    assert find_settings(read_arguments(flags)) == find_settings(read_arguments([*flags, "--config", str(file)]))
+    more = [*flags, "--read-api", "127.0.0.1:9", "--address", "127.0.0.9", "--stop-groups-on-exit", "--node", "n9"]
+    assert find_settings(read_arguments(more)) == find_settings(read_arguments([*more, "--config", str(file)]))

@@ -1,0 +1,86 @@
+"""Dashboard input and rendering: key priority, Escape detection and the Strip patch."""
+
+from __future__ import annotations
+
+import gc
+import os
+from collections.abc import Iterator
+from queue import Queue
+from threading import Event, Thread
+from weakref import ref
+
+import pytest
+from rich.segment import Segment
+from textual.events import Key
+from textual.message import Message
+from textual.strip import Strip
+
+from infctl.tui.input_priority import CALM, MOST, wait_for_keys
+from infctl.tui.strip_patch import install
+from infctl.tui.terminal import TerminalDriver
+
+
+def test_updates_wait_for_keys_with_a_limit() -> None:
+    assert wait_for_keys(100.0, -float("inf"), 100.0) == 0.0
+    assert wait_for_keys(100.0, 100.0, 100.0) == pytest.approx(CALM)
+    assert wait_for_keys(100.0 + CALM, 100.0, 100.0) == 0.0
+    assert wait_for_keys(100.0 + MOST, 100.0 + MOST, 100.0) == 0.0
+
+
+class Typed(TerminalDriver):
+    """Keys come from a pipe, without a terminal or an app."""
+
+    def __init__(self, fileno: int) -> None:
+        self.fileno, self.exit_event, self._debug = fileno, Event(), False
+        self.heard: Queue[Message] = Queue()
+
+    def process_message(self, message: Message) -> None:
+        self.heard.put(message)
+
+    def next_key(self) -> str:
+        found = self.heard.get(timeout=30.0)
+        assert isinstance(found, Key)
+        return found.key
+
+
+@pytest.fixture
+def typed() -> Iterator[tuple[Typed, int]]:
+    ours, theirs = os.pipe()
+    terminal = Typed(ours)
+    thread = Thread(target=terminal.run_input_thread, daemon=True)
+    thread.start()
+    yield terminal, theirs
+    terminal.exit_event.set()
+    thread.join(30.0)
+    os.close(ours)
+    os.close(theirs)
+
+
+def test_escape_alone_and_in_sequences(typed: tuple[Typed, int]) -> None:
+    terminal, end = typed
+    os.write(end, b"\x1b[B")
+    assert terminal.next_key() == "down"
+    os.write(end, b"\x1b")
+    assert terminal.next_key() == "escape"
+    os.write(end, "é".encode()[:1])
+    os.write(end, "é".encode()[1:])
+    assert terminal.next_key() == "é"
+
+
+def test_painted_strips_are_freed_without_gc() -> None:
+    """Without a search for garbage: the dashboard looks for it rarely."""
+    install()
+
+    class Line(Strip):
+        __slots__ = ("__weakref__",)
+
+    gc.disable()
+    try:
+        line = Line([Segment("four"), Segment("five")])
+        assert [part.text for part in line.divide([8])] == ["fourfive"]
+        assert [part.text for part in line.divide([4, 8])] == ["four", "five"]
+        gone = ref(line)
+        del line
+        assert gone() is None
+    finally:
+        gc.enable()

@@ -1,0 +1,282 @@
+"""The dashboard's model: row order, alerts, recovery figures and latency history."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import pytest
+
+from infctl.store.codec import encode
+from infctl.store.gpu_records import FindingRecord, GpuRecord
+from infctl.store.keys import Keys
+from infctl.store.records import (
+    EndpointRecord,
+    EventRecord,
+    GatewayRecord,
+    Generation,
+    GroupSpec,
+    GroupStatus,
+    LaunchLoad,
+    NodeLease,
+    NodeStatus,
+    PoolSpec,
+    StreamRecord,
+)
+from infctl.view.dashboard.alerts import alerts
+from infctl.view.dashboard.board import Board
+from infctl.view.dashboard.columns import GPUS, STREAMS
+from infctl.view.dashboard.history import EVERY, POINTS, History
+from infctl.view.dashboard.live_values import LiveValues
+from infctl.view.dashboard.row import Row
+from infctl.view.dashboard.sorting import RowFilter, SortOrder, arrange
+from infctl.view.dashboard.sparkline import bar, spark
+from infctl.view.dashboard.summary import recovered, summary_lines
+from infctl.view.documents.build import documents
+from infctl.view.documents.columns import Column
+from infctl.view.kinds import Kind
+from infctl.view.state.reducer import change
+from infctl.view.state.snapshot import Snapshot
+from infctl.view.tones import Tone
+
+K = Keys()
+NOW = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
+
+
+def put(s: Snapshot, key: str, record: Any) -> tuple[str, ...]:
+    parts = K.parts(key)
+    change(s, parts, encode(record) if record is not None else None, 1)
+    return parts
+
+
+def stream(name: str, committed: int = 0, group: str = "a", **more: Any) -> StreamRecord:
+    return StreamRecord(
+        stream=name, owner="gw", term=1, attempt=1, state="DECODING", group=group, launch=f"{group}-1",
+        committed=committed, **more,
+    )  # fmt: skip
+
+
+def world() -> Snapshot:
+    """Two groups that serve on one node."""
+    s = Snapshot()
+    put(s, K.node_lease("n"), NodeLease(node="n", boot_id="b", incarnation="i"))
+    put(s, K.pool_spec("p"), PoolSpec(name="p", model="m"))
+    for name in ("a", "b"):
+        spec = GroupSpec(name=name, pool="p", node="n", model_path="/m", max_running=4, max_queued=4)
+        put(s, K.group_spec(name), spec)
+        put(s, K.group_status(name), GroupStatus(group=name, node="n", phase="ready", launch=f"{name}-1"))
+        put(s, K.group_generation(name), Generation(generation=3, launch=f"{name}-1"))
+        put(s, K.endpoint(name), endpoint(name))
+    put(s, K.gateway("gw"), GatewayRecord(gateway="gw", incarnation="i", url="u"))
+    return s
+
+
+def endpoint(name: str, state: str = "ready") -> EndpointRecord:
+    return EndpointRecord(
+        group=name, pool="p", node="n", generation=3, launch=f"{name}-1", url="u", model="m", revision="r",
+        tokenizer="t", tokenizer_digest="d", context_length=1, vocab_size=1, max_running=4, max_queued=4, state=state,
+    )  # fmt: skip
+
+
+def streams(s: Snapshot) -> list[Row]:
+    """All of them, as a board that hears of them for the first time has them."""
+    board = Board()
+    list(board.take(s, [("streams",)]))
+    return board.rows(Kind.STREAM)
+
+
+def names(rows: Iterable[Row]) -> list[str]:
+    return [row.name for row in rows]
+
+
+def test_rows_are_sorted_as_numbers_and_what_is_not_known_comes_last() -> None:
+    s = Snapshot()
+    for name, committed in (("r1", 9), ("r2", 100), ("r3", 20)):
+        put(s, K.stream(name), stream(name, committed))
+    put(s, K.stream("r0"), stream("r0", group=""))
+    rows = streams(s)
+
+    def by(order: SortOrder) -> list[str]:
+        return names(arrange(rows, STREAMS, order, RowFilter(), NOW))
+
+    assert by(SortOrder()) == by(SortOrder("no such column")) == ["r0", "r1", "r2", "r3"]
+    assert by(SortOrder(down=True)) == ["r3", "r2", "r1", "r0"]
+    assert by(SortOrder("TOKENS")) == ["r0", "r1", "r3", "r2"]
+    assert by(SortOrder("TOKENS", down=True)) == ["r2", "r3", "r1", "r0"]
+    assert by(SortOrder("GROUP")) == by(SortOrder("GROUP", down=True)) == ["r1", "r2", "r3", "r0"]
+
+
+@pytest.mark.parametrize(
+    ("text", "kept"),
+    [("", ["r1", "r2"]), ("LLAMA", ["r1"]), ("decoding !llama", ["r2"]), ("llama qwen", []), ("!", ["r1", "r2"])],
+)
+def test_words_choose_rows(text: str, kept: list[str]) -> None:
+    s = Snapshot()
+    put(s, K.stream("r1"), stream("r1", model="llama"))
+    put(s, K.stream("r2"), stream("r2", model="qwen"))
+    assert names(arrange(streams(s), STREAMS, SortOrder(), RowFilter.of(text), NOW)) == kept
+
+
+def test_a_healthy_cluster_has_no_alerts_and_each_fault_has_one() -> None:
+    s = world()
+    assert alerts(s) == []
+    put(s, K.group_status("a"), GroupStatus(group="a", node="n", phase="failed", reason="TooManyEnds"))
+    put(s, K.endpoint("a"), None)
+    put(s, K.endpoint("b"), endpoint("b", "suspect"))
+    put(s, K.gateway("gw"), GatewayRecord(gateway="gw", incarnation="i", url="u", snapshot_age_ms=60_000.0))
+    finding = FindingRecord(id="f", key="xid-79", fault_class="reboot", evidence="fallen off the bus")
+    gpu = GpuRecord(name="gpu-1", pci="0", index=3, state="lost", held=True, findings=[finding])
+    put(s, K.node_status("n"), NodeStatus(node="n", gpus=[gpu]))
+    found = {alert.subject: (alert.tone, alert.text) for alert in alerts(s)}
+    assert found == {
+        "group/a": (Tone.BAD, "failed: TooManyEnds"),
+        "group/b": (Tone.WARN, "suspect"),
+        "pool/p": (Tone.BAD, "no ready groups"),
+        "gpu/n/3": (Tone.BAD, "xid-79: fallen off the bus"),
+        "gateway/gw": (Tone.WARN, "routing table is 60 s old"),
+    }
+    tones = [alert.tone for alert in alerts(s)]
+    assert tones == sorted(tones, key=lambda tone: tone is not Tone.BAD)
+
+
+def test_a_node_that_is_not_heard_is_told_once_and_not_for_each_of_its_groups() -> None:
+    s = world()
+    put(s, K.node_lease("n"), None)
+    assert [(alert.subject, alert.text) for alert in alerts(s)] == [("node/n", "node daemon is not responding")]
+
+
+def test_what_recovery_did_is_counted_from_events() -> None:
+    s = world()
+    for n, frozen in enumerate((10.0, 40.0, 200.0)):
+        event = EventRecord(at="", kind="stream.resumed", subject=f"stream/r{n}", actor="gw",
+                            fields={"frozen_ms": frozen, "replayed_tokens": 100})  # fmt: skip
+        put(s, K.event(f"e{n}"), event)
+    put(s, K.event("e9"), EventRecord(at="", kind="stream.failed", subject="stream/r9", actor="gw"))
+    counters = {"dropped_late": 4, "dropped_epoch": 1, "poison": 7}
+    put(s, K.gateway("gw"), GatewayRecord(gateway="gw", incarnation="i", url="u", stats={"counters": counters}))
+    found = recovered(s)
+    assert (found.moved, found.lost, found.gap_p50, found.gap_p99) == (3, 1, 40.0, 200.0)
+    assert (found.again, found.late) == (300, 5)
+
+
+@pytest.mark.parametrize("most", [4, 6, 14])
+def test_the_summary_keeps_its_room_and_says_what_it_leaves_out(most: int) -> None:
+    s = world()
+    for n in range(30):
+        put(s, K.node_spec(f"gone-{n}"), None)
+        put(s, K.node_status(f"gone-{n}"), NodeStatus(node=f"gone-{n}"))
+    lines = summary_lines(s, NOW, 200, most)
+    text = ["".join(part for part, _ in line) for line in lines]
+    assert len(text) <= most
+    assert any(line.startswith("Alerts") and "30" in line for line in text)
+    if most > 4:
+        assert text[-1].startswith("  and ")
+
+
+def test_a_board_tells_which_kinds_look_otherwise() -> None:
+    board, s = Board(), world()
+    everything = [(name,) for name in ("nodes", "pools", "groups", "endpoints", "gateways", "streams", "events")]
+    assert {Kind.NODE, Kind.GROUP, Kind.GATEWAY} <= set(board.take(s, everything))
+    assert set(board.take(s, [put(s, K.stream("r1"), stream("r1"))])) == {Kind.STREAM}
+    assert set(board.take(s, [put(s, K.stream("r1"), stream("r1"))])) == {None}
+    assert names(board.rows(Kind.STREAM)) == ["r1"]
+    assert set(board.take(s, [put(s, K.stream("r1"), None)])) == {Kind.STREAM}
+    assert board.rows(Kind.STREAM) == []
+
+
+def test_rows_say_what_any_listing_shows_and_are_kept_while_their_records_change() -> None:
+    board, s = Board(), world()
+    told = [put(s, K.stream(f"r{n}"), stream(f"r{n}", committed=n, principal="team-a")) for n in range(3)]
+    cards = [GpuRecord(name=f"gpu-{n}", pci=str(n), index=n, groups=["a"]) for n in range(2)]
+    told.append(put(s, K.node_status("n"), NodeStatus(node="n", gpus=cards)))
+    everything = [(name,) for name in ("nodes", "pools", "groups", "endpoints", "gateways")]
+    assert {Kind.STREAM, Kind.GPU} <= set(board.take(s, [*told, *everything]))
+    for kind in Kind:
+        assert [row.document for row in board.rows(kind)] == documents(s, kind)
+    first = board.rows(Kind.STREAM)[0]
+    assert "decoding" in first.text
+    assert Kind.STREAM in set(board.take(s, [put(s, K.stream("r0"), stream("r0", committed=7, error="poison"))]))
+    assert board.rows(Kind.STREAM)[0] is first is board.find(Kind.STREAM, "r0")
+    assert first.document["status"]["committedTokens"] == 7
+    assert "poison" in first.text
+    s.streams.clear()
+    assert Kind.STREAM in set(board.take(s, [("streams",)]))
+    assert board.rows(Kind.STREAM) == []
+
+
+@pytest.mark.parametrize(("kind", "columns"), [(Kind.STREAM, STREAMS), (Kind.GPU, GPUS)])
+def test_thousands_of_rows_are_sorted_by_fields_that_their_records_have(
+    kind: Kind, columns: tuple[Column, ...]
+) -> None:
+    board, s = Board(), world()
+    told = [put(s, K.stream(f"r{n}"), stream(f"r{n}")) for n in range(2)]
+    told.append(
+        put(s, K.node_status("n"), NodeStatus(node="n", gpus=[GpuRecord(name=f"gpu-{n}", pci="0") for n in "ab"]))
+    )
+    list(board.take(s, told))
+    rows = board.rows(kind)
+    for column in columns:
+        assert names(arrange(rows, columns, SortOrder(column.title), RowFilter(), NOW)) == names(rows)
+
+
+def test_a_card_that_was_moved_is_found_where_it_is_now() -> None:
+    board, s = Board(), world()
+    card = GpuRecord(name="gpu-1", pci="0", index=0)
+    told = [put(s, K.node_status(node), NodeStatus(node=node, gpus=[card])) for node in ("gone", "n")]
+    list(board.take(s, told))
+    assert [row.key for row in board.rows(Kind.GPU)] == [("gone", "gpu-1"), ("n", "gpu-1")]
+    found = board.find(Kind.GPU, "gpu-1")
+    assert found is not None
+    assert found.key == ("n", "gpu-1")
+
+
+def test_a_large_change_is_taken_a_little_at_a_time_and_nothing_is_left_out() -> None:
+    board, s = Board(), Snapshot()
+    nodes = [f"n{n:03}" for n in range(400)]
+    told = [put(s, K.node_status(n), NodeStatus(node=n, gpus=[GpuRecord(name=f"gpu-{n}", pci="0")])) for n in nodes]
+    steps = [kind for kind in board.take(s, told) if kind]
+    assert min(steps.count(Kind.NODE), steps.count(Kind.GPU)) > 2
+    assert [sorted(names(board.rows(kind))) for kind in (Kind.NODE, Kind.GPU)] == [
+        nodes,
+        [f"gpu-{n}" for n in nodes],
+    ]
+
+
+def test_history_is_bounded_and_forgets_a_group_with_it() -> None:
+    s, history = world(), History()
+    load = LaunchLoad(streams=1, ttft_ms=80.0, itl_ms=20.0, tokens_per_s=50.0)
+    put(s, K.gateway("gw"), GatewayRecord(gateway="gw", incarnation="i", url="u", launches={"a-1": load}))
+    for n in range(2 * POINTS):
+        history.take(s, n * EVERY)
+        history.take(s, n * EVERY + 0.1)
+    assert history.groups.keys() == {"a"}
+    assert list(history.groups["a"].first_token) == [80.0] * POINTS
+    put(s, K.group_spec("a"), None)
+    history.take(s, 1e6)
+    assert history.groups == {}
+
+
+def test_a_look_at_a_stream_gives_its_rate_and_goes_stale() -> None:
+    s, close = world(), LiveValues()
+    put(s, K.stream("r1"), stream("r1", 1))
+    (row,) = documents(s, Kind.STREAM)
+    assert close.look(s, row, 0.0)["live"] == {"generation": 3, "committed": None, "rate": None}
+    close.take_streams({"r1": 100}, 10.0)
+    close.take_streams({"r1": 140}, 12.0)
+    assert close.look(s, row, 12.5)["live"] == {"generation": 3, "committed": 140, "rate": 20.0}
+    assert close.look(s, row, 60.0)["live"]["committed"] is None
+    assert "live" not in row
+
+
+def test_bars() -> None:
+    assert spark([0.0, 1.0, 2.0, 4.0], 3) == "▂▄█"
+    assert spark([], 10) == spark([0.0], 10) == ""
+    assert (bar(0.5, 4), bar(7.0, 4), bar(-1.0, 4)) == ("██░░", "████", "░░░░")
+
+
+def test_ages_are_sorted_by_their_time_not_by_their_text() -> None:
+    s = Snapshot()
+    for name, ago in (("r1", 90), ("r2", 3600), ("r3", 5)):
+        put(s, K.stream(name), stream(name, started_at=(NOW - timedelta(seconds=ago)).isoformat()))
+    assert names(arrange(streams(s), STREAMS, SortOrder("AGE"), RowFilter(), NOW)) == ["r2", "r1", "r3"]

@@ -1,0 +1,118 @@
+"""For every kind, the reported changes equal the difference between two full listings."""
+
+from __future__ import annotations
+
+from itertools import chain
+from typing import Any
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from infctl.store.codec import Record, encode
+from infctl.store.gpu_records import GpuRecord
+from infctl.store.intent_records import Hold
+from infctl.store.records import Host, LaunchPlan, NodeLease, NodeSpec, NodeStatus, RankPart, StreamRecord
+from infctl.view.documents.build import documents
+from infctl.view.documents.changes import Change, ChangeType, DocumentTracker
+from infctl.view.kinds import Kind
+from infctl.view.state.reducer import change
+from infctl.view.state.snapshot import Snapshot
+from tests.cli.conftest import AT, LAUNCH, K, cluster
+
+
+def world() -> dict[str, list[Record]]:
+    """Every key with some values that it may have."""
+    made: dict[str, list[Record]] = {key: [record] for key, record in cluster().items()}
+    spec, status = made[K.group_spec("a")][0], made[K.group_status("a")][0]
+    endpoint = made[K.endpoint("a")][0]
+    made[K.group_spec("a")] += [msgspec.structs.replace(spec, node="n2"), msgspec.structs.replace(spec, pool="q")]
+    made[K.group_status("a")] += [msgspec.structs.replace(status, phase="idle"),
+                                  msgspec.structs.replace(status, node="n2")]  # fmt: skip
+    # a group over two hosts, as it is wanted, as it runs by its plan, and what each host says of its part
+    wide = msgspec.structs.replace(spec, hosts=[Host(node="n1"), Host(node="n2")])
+    made[K.group_spec("a")] += [wide]
+    plan = LaunchPlan(launch=LAUNCH, group="a", owner="n1", spec=wide, served_model="m", revision="r",
+                      leader="", url="", rendezvous=1)  # fmt: skip
+    made[K.launch_plan("a", LAUNCH)] = [plan, msgspec.structs.replace(plan, spec=spec)]
+    for node in ("n1", "n2"):
+        part = RankPart(launch=LAUNCH, group="a", node=node, node_rank=0, state="loading")
+        made[K.group_rank("a", LAUNCH, node)] = [part, msgspec.structs.replace(part, state="loaded")]
+    made[K.endpoint("a")] += [msgspec.structs.replace(endpoint, state="draining")]
+    made[K.group_hold("a")] = [Hold(group="a", intent="i", by="node/n1", state=s) for s in ("draining", "drained")]
+    made[K.node_lease("n2")] = [NodeLease(node="n2", boot_id="b", incarnation="i", started_at=AT)]
+    made[K.node_spec("n1")] = [NodeSpec(cordoned=True, drain="i")]
+    # a card that was moved stands in the record of its old node, too
+    moved = GpuRecord(name="gpu-1", pci="00000000:18:00")
+    made[K.node_status("n1")] += [NodeStatus(node="n1", gpus=[moved])]
+    made[K.node_status("n2")] = [NodeStatus(node="n2", gpus=[moved, GpuRecord(name="gpu-2", pci="00000000:19:00")])]
+    made[K.stream("r3")] = [StreamRecord(stream="r3", owner="gw", term=1, attempt=a, state="DECODING") for a in (1, 2)]
+    return made
+
+
+WORLD = world()
+
+
+def listed(snapshot: Snapshot, kind: Kind) -> list[Any]:
+    return sorted(documents(snapshot, kind), key=str)
+
+
+@pytest.mark.parametrize("kind", Kind)
+@given(
+    steps=st.lists(st.tuples(st.sampled_from(sorted(WORLD)), st.integers(0, 3)), max_size=40),
+    pause=st.integers(1, 4),
+    anew=st.integers(1, 5),
+    most=st.integers(0, 2),
+)
+def test_the_changes_lead_from_one_listing_to_the_next(
+    kind: Kind, steps: list[tuple[str, int]], pause: int, anew: int, most: int
+) -> None:
+    """Also where some prefixes are listed anew, and where it is told a little at a time."""
+    snapshot = Snapshot()
+    told = DocumentTracker(kind, snapshot)
+    mirror: list[Any] = []
+    changed: set[tuple[str, ...]] = set()
+    for n, (key, pick) in enumerate([*steps, (K.event("e1"), 0)]):
+        values = WORLD[key]
+        change(snapshot, K.parts(key), encode(values[pick]) if pick < len(values) else None, n + 1)
+        changed.add(K.parts(key)[:1] if n % anew == 4 else K.parts(key))
+        if n % pause == 0 or n == len(steps):
+            for one in chain.from_iterable(told.taking(snapshot, changed, most)):
+                if one.before is not None:
+                    mirror.remove(one.before)
+                if one.type is not ChangeType.DELETED:
+                    mirror.append(one.document)
+            changed.clear()
+            assert sorted(mirror, key=str) == listed(snapshot, kind) == sorted(told.told, key=str)
+
+
+def test_a_whole_prefix_that_was_listed_anew_is_compared_as_a_whole() -> None:
+    snapshot = Snapshot()
+    change(snapshot, ("streams", "r3"), encode(WORLD[K.stream("r3")][0]), 1)
+    told = DocumentTracker(Kind.STREAM, snapshot)
+    snapshot.streams.clear()
+    assert [(one.type, one.kind) for one in told.take(snapshot, {("streams",)})] == [(ChangeType.DELETED, Kind.STREAM)]
+    assert told.take(snapshot, {("streams",)}) == []
+
+
+def test_what_is_not_to_be_seen_comes_and_goes_as_if_it_were_not_there() -> None:
+    snapshot = Snapshot()
+    told = DocumentTracker(Kind.STREAM, snapshot, lambda d: d["status"]["attempt"] == 2)
+    found: list[Change] = []
+    for record in (*WORLD[K.stream("r3")], WORLD[K.stream("r3")][0]):
+        change(snapshot, ("streams", "r3"), encode(record), 1)
+        found += told.take(snapshot, {("streams", "r3")})
+    assert [one.type for one in found] == [ChangeType.ADDED, ChangeType.DELETED]
+
+
+def test_a_node_is_looked_at_again_when_a_group_on_it_comes_to_rest() -> None:
+    snapshot = Snapshot()
+    for key in (K.node_lease("n1"), K.group_spec("a"), K.group_status("a")):
+        change(snapshot, K.parts(key), encode(WORLD[key][0]), 1)
+    change(snapshot, ("nodes", "n1", "spec"), encode(NodeSpec(cordoned=True, drain="i")), 1)
+    told = DocumentTracker(Kind.NODE, snapshot)
+    change(snapshot, ("groups", "a", "status"), encode(WORLD[K.group_status("a")][1]), 2)
+    (node,) = told.take(snapshot, {("groups", "a", "status")})
+    assert node.before is not None
+    assert (node.before["status"]["phase"], node.document["status"]["phase"]) == ("Draining", "Drained")

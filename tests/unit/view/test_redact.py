@@ -1,0 +1,38 @@
+"""`view.redact` removes every secret and keeps everything else."""
+
+from __future__ import annotations
+
+import pytest
+
+from infctl.view.redact import GONE, is_secret, redacted
+
+
+@pytest.mark.parametrize(
+    "name", ["HF_TOKEN", "apiKey", "api_key", "--api-key", "dbPassword", "client_secret", "ACCESS_KEY"]
+)
+def test_names_that_promise_a_secret(name: str) -> None:
+    assert is_secret(name)
+
+
+@pytest.mark.parametrize(
+    "name", ["promptTokens", "tokenizer", "readTokenFile", "key", "keys", "author", "tokenizerDigest"]
+)
+def test_names_that_do_not(name: str) -> None:
+    assert not is_secret(name)
+
+
+def test_a_document_keeps_everything_else() -> None:
+    document = {
+        "promptTokens": 7,
+        "env": {"A": "1"},
+        "engineArgs": ["--api-key", "s1", "--auth-token=s2", "--tp", "2"],
+        "url": "https://amy:s3@host/x",
+        "more": [{"password": "s4", "token": None, "port": 1}],
+    }
+    assert redacted(document) == {
+        "promptTokens": 7,
+        "env": {"A": GONE},
+        "engineArgs": ["--api-key", GONE, f"--auth-token={GONE}", "--tp", "2"],
+        "url": f"https://{GONE}@host/x",
+        "more": [{"password": GONE, "token": None, "port": 1}],
+    }
