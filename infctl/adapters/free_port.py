@@ -17,6 +17,8 @@ from collections.abc import Collection
 from infctl.domain.errors import StartFailed
 
 FIRST, LAST = 30000, 32767
+# An engine also uses the 299 ports above its own. Node daemons choose theirs below 22000.
+FIXED_ENGINE_PORTS = range(22200, FIRST, 300)
 HELD = 64
 _held: OrderedDict[int, socket.socket] = OrderedDict()
 
@@ -48,11 +50,19 @@ def free_ports(count: int) -> list[int]:
     return found
 
 
-def _is_free(port: int) -> bool:
+def free_engine_port(hosts: Collection[str] = ("127.0.0.1",)) -> int:
+    """Reserve a port for a group's `spec.port` that is free on all `hosts`. Raises StartFailed."""
+    for port in random.sample(FIXED_ENGINE_PORTS, len(FIXED_ENGINE_PORTS)):
+        if all(_is_free(port, host) for host in hosts) and _take(port):
+            return port
+    raise StartFailed("no free port for an engine")
+
+
+def _is_free(port: int, host: str = "127.0.0.1") -> bool:
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
-            probe.bind(("127.0.0.1", port))
+            probe.bind((host, port))
             probe.listen(1)
         except OSError:
             return False

@@ -8,20 +8,17 @@ from __future__ import annotations
 
 import asyncio
 import json
-import random
-import socket
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from infctl.adapters.free_port import free_ports
+from infctl.adapters.free_port import free_engine_port, free_ports
 from infctl.config.replace_file import replace_file
-from infctl.domain.errors import InfctlError, StartFailed
+from infctl.domain.errors import InfctlError
 
 FILE, CONTROL = "lines.json", "relay.sock"
 NEAR, FAR = "127.0.0.1", "127.0.0.2"
 ANSWER_S = 10.0
-_ENGINES = range(12000, 21900, 300)  # an engine also uses ports above its own
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +55,8 @@ def lay(folder: Path, endpoints: Sequence[str], processes: Iterable[str], groups
         for member, (endpoint, port) in enumerate(zip(endpoints, free_ports(len(endpoints)), strict=True)):
             host, _, at = endpoint.rpartition(":")
             lines.append(Line(f"{process} to etcd {member}", process, (NEAR, port), (host, int(at))))
-    for group, port in zip(groups, _engine_ports(), strict=False):
+    for group in groups:
+        port = free_engine_port((NEAR, FAR))
         lines.append(Line(f"gateways to {group}", group, (FAR, port), (NEAR, port)))
     replace_file(folder / FILE, json.dumps([asdict(line) for line in lines]))
 
@@ -89,21 +87,3 @@ async def cut(folder: Path, lines: Collection[str], ways: Collection[str]) -> in
                 writer.close()
     except (OSError, ValueError, KeyError, TimeoutError) as error:
         raise InfctlError(f"the relay is not responding: {error!r}", reason="DrillFailed") from None
-
-
-def _engine_ports() -> Iterable[int]:
-    """Yield engine ports that are free on both sides of the relay."""
-    for port in random.sample(_ENGINES, len(_ENGINES)):
-        if all(_is_free(host, port) for host in (NEAR, FAR)):
-            yield port
-    raise StartFailed("no free port for an engine")
-
-
-def _is_free(host: str, port: int) -> bool:
-    with socket.socket() as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            probe.bind((host, port))
-        except OSError:
-            return False
-        return True

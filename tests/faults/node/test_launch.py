@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from infctl.adapters.free_port import free_engine_port
 from infctl.store.codec import decode
 from infctl.store.records import EventRecord, GroupSpec, Host, KnownAnswer, Secret
 from infctl_daemon.proc import ports
@@ -121,8 +122,7 @@ async def test_each_launch_meets_at_another_port_that_was_free(cluster: Cluster)
 
 
 async def test_a_rendezvous_port_that_is_taken_is_passed_over(cluster: Cluster) -> None:
-    # above the range from which daemons choose: a port there may be promised to the loading engine of another test
-    base = next(port for port in range(ports.LAST + 1, 29000, ports.STEP) if ports.is_free(port))
+    base = free_engine_port()
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", base + 260))
         taken.listen(1)

@@ -9,10 +9,10 @@ import psutil
 import pytest
 import pytest_asyncio
 
+from infctl.adapters.free_port import free_engine_port
 from infctl.client.local.plan import Engine, Layout, profile
 from infctl.store.codec import decode
 from infctl.store.records import Secret
-from infctl_daemon.proc import ports
 from tests.support.cluster import running
 from tests.support.images import image, picture, text, tool_turn, user
 from tests.support.real_engine import fast_start, need_sglang
@@ -43,7 +43,7 @@ async def cluster(tmp_path_factory):
     spec = {"engine": "sglang", "python": engine.python, "modelPath": engine.model_path, "env": engine.env | env}
     spec |= {"maxRunning": 8, "health": {"warmup": False}, "restart": {"firstDelaySeconds": 30}}
     args = (*engine.args, "--enable-multimodal")
-    a, b, *_ = (port for port in range(12300, 15000, 300) if ports.is_free(port))  # they are bound only after loading
+    a, b = free_engine_port(), free_engine_port()
     async with running(folder, tp=1, sim=args, patience=900, ports={"a": a, "b": b}, **spec) as made:
         made.media = media
         yield made

@@ -11,6 +11,8 @@ import pytest
 
 from infctl.adapters import free_port as module
 from infctl.adapters.free_port import free_port, free_ports
+from infctl.client.local import wires
+from infctl_daemon.proc import ports
 
 SCRIPT = "from infctl.adapters.free_port import free_port; print(free_port())"
 
@@ -44,3 +46,13 @@ def test_the_port_that_a_server_had_is_given_again() -> None:
 def test_many_ports_are_different_and_few_files_stay_open() -> None:
     assert len(set(free_ports(100))) == 100
     assert len(module._held) <= module.HELD
+
+
+def test_fixed_engine_ports_collide_neither_with_another_cluster_nor_with_a_daemons_choice(tmp_path, monkeypatch):
+    monkeypatch.setattr(random, "sample", lambda choices, _: list(choices))
+    given = []
+    for _ in range(2):
+        wires.lay(tmp_path, [], [], ["a"])
+        given += wires.ports_of(tmp_path).values()
+    assert abs(given[0] - given[1]) >= ports.STEP
+    assert all(ports.LAST < port <= module.FIRST - ports.STEP for port in given)
