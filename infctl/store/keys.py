@@ -34,6 +34,15 @@ class Keys:
     def node_lease(self, node: str) -> str:
         return f"{self.nodes}{node}/lease"
 
+    # the controller: below `nodes/`, which daemons and operators may write; no node's name starts with '@'
+    @property
+    def controller_leader(self) -> str:
+        return f"{self.nodes}@controller/leader"
+
+    @property
+    def controller_pause(self) -> str:
+        return f"{self.nodes}@controller/pause"
+
     # pools
     @property
     def pools(self) -> str:
@@ -41,6 +50,12 @@ class Keys:
 
     def pool_spec(self, pool: str) -> str:
         return f"{self.pools}{pool}/spec"
+
+    def pool_status(self, pool: str) -> str:
+        return f"{self.pools}{pool}/status"
+
+    def pool_rollout(self, pool: str) -> str:
+        return f"{self.pools}{pool}/rollout"
 
     def pool_answer(self, pool: str, role: Role = Role.UNIFIED) -> str:
         """Return the key of the expected canary answer, which is written by compare-and-swap."""

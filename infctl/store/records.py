@@ -12,6 +12,7 @@ import msgspec
 
 from infctl.store.codec import Record
 from infctl.store.gpu_records import FindingRecord, GpuRecord
+from infctl.store.replica_records import Autoscale, Placement, RolloutPolicy
 from infctl.store.routing_choice import RoutingChoice
 
 
@@ -76,6 +77,9 @@ class PoolSpec(Record, frozen=True, kw_only=True):
     aliases: list[str] = msgspec.field(default_factory=list)  # other names for `model`
     routing: str = "cache-aware"
     seed_requests: bool = False  # gateways give a seed to every sampled request without one
+    roles: dict[str, RoleSpec] = msgspec.field(default_factory=dict)  # the groups that the controller keeps running
+    rollout: RolloutPolicy = msgspec.field(default_factory=RolloutPolicy)
+    restarted_at: str = ""  # set by `infctl rollout restart`; `apply` keeps it
 
 
 class Voice(msgspec.Struct, frozen=True, kw_only=True):
@@ -186,6 +190,7 @@ class GroupSpec(Record, frozen=True, kw_only=True):
     drain: Drain = msgspec.field(default_factory=Drain)
     health: Health = msgspec.field(default_factory=Health)
     created_at: str = ""  # when it was first applied; "" if 0.1.0 did that
+    template_hash: str = ""  # of the pool's templates, if the controller made this group
 
     @property
     def ranks(self) -> int:
@@ -200,6 +205,16 @@ class GroupSpec(Record, frozen=True, kw_only=True):
     def placement(self) -> tuple[Host, ...]:
         """Every host, the owner first."""
         return tuple(self.hosts) or (Host(node=self.node),)
+
+
+class RoleSpec(msgspec.Struct, frozen=True, kw_only=True):
+    """The replicas of one role of a pool. `template` has an empty name, pool and node, and no hosts."""
+
+    replicas: int
+    template: GroupSpec
+    spares: int = 0
+    placement: Placement = msgspec.field(default_factory=Placement)
+    autoscale: Autoscale | None = None
 
 
 class Generation(Record, frozen=True, kw_only=True):
@@ -301,6 +316,7 @@ class GroupStatus(Record, frozen=True, kw_only=True):
     hint: str = ""
     conditions: list[Condition] = msgspec.field(default_factory=list)
     spec_revision: int = 0
+    launch_hash: str = ""  # of the spec that the launch was started with; "": unknown, or no launch
     kill_at: str = ""  # when a stalled launch will be ended; "" if it is not stalled
     updated_at: str = ""
 
@@ -353,6 +369,7 @@ class EndpointRecord(Record, frozen=True, kw_only=True):
     # thinking_budget, seed
     capabilities: list[str] = msgspec.field(default_factory=list)
     plugin_problem: str = ""  # why capabilities are missing
+    template_hash: str = ""  # the launch's; prefill and decode groups pair only if theirs are equal
 
 
 class Secret(Record, frozen=True, kw_only=True):
@@ -412,6 +429,11 @@ class LaunchLoad(msgspec.Struct, frozen=True, kw_only=True):
     prompt_tokens: int = 0
     predicted_tokens: int = 0
     cached_tokens: int = 0
+    # attempts that ended in about the last minute, and those of them that the worker failed
+    attempts: int = 0
+    failures: int = 0
+    waiting: int = 0  # this gateway's requests there that have no first token yet
+    kv_usage: float | None = None  # the share of the engine's KV memory in use
 
 
 class GatewayRecord(Record, frozen=True, kw_only=True):
@@ -424,6 +446,7 @@ class GatewayRecord(Record, frozen=True, kw_only=True):
     version: str = ""
     streams: int = 0
     queued: int = 0
+    queued_by_model: dict[str, int] = msgspec.field(default_factory=dict)
     snapshot_revision: int = 0
     snapshot_age_ms: float = 0.0
     # every change of an endpoint up to this revision is in the gateway's routing table

@@ -20,11 +20,11 @@ import msgspec
 import pytest
 import pytest_asyncio
 
+from infctl.adapters.free_port import free_engine_port
 from infctl.client.local.plan import Engine, Layout, profile
 from infctl.store.codec import decode, encode
 from infctl.store.records import EndpointRecord, FaultNotice, Secret, StreamRecord
 from infctl_daemon.proc import exit_records as ended
-from infctl_daemon.proc import ports
 from infctl_daemon.proc.kill import STUCK_AFTER
 from tests.support.cluster import Cluster, running
 from tests.support.freezer import Freezer, a_freezer, freezers
@@ -62,8 +62,7 @@ async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clus
         "health": {"warmup": False},  # test_real_model.py covers warm-up and torch.compile
         "drain": {"handOverSeconds": 0.1},  # while the stream still runs, on a fast machine as well
     }
-    # it loads for a minute before it binds its port: not one of those that other daemons here choose meanwhile
-    a, b, *_ = (port for port in range(9600, 12000, 300) if ports.is_free(port))
+    a, b = free_engine_port(), free_engine_port()
     args = (*engine.args, *ENGINE_ARGS, *THINKING_ARGS)
     async with running(folder, ("a", "b"), sim=args, patience=START_S, ports={"a": a, "b": b}, **spec) as made:
         yield made

@@ -1,0 +1,89 @@
+"""Records of the controller and of the operator's commands to it. Conventions as in `records`."""
+
+from __future__ import annotations
+
+import msgspec
+
+from infctl.store.codec import Record
+from infctl.store.records import RoleSpec
+
+
+class Leader(Record, frozen=True, kw_only=True):
+    """`nodes/@controller/leader`, leased: the daemon that runs the controller. All its writes compare this key.
+
+    `blocked` says why it currently replaces nothing, such as many nodes lost at once.
+    """
+
+    node: str
+    since: str = ""
+    blocked: str = ""
+
+
+class ControllerPause(Record, frozen=True, kw_only=True):
+    """`nodes/@controller/pause`, written by infctl: while it exists, the controller changes no group."""
+
+    actor: str = ""
+    reason: str = ""
+    at: str = ""
+
+
+class RolloutControl(Record, frozen=True, kw_only=True):
+    """`pools/<p>/rollout`, written by infctl. `promoted` is the template hash whose canaries the operator accepted.
+
+    Raising `retries` starts a failed or reverted rollout again.
+    """
+
+    paused: bool = False
+    promoted: str = ""
+    retries: int = 0
+    actor: str = ""
+    at: str = ""
+
+
+class RoleStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The controller's groups of one role. `desired` is the replica count after autoscaling, without spares.
+
+    `spares` get requests only while fewer than `desired` other groups are ready. `unplaced` groups fit nowhere, and
+    `why_unplaced` gives the reason for each node, up to a limit.
+    """
+
+    desired: int = 0
+    groups: int = 0
+    ready: int = 0
+    updated: int = 0
+    spares: list[str] = msgspec.field(default_factory=list)
+    unplaced: int = 0
+    why_unplaced: dict[str, str] = msgspec.field(default_factory=dict)
+
+
+class PoolRevision(msgspec.Struct, frozen=True, kw_only=True):
+    """One version of a pool's templates and how its rollout ended. `number` only grows."""
+
+    number: int
+    template_hash: str
+    roles: dict[str, RoleSpec]
+    restarted_at: str = ""
+    state: str = ""
+    message: str = ""
+    at: str = ""
+
+
+class PoolStatus(Record, frozen=True, kw_only=True):
+    """`pools/<p>/status`, durable, written by the controller for the pool spec of mod revision `spec_revision`.
+
+    `state` is complete, progressing, awaiting-promotion, paused, reverting, reverted or failed; `message` says what it
+    waits for or what went wrong. `target` is the template hash that groups converge to, and `stable` the last one that
+    completed. `history` is bounded, newest first. `control_revision` is the mod revision of the `RolloutControl` seen.
+    """
+
+    pool: str
+    state: str
+    message: str = ""
+    hint: str = ""
+    spec_revision: int = 0
+    control_revision: int = 0
+    target: str = ""
+    stable: str = ""
+    roles: dict[str, RoleStatus] = msgspec.field(default_factory=dict)
+    history: list[PoolRevision] = msgspec.field(default_factory=list)
+    updated_at: str = ""

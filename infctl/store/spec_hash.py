@@ -1,0 +1,36 @@
+"""Hashes of the settings that take effect only with a new launch.
+
+Fields at their default are left out, so adding a field in a later release changes no hash and restarts nothing.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Any
+
+import msgspec
+
+from infctl.store.records import GroupSpec, PoolSpec
+
+_DEFAULTS = msgspec.to_builtins(GroupSpec(name="", pool="", node="", model_path="", max_running=0, max_queued=0))
+_NOT_LAUNCH_SETTINGS = {"v", "restart", "drain", "created_at", "template_hash"}
+
+
+def launch_hash(spec: GroupSpec, model: str) -> str:
+    """Identify what a launch of this spec runs; `model` is the name that it serves."""
+    return _hash([_launch_settings(spec), model])
+
+
+def template_hash(pool: PoolSpec) -> str:
+    """Identify the pool's templates. All roles share one hash, so prefill and decode groups roll out together."""
+    roles = {role: [_launch_settings(one.template), one.placement.hosts] for role, one in pool.roles.items()}
+    return _hash([roles, pool.model, pool.restarted_at])
+
+
+def _launch_settings(spec: GroupSpec) -> dict[str, Any]:
+    fields = msgspec.to_builtins(spec).items()
+    return {name: value for name, value in fields if name not in _NOT_LAUNCH_SETTINGS and value != _DEFAULTS[name]}
+
+
+def _hash(value: object) -> str:
+    return hashlib.sha256(msgspec.json.encode(value, order="sorted")).hexdigest()[:10]
