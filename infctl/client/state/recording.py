@@ -22,7 +22,6 @@ from infctl.view.state.snapshot import Snapshot
 
 T = TypeVar("T", bound=msgspec.Struct)
 Parts = tuple[str, ...]
-_WITH_SECRETS = ("/spec", "/plan")
 MAX_LINE = 256 << 20  # bytes; a large cluster's initial state is one line
 
 
@@ -102,7 +101,8 @@ def _fit(key: str, value: bytes) -> msgspec.Raw | None:
         found = msgspec.json.decode(value)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         return None
-    return msgspec.Raw(msgspec.json.encode(redacted(found)) if key.endswith(_WITH_SECRETS) else value)
+    has_specs = key.endswith(("/spec", "/plan")) or (key.startswith("pools/") and key.endswith("/status"))
+    return msgspec.Raw(msgspec.json.encode(redacted(found)) if has_specs else value)
 
 
 class Recording:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TypeVar
 
 from infctl.store.codec import Record, decode
+from infctl.store.controller_records import ControllerPause, Leader, PoolStatus, RolloutControl
 from infctl.store.intent_records import Hold, Intent, IntentStatus
 from infctl.store.records import (
     EndpointRecord,
@@ -32,8 +33,8 @@ R = TypeVar("R", bound=Record)
 
 # the snapshot fields filled from each prefix of `Keys`
 FIELDS: dict[str, tuple[str, ...]] = {
-    "nodes": ("node_leases", "node_status", "node_specs"),
-    "pools": ("pools", "answers"),
+    "nodes": ("node_leases", "node_status", "node_specs", "leaders", "pauses"),
+    "pools": ("pools", "pool_revisions", "pool_status", "rollouts", "rollout_revisions", "answers"),
     "groups": (
         *("groups", "spec_revisions", "group_status", "holds", "generations", "launches", "plans", "parts"),
     ),
@@ -56,15 +57,23 @@ def change(s: Snapshot, parts: tuple[str, ...], value: bytes | None, revision: i
             _set(s.node_status, name, NodeStatus, value)
         case ("nodes", name, "spec"):
             _set(s.node_specs, name, NodeSpec, value)
+        case ("nodes", name, "leader"):
+            _set(s.leaders, name, Leader, value)
+        case ("nodes", name, "pause"):
+            _set(s.pauses, name, ControllerPause, value)
         case ("pools", name, "spec"):
             _set(s.pools, name, PoolSpec, value)
+            _set_revision(s.pool_revisions, name, revision, value)
+        case ("pools", name, "status"):
+            _set(s.pool_status, name, PoolStatus, value)
+        case ("pools", name, "rollout"):
+            _set(s.rollouts, name, RolloutControl, value)
+            _set_revision(s.rollout_revisions, name, revision, value)
         case ("pools", name, "answer"):
             _set(s.answers, name, KnownAnswer, value)
         case ("groups", name, "spec"):
             _set(s.groups, name, GroupSpec, value)
-            s.spec_revisions[name] = revision
-            if value is None:
-                del s.spec_revisions[name]
+            _set_revision(s.spec_revisions, name, revision, value)
         case ("groups", name, "status"):
             _set(s.group_status, name, GroupStatus, value)
         case ("groups", name, "hold"):
@@ -104,3 +113,10 @@ def _set(known: dict[Name, R], name: Name, kind: type[R], value: bytes | None) -
         known.pop(name, None)
     else:
         known[name] = decode(kind, value)
+
+
+def _set_revision(known: dict[str, int], name: str, revision: int, value: bytes | None) -> None:
+    if value is None:
+        known.pop(name, None)
+    else:
+        known[name] = revision

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from infctl.store.controller_records import ControllerPause, Leader, PoolStatus, RolloutControl
 from infctl.store.intent_records import Hold, Intent, IntentStatus
 from infctl.store.records import (
     EndpointRecord,
@@ -25,6 +26,8 @@ from infctl.store.records import (
     Suspicion,
 )
 
+CONTROLLER = "@controller"  # the only name in `leaders` and `pauses`
+
 
 @dataclass(slots=True)
 class Snapshot:
@@ -35,7 +38,13 @@ class Snapshot:
     node_leases: dict[str, NodeLease] = field(default_factory=dict)
     node_status: dict[str, NodeStatus] = field(default_factory=dict)
     node_specs: dict[str, NodeSpec] = field(default_factory=dict)
+    leaders: dict[str, Leader] = field(default_factory=dict)
+    pauses: dict[str, ControllerPause] = field(default_factory=dict)
     pools: dict[str, PoolSpec] = field(default_factory=dict)
+    pool_revisions: dict[str, int] = field(default_factory=dict)  # mod revisions of `pools`
+    pool_status: dict[str, PoolStatus] = field(default_factory=dict)
+    rollouts: dict[str, RolloutControl] = field(default_factory=dict)
+    rollout_revisions: dict[str, int] = field(default_factory=dict)
     answers: dict[str, KnownAnswer] = field(default_factory=dict)
     groups: dict[str, GroupSpec] = field(default_factory=dict)
     spec_revisions: dict[str, int] = field(default_factory=dict)
@@ -54,3 +63,11 @@ class Snapshot:
     intents: dict[str, Intent] = field(default_factory=dict)
     intent_status: dict[tuple[str, str], IntentStatus] = field(default_factory=dict)
     events: dict[str, EventRecord] = field(default_factory=dict)
+
+    @property
+    def leader(self) -> Leader | None:
+        return self.leaders.get(CONTROLLER)
+
+    @property
+    def pause(self) -> ControllerPause | None:
+        return self.pauses.get(CONTROLLER)

@@ -20,6 +20,7 @@ from infctl.domain.group.machine import Group, Phase, step
 from infctl.domain.group.restart import RestartPolicy, what_clears
 from infctl.store.codec import encode
 from infctl.store.records import FaultNotice, GroupSpec, GroupStatus
+from infctl.store.spec_hash import launch_hash
 from infctl.store.stamp import now_text
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.groups.conditions import ConditionTracker
@@ -27,6 +28,7 @@ from infctl_daemon.node.groups.executor import STUCK, GroupExecutor
 from infctl_daemon.runtime.log import Logger
 
 SLOW_STEP = 0.05
+_NO_LAUNCH = (Phase.IDLE, Phase.BACKOFF, Phase.FAILED)
 
 
 def policy(spec: GroupSpec) -> RestartPolicy:
@@ -170,7 +172,8 @@ class GroupLoop:
         if not world.listed or (owner != self._context.node and owner in world.nodes):
             return
         state, launch = self.state, self.executor.launch
-        tree = launch.tree if launch and launch.name == state.launch else None
+        launch = launch if launch and launch.name == state.launch else None
+        tree = launch.tree if launch else None
         processes = len(tree.living) if tree else 0
         if (notice := self._notice) is not None and notice.launch == state.launch:
             state = replace(state, end_reason=notice.reason, end_evidence=notice.evidence)
@@ -193,6 +196,7 @@ class GroupLoop:
             conditions=self._conditions.now(state, processes, self.executor.findings(state.launch)),
             kill_at=self.executor.kill_at(state.launch),
             spec_revision=known[1] if known else 0,
+            launch_hash=launch_hash(launch.spec, launch.pool.model) if launch and state.phase not in _NO_LAUNCH else "",
         )
         stamped = msgspec.structs.replace(status, updated_at=now_text())
         self._context.status.set(self._context.keys.group_status(self.name), encode(stamped), compare=encode(status))

@@ -50,4 +50,5 @@ def record(context: NodeContext, launch: Launch, generation: int, state: str) ->
         plugin_problem=launch.plugin_problem,
         rank_stopped=launch.rank_stopped,
         cache_salt=launch.engine.cache_salt if launch.engine else "",
+        template_hash=spec.template_hash,
     )
