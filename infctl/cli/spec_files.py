@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from infctl.domain.errors import UsageError
 
 if TYPE_CHECKING:
+    from infctl.client.ops.apply import ApplyResult
     from infctl.client.ops.specs import Spec
 
 
@@ -25,6 +26,19 @@ def read_specs(files: list[str]) -> list[Spec]:
     for note in notes:
         io.err(f"note: {io.printable(str(note))}")
     return specs
+
+
+def note_rollout(applied: ApplyResult, *, done: bool) -> None:
+    """Say what a pool's change does, or would do, to its running groups."""
+    from infctl.cli import io
+    from infctl.client.ops.diff import TakesEffect
+
+    will, pool = "will" if done else "would", applied.address
+    for role in applied.removed:
+        io.err(f"warning: {pool} loses its {role} template; those groups {will} be drained and removed")
+    if any(change.takes_effect is TakesEffect.ROLLOUT for change in applied.changes) and not applied.removed:
+        follow = f"; follow it with: infctl rollout status {pool}" if done else ""
+        io.err(f"note: a rollout {will} replace the groups of {pool}{follow}")
 
 
 def read_sources(files: list[str]) -> list[tuple[str, str]]:

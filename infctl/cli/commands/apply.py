@@ -16,7 +16,8 @@ if TYPE_CHECKING:
 HELP = """Create or update pools, groups and the policy from YAML files.
 
 All files are validated before anything is written, and applying them again changes nothing. The output lists the
-changed fields and when each takes effect: a running engine keeps its arguments until its next launch.
+changed fields and when each takes effect: a running engine keeps its arguments until its next launch, and a
+pool's changed template rolls out.
 
 \b
 Examples:
@@ -54,7 +55,7 @@ async def _apply(
 ) -> None:
     from infctl.cli import io
     from infctl.cli.confirmation import Risk, confirm_change
-    from infctl.cli.spec_files import read_specs
+    from infctl.cli.spec_files import note_rollout, read_specs
     from infctl.client.connect import find_cluster, open_cluster
     from infctl.client.ops.apply import apply_specs
 
@@ -67,6 +68,7 @@ async def _apply(
         async for applied in apply_specs(store, keys, specs, reason=given.reason, dry_run=dry_run):
             what = io.printable(_what(applied))
             io.out(f"{applied.address} {applied.outcome}{what}{' (dry run)' if dry_run else ''}")
+            note_rollout(applied, done=not dry_run)
 
 
 def _what(applied: ApplyResult) -> str:
@@ -78,6 +80,7 @@ def _what(applied: ApplyResult) -> str:
     words = {
         TakesEffect.NOW: "now",
         TakesEffect.MOVES: "the group moves",
+        TakesEffect.ROLLOUT: "rolls out",
         TakesEffect.NEXT_LAUNCH: "at the next launch",
     }
     parts = []

@@ -15,7 +15,8 @@ if TYPE_CHECKING:
 HELP = """Delete a group or a pool. Confirm by typing its name or passing --confirm.
 
 A serving group must be drained first. With --force it is stopped immediately, and its streams migrate to other groups
-in the pool or fail. A pool can be deleted only when it has no groups.
+in the pool or fail. A pool can be deleted only when it has no hand-written groups; the controller then drains and
+removes its replicas. A deleted replica is replaced, so use `infctl scale` to have fewer.
 
 \b
 Examples:
@@ -55,7 +56,11 @@ async def _delete(target: str, force: bool, given: ConfirmFlags, endpoints: str,
     place = find_cluster(endpoints, context, cluster)
     async with open_cluster(place) as (store, keys):
         doomed = await look_at(store, keys, target)
+        if pool := doomed.replica_of:
+            io.err(f"warning: {target} is a replica, so the controller will replace it; see infctl scale pool/{pool}")
         check(doomed, force=force)
+        if doomed.replicas:
+            io.err(f"note: the controller will drain and remove the groups of {target} ({doomed.replicas} now)")
         streams = f", with {doomed.streams} running stream{'' if doomed.streams == 1 else 's'}" if doomed.serves else ""
         reason = confirm_change(f"Delete {target}{streams}?", Risk.HIGH, target, given, place)
         await delete(store, keys, doomed, reason=reason, force=force)

@@ -51,7 +51,7 @@ def diff(
 
 async def _diff(files: list[str], output: str, endpoints: str, context: str, cluster: str) -> bool:
     """Print the diff and return whether anything would change."""
-    from infctl.cli.spec_files import read_specs
+    from infctl.cli.spec_files import note_rollout, read_specs
     from infctl.client.connect import find_cluster, open_cluster
     from infctl.client.ops.apply import ApplyOutcome, apply_specs
     from infctl.domain.errors import PartialFailure
@@ -65,6 +65,8 @@ async def _diff(files: list[str], output: str, endpoints: str, context: str, clu
         raise PartialFailure("\n".join(unreadable), reason=BadRecord.reason, hint="infctl apply replaces it")
     if output == "diff":
         print_diff(line for applied in found for line in applied.lines)
+        for applied in found:
+            note_rollout(applied, done=False)
     else:
         from infctl.cli.output.data import print_json, print_yaml
 

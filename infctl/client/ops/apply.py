@@ -6,6 +6,7 @@ fields are preserved, an unreadable record is replaced, and applying the same fi
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
@@ -37,7 +38,8 @@ class ApplyOutcome(StrEnum):
 class ApplyResult:
     """The actual or predicted result for one document. `lines` is the unified diff of its canonical form.
 
-    `unreadable` says why the record that it replaces could not be read.
+    `unreadable` says why the record that it replaces could not be read. `removed` lists the roles that lose their
+    template, and with it their groups.
     """
 
     address: str
@@ -45,13 +47,18 @@ class ApplyResult:
     changes: tuple[FieldChange, ...] = ()
     lines: tuple[str, ...] = ()
     unreadable: str = ""
+    removed: tuple[str, ...] = ()
 
 
 async def apply_specs(
     store: Store, keys: Keys, specs: Sequence[Spec], *, reason: str = "", dry_run: bool = False
 ) -> AsyncIterator[ApplyResult]:
-    """Write each changed spec and yield each result. Raises NotFound for a missing pool."""
+    """Write each changed spec and yield each result. Raises NotFound for a missing pool, or Conflict."""
     await _check_pools(store, keys, specs)
+    for spec in specs:
+        if isinstance(spec, GroupSpec):
+            with contextlib.suppress(BadRecord):
+                _keep_stored(spec, _stored(spec, await store.get(key_of(keys, spec))))
     for spec in specs:
         yield await _apply(store, keys, spec, reason, dry_run)
 
@@ -75,7 +82,7 @@ async def _apply(store: Store, keys: Keys, spec: Spec, reason: str, dry_run: boo
         have = await store.get(key)
         try:
             stored = _stored(spec, have)
-            spec = _dated(spec, stored)
+            spec = _keep_stored(spec, stored)
             applied = _outcome(spec, stored)
         except BadRecord as error:
             stored = None
@@ -96,11 +103,20 @@ def _stored(spec: Spec, have: KeyValue | None) -> Stored[Spec] | None:
     return decode_stored(type(spec), have.value, have.mod_revision) if have else None
 
 
-def _dated(spec: Spec, stored: Stored[Spec] | None) -> Spec:
-    """Give a new group its creation time, and an existing one the time that it has."""
+def _keep_stored(spec: Spec, stored: Stored[Spec] | None) -> Spec:
+    """Fill in the fields that no document has. Raises Conflict for a group that the controller made."""
+    before = stored.record if stored else None
+    if isinstance(spec, PoolSpec) and isinstance(before, PoolSpec):
+        return msgspec.structs.replace(spec, restarted_at=before.restarted_at)
     if not isinstance(spec, GroupSpec):
         return spec
-    return msgspec.structs.replace(spec, created_at=getattr(stored.record, "created_at", "") if stored else now_text())
+    if isinstance(before, GroupSpec) and before.template_hash:
+        raise Conflict(
+            f"{address(spec)} is a replica of pool/{before.pool}, and the controller manages it",
+            reason="ManagedGroup",
+            hint="change the pool's template, or give this group another name",
+        )
+    return msgspec.structs.replace(spec, created_at=getattr(before, "created_at", "") if stored else now_text())
 
 
 def _outcome(spec: Spec, stored: Stored[Spec] | None) -> ApplyResult:
@@ -108,7 +124,8 @@ def _outcome(spec: Spec, stored: Stored[Spec] | None) -> ApplyResult:
     if before == spec:
         return ApplyResult(address(spec), ApplyOutcome.UNCHANGED)
     outcome = ApplyOutcome.CONFIGURED if before is not None else ApplyOutcome.CREATED
-    return ApplyResult(address(spec), outcome, changes(before, spec), tuple(unified(before, spec)))
+    removed = tuple(role for role in getattr(before, "roles", ()) if role not in getattr(spec, "roles", ()))
+    return ApplyResult(address(spec), outcome, changes(before, spec), tuple(unified(before, spec)), removed=removed)
 
 
 async def _announce(store: Store, keys: Keys, applied: ApplyResult, reason: str) -> None:

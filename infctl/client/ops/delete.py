@@ -1,11 +1,13 @@
 """`infctl delete`: removes the spec of a group or pool; daemons then stop its processes.
 
-Invariant: a serving group is deleted only with force, and a pool only when it has no groups. The write is conditional
-on what was checked. A group's generation is never deleted, so a later group of that name continues from it.
+Invariant: a serving group is deleted only with force, and a pool only when it has no hand-written groups; the
+controller drains and removes its replicas. The write is conditional on what was checked. A group's generation is never
+deleted, so a later group of that name continues from it.
 """
 
 from __future__ import annotations
 
+import contextlib
 from dataclasses import dataclass
 
 from infctl.client.connect import actor
@@ -13,9 +15,9 @@ from infctl.client.ops.uncertain_write import uncertain_write
 from infctl.client.state.read import read_prefixes
 from infctl.domain.errors import Conflict, NotFound, StoreError
 from infctl.ports.store import Compare, Delete, Op, Store
-from infctl.store.codec import encode
+from infctl.store.codec import BadRecord, decode, encode
 from infctl.store.keys import Keys
-from infctl.store.records import EventRecord
+from infctl.store.records import EventRecord, GroupSpec
 from infctl.store.stamp import event_id, now_text
 
 _EVENT_TTL = 3600.0
@@ -24,16 +26,21 @@ _SHOWN = 5
 
 @dataclass(frozen=True, slots=True)
 class DeleteTarget:
-    """An object to delete, as it was when checked, and the number of streams running on it."""
+    """An object to delete, as it was when checked, and the number of streams running on it.
+
+    `replicas` counts the groups that the controller made for a pool; `replica_of` is the pool of such a group.
+    """
 
     address: str
     revision: int
     serves: bool = False
     streams: int = 0
+    replicas: int = 0
+    replica_of: str = ""
 
 
 async def look_at(store: Store, keys: Keys, address: str) -> DeleteTarget:
-    """Read the object. Raises NotFound, or Conflict for a pool that has groups."""
+    """Read the object. Raises NotFound, or Conflict for a pool that has hand-written groups."""
     kind, _, name = address.partition("/")
     kv = await store.get(keys.pool_spec(name) if kind == "pool" else keys.group_spec(name))
     if kv is None:
@@ -43,7 +50,11 @@ async def look_at(store: Store, keys: Keys, address: str) -> DeleteTarget:
     s = await read_prefixes(store, keys, ("endpoints", "gateways"))
     endpoint = s.endpoints.get(name)
     loads = [gateway.launches.get(endpoint.launch) for gateway in s.gateways.values()] if endpoint else []
-    return DeleteTarget(address, kv.mod_revision, endpoint is not None, sum(load.streams for load in loads if load))
+    streams, pool = sum(load.streams for load in loads if load), ""
+    with contextlib.suppress(BadRecord):
+        spec = decode(GroupSpec, kv.value)
+        pool = spec.pool if spec.template_hash else ""
+    return DeleteTarget(address, kv.mod_revision, endpoint is not None, streams, replica_of=pool)
 
 
 def check(target: DeleteTarget, *, force: bool) -> None:
@@ -58,7 +69,9 @@ def check(target: DeleteTarget, *, force: bool) -> None:
 
 async def _empty(store: Store, keys: Keys, name: str, revision: int) -> DeleteTarget:
     s = await read_prefixes(store, keys, ("groups",))
-    groups = sorted(f"group/{group}" for group, spec in s.groups.items() if spec.pool == name)
+    groups = sorted(
+        f"group/{group}" for group, spec in s.groups.items() if spec.pool == name and not spec.template_hash
+    )
     if groups:
         more = f" and {len(groups) - _SHOWN} more" if len(groups) > _SHOWN else ""
         raise Conflict(
@@ -66,7 +79,7 @@ async def _empty(store: Store, keys: Keys, name: str, revision: int) -> DeleteTa
             reason="PoolHasGroups",
             hint="delete them first, or apply them with another pool",
         )
-    return DeleteTarget(f"pool/{name}", revision)
+    return DeleteTarget(f"pool/{name}", revision, replicas=sum(spec.pool == name for spec in s.groups.values()))
 
 
 async def delete(store: Store, keys: Keys, target: DeleteTarget, *, reason: str, force: bool = False) -> None:

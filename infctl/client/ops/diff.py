@@ -7,6 +7,7 @@ in meaning, not in spelling.
 from __future__ import annotations
 
 import difflib
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import StrEnum
@@ -28,13 +29,19 @@ class TakesEffect(StrEnum):
     NOW = "now"
     NEXT_LAUNCH = "next-launch"
     MOVES = "moves-the-group"
+    ROLLOUT = "rollout"
 
 
 # by top-level key; all other fields need a new launch
 _IMMEDIATE = frozenset(
     {"aliases", "minReady", "routing", "budgets", "restart", "drain", "xids", "gpuReset", "slo", "drills"}
+    | {"replicas", "spares", "placement", "autoscale", "rollout"}
 )
 _MOVES = frozenset({"node", "hosts"})
+# what `template_hash` covers
+_ROLLS_OUT = re.compile(
+    r"model|prefill|decode|((prefill|decode)\.)?(template(\.(?!restart\.|drain\.).*)?|placement\.hostsPerGroup)"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,12 +72,15 @@ def changes(before: Spec | None, after: Spec) -> tuple[FieldChange, ...]:
     if before is None:
         return ()
     moved = getattr(before, "node", "") != getattr(after, "node", "")
-    old, new = dict(_leaves(canonical(before)["spec"])), dict(_leaves(canonical(after)["spec"]))
+    templated = any(isinstance(spec, PoolSpec) and spec.roles for spec in (before, after))
+    first, second = canonical(before)["spec"], canonical(after)["spec"]
+    old, new = dict(_leaves(first, second)), dict(_leaves(second, first))
     found = []
     for field in [*new, *(f for f in old if f not in new)]:
         was, is_ = old.get(field, _ABSENT), new.get(field, _ABSENT)
         if was != is_:
-            found.append(FieldChange(field, _plain(was), _plain(is_), _when(field, moved)))
+            when = TakesEffect.ROLLOUT if templated and _ROLLS_OUT.fullmatch(field) else _when(field, moved)
+            found.append(FieldChange(field, _plain(was), _plain(is_), when))
     return tuple(found)
 
 
@@ -79,18 +89,18 @@ def _plain(value: Any) -> Any:
 
 
 def _when(field: str, moved: bool) -> TakesEffect:
-    head = field.split(".")[0]
+    head = re.sub(r"^((prefill|decode)\.)?(template\.)?", "", field).split(".")[0]
     if head in _MOVES and moved:
         return TakesEffect.MOVES
     return TakesEffect.NOW if head in _IMMEDIATE else TakesEffect.NEXT_LAUNCH
 
 
-def _leaves(value: dict[str, Any], path: str = "") -> Iterator[tuple[str, Any]]:
-    """Yield (dotted path, value). A list is one value; an empty mapping yields nothing."""
+def _leaves(value: dict[str, Any], other: dict[str, Any], path: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield (dotted path, value). A list is one value, and so is a mapping that `other` lacks."""
     for key, inner in value.items():
         here = f"{path}.{key}" if path else key
-        if isinstance(inner, dict):
-            yield from _leaves(inner, here)
+        if isinstance(inner, dict) and key in other:
+            yield from _leaves(inner, other[key], here)
         else:
             yield here, inner
 

@@ -5,14 +5,19 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from infctl.store.gpu_records import DrillPolicy, GpuResetPolicy, Policy, XidRule
 from infctl.store.keys import Keys
-from infctl.store.records import Drain, GroupSpec, Health, Host, PoolSpec, Restart
+from infctl.store.records import Drain, GroupSpec, Health, Host, PoolSpec, Restart, RoleSpec
+from infctl.store.replica_records import Autoscale, Placement, RolloutPolicy
 from infctl.store.slo_records import ObjectiveRecord, SloPolicy
 
 if TYPE_CHECKING:
+    from infctl.config.documents.group import WorkerPart
     from infctl.config.documents.kinds import GroupDocument, PolicyDocument, PoolDocument
     from infctl.config.documents.load import Located
+    from infctl.config.documents.replicas import RolePart
     from infctl.config.documents.slo import SloPart
 
 Spec = PoolSpec | GroupSpec | Policy
@@ -76,7 +81,7 @@ def _slo(part: SloPart) -> SloPolicy:
 
 
 def pool_spec(document: PoolDocument) -> PoolSpec:
-    spec = document.spec
+    spec, rollout = document.spec, document.spec.rollout
     return PoolSpec(
         name=document.metadata.name,
         model=spec.model,
@@ -90,20 +95,67 @@ def pool_spec(document: PoolDocument) -> PoolSpec:
         canary_tokens=spec.canary.asked,
         canary_answer=list(spec.canary.answer),
         canary_revision=spec.canary.revision,
+        roles={name: _role(name, role) for name, role in spec.roles.items()},
+        rollout=RolloutPolicy(
+            max_surge=rollout.max_surge,
+            max_unavailable=rollout.max_unavailable,
+            canary=rollout.canary,
+            auto_promote=rollout.auto_promote,
+            auto_revert=rollout.auto_revert,
+            min_healthy=rollout.min_healthy_seconds,
+            progress_deadline=rollout.progress_deadline_seconds,
+        ),
+    )
+
+
+def _role(name: str, role: RolePart) -> RoleSpec:
+    assert role.template is not None
+    placement, scale = role.placement, role.autoscale
+    return RoleSpec(
+        replicas=role.count,
+        spares=role.spares,
+        template=_template(role.template, name),
+        placement=Placement(
+            selector=dict(placement.node_selector),
+            hosts=placement.hosts_per_group,
+            spread_by=placement.spread_by or "",
+            use_gpus=placement.use_gpus,
+            gpus=list(placement.gpus),
+            max_per_node=placement.max_per_node,
+        ),
+        autoscale=None
+        if scale is None
+        else Autoscale(
+            min=scale.min_replicas,
+            max=scale.max_replicas,
+            queue=scale.queue,
+            kv_usage=scale.kv_usage,
+            up_after=scale.scale_up_seconds,
+            down_after=scale.scale_down_seconds,
+        ),
     )
 
 
 def group_spec(document: GroupDocument) -> GroupSpec:
     spec = document.spec
     hosts = [Host(node=h.node, gpus=list(h.gpus)) for h in spec.hosts] or [Host(node=spec.node or "")]
-    restart, drain = spec.restart, spec.drain
-    return GroupSpec(
+    return replace(
+        _template(spec, spec.role),
         name=document.metadata.name,
         pool=spec.pool,
         node=hosts[0].node,
         # normalise a single host without GPUs
         hosts=hosts if len(hosts) > 1 or hosts[0].gpus else [],
-        role=spec.role,
+    )
+
+
+def _template(spec: WorkerPart, role: str) -> GroupSpec:
+    restart, drain = spec.restart, spec.drain
+    return GroupSpec(
+        name="",
+        pool="",
+        node="",
+        role=role,
         engine=spec.engine,
         python=spec.python,
         model_path=spec.model_path,

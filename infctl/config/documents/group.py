@@ -56,13 +56,9 @@ class HealthPart(Part):
     warmup: bool = True
 
 
-class GroupPart(Part):
-    """One worker group. `node` is shorthand for a single host without pinned GPUs."""
+class WorkerPart(Part):
+    """What a group runs: the keys that a Group document and a pool's template share."""
 
-    pool: Name
-    node: Name | None = None
-    hosts: list[HostPart] = Field(default_factory=list, max_length=64)
-    role: Literal["unified", "prefill", "decode"] = "unified"
     engine: Literal["sglang", "sim"] = "sglang"
     python: AbsolutePath = ""
     model_path: ModelPath
@@ -83,6 +79,15 @@ class GroupPart(Part):
     restart: RestartPart = Field(default_factory=RestartPart)
     drain: DrainPart = Field(default_factory=DrainPart)
     health: HealthPart = Field(default_factory=HealthPart)
+
+
+class GroupPart(WorkerPart):
+    """One worker group. `node` is shorthand for a single host without pinned GPUs."""
+
+    pool: Name
+    node: Name | None = None
+    hosts: list[HostPart] = Field(default_factory=list, max_length=64)
+    role: Literal["unified", "prefill", "decode"] = "unified"
 
 
 class GroupDocument(Part):

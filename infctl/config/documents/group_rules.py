@@ -21,12 +21,15 @@ from infctl.domain.engine.flags import value_of
 Violation = tuple[Path_, str, str]
 
 
-class RawGroup:
-    """A group's unvalidated values: as written, else the default, else None."""
+class RawSection:
+    """The unvalidated values of a section: as written, else the default of `model`, else None."""
 
-    def __init__(self, document: Document) -> None:
-        spec = document.data.get("spec") if isinstance(document.data, dict) else None
-        self.spec: dict[str, Any] = spec if isinstance(spec, dict) else {}
+    def __init__(self, values: Any, model: type[BaseModel]) -> None:
+        self.spec: dict[str, Any] = values if isinstance(values, dict) else {}
+        self._model = model
+
+    def inner(self, key: str, model: type[BaseModel]) -> RawSection:
+        return RawSection(self.spec.get(key), model)
 
     def __call__(self, *path: str) -> Any:
         value: Any = self.spec
@@ -34,7 +37,7 @@ class RawGroup:
             if not isinstance(value, dict):
                 return None
             if key not in value:
-                return _default(GroupPart, path)
+                return _default(self._model, path)
             value = value[key]
         return value
 
@@ -42,18 +45,25 @@ class RawGroup:
         value = self(*path)
         return value if isinstance(value, (int, float)) and not isinstance(value, bool) else None
 
-    def size(self, key: str) -> int | None:
-        value = self(key)
+    def size(self, *path: str) -> int | None:
+        value = self(*path)
         return value if isinstance(value, int) and not isinstance(value, bool) and value > 0 else None
 
-    def words(self, *path: str) -> list[str]:
+    def entries(self, *path: str) -> list[Any]:
         value = self(*path)
-        return [v for v in value if isinstance(v, str)] if isinstance(value, list) else []
+        return value if isinstance(value, list) else []
+
+    def words(self, *path: str) -> list[str]:
+        return [v for v in self.entries(*path) if isinstance(v, str)]
+
+
+class RawGroup(RawSection):
+    def __init__(self, values: Any) -> None:
+        super().__init__(values, GroupPart)
 
     def hosts(self) -> list[tuple[Any, list[str]]]:
         """Return (node, GPUs) for each host; unreadable values are None and empty."""
-        value = self("hosts")
-        hosts = [h if isinstance(h, dict) else {} for h in value] if isinstance(value, list) else []
+        hosts = [h if isinstance(h, dict) else {} for h in self.entries("hosts")]
         return [(h.get("node"), [str(g) for g in h["gpus"]] if isinstance(h.get("gpus"), list) else []) for h in hosts]
 
 
@@ -69,9 +79,15 @@ def _default(model: type[BaseModel], path: tuple[str, ...]) -> Any:
 
 
 def group_problems(document: Document) -> list[Problem]:
-    given = RawGroup(document)
-    rules = (_where, _engine, _ranks, _gpus, _restart, _drain, _environment)
-    return [document.problem(("spec", *key), text, hint) for rule in rules for key, text, hint in rule(given)]
+    given = RawGroup(document.data.get("spec") if isinstance(document.data, dict) else None)
+    found = [*_where(given), *worker_violations(given)]
+    return [document.problem(("spec", *key), text, hint) for key, text, hint in found]
+
+
+def worker_violations(given: RawGroup) -> Iterator[Violation]:
+    """Check the rules that also apply to a pool's template."""
+    for rule in (_engine, _ranks, _gpus, _restart, _drain, _environment):
+        yield from rule(given)
 
 
 def _where(given: RawGroup) -> Iterator[Violation]:
@@ -128,18 +144,18 @@ def _ranks(given: RawGroup) -> Iterator[Violation]:
             "the engine cannot spread replicas over several hosts",
             "make each replica a group of its own, or use --attn-dp-size in engineArgs",
         )
-    ranks = _count(given)
+    ranks = rank_count(given)
     if hosts > 1 and ranks and ranks % hosts:
         yield ("hosts",), f"{ranks} ranks do not spread evenly over {hosts} hosts", ""
 
 
-def _count(given: RawGroup) -> int | None:
+def rank_count(given: RawGroup) -> int | None:
     sizes = [given.size(key) for key in ("tensorParallel", "pipelineParallel", "dataParallel")]
     return None if None in sizes else (sizes[0] or 1) * (sizes[1] or 1) * (sizes[2] or 1)
 
 
 def _gpus(given: RawGroup) -> Iterator[Violation]:
-    hosts, ranks = given.hosts(), _count(given)
+    hosts, ranks = given.hosts(), rank_count(given)
     named = [bool(gpus) for _, gpus in hosts]
     for i, (_, gpus) in enumerate(hosts):
         key = ("hosts", i, "gpus")

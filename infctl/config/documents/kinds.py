@@ -5,7 +5,7 @@ Notes are not errors: they point out valid settings with surprising effects.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import TypeAlias
 
@@ -13,8 +13,10 @@ from infctl.config.documents.group import GroupDocument
 from infctl.config.documents.group_rules import group_problems
 from infctl.config.documents.policy import PolicyDocument, policy_problems
 from infctl.config.documents.pool import PoolDocument, pool_problems
+from infctl.config.documents.replica_rules import ROLE_PATHS
 from infctl.config.validation.values import PORT_STEP
 from infctl.config.validation.yaml_source import Document, Problem
+from infctl.domain.engine.flags import value_of
 
 __all__ = [
     "DOCUMENTS",
@@ -92,16 +94,42 @@ def notes(read: Sequence[ParsedDocument]) -> list[Problem]:
                         one.source.problem(("spec", "hosts", i, "gpus"), message, "both must fit in its memory")
                     )
     for one in read:
+        if isinstance(one.document, PoolDocument):
+            written = [g.spec.role for _, g in groups if g.spec.pool == one.document.metadata.name]
+            found += _replica_notes(one.document, one.source, written)
         if not isinstance(one.document, PoolDocument) or not (budget := one.document.spec.budgets.recovery_tokens):
             continue
         loads = [
-            (g.spec.max_running * g.spec.context_length, g.metadata.name)
+            (g.spec.max_running * g.spec.context_length, f"group {g.metadata.name}")
             for _, g in groups
             if g.spec.pool == one.document.metadata.name
         ]
+        templates = [role.template for role in one.document.spec.roles.values() if role.template]
+        loads += [(template.max_running * template.context_length, "a replica") for template in templates]
         load, name = max(loads, default=(0, ""))
         if load > budget:
-            message = f"{budget} is less than the {load} tokens that group {name} may hold (maxRunning x contextLength)"
+            message = f"{budget} is less than the {load} tokens that {name} may hold (maxRunning x contextLength)"
             hint = "after a fault some of its streams would wait or fail"
             found.append(one.source.problem(("spec", "budgets", "recoveryTokens"), message, hint))
     return found
+
+
+def _replica_notes(pool: PoolDocument, source: Document, written: Sequence[str]) -> Iterator[Problem]:
+    """`written` has the role of each Group document of this pool."""
+    spec = pool.spec
+    if spec.roles and not spec.budgets.disruptions:
+        message = "0 allows no drain, so rollouts and scaling down will wait"
+        yield source.problem(("spec", "budgets", "disruptions"), message)
+    for name, role in spec.roles.items():
+        path, count = ROLE_PATHS[name], role.autoscale.max_replicas if role.autoscale else role.count
+        key = ("autoscale", "maxReplicas") if role.autoscale else ("replicas",)
+        groups = count + role.spares + written.count(name)
+        if groups < spec.min_ready:
+            message = f"{count} is less than minReady ({spec.min_ready}), so no ready group can be drained"
+            yield source.problem((*path, *key), message, "lower minReady")
+        elif count and groups == spec.min_ready and not spec.rollout.max_surge:
+            message = f"with maxSurge 0 and minReady {spec.min_ready}, a rollout cannot replace any group"
+            yield source.problem((*path, *key), message, "lower minReady, or raise maxSurge")
+        if role.template and role.placement.use_gpus and value_of(role.template.engine_args, "--device") == "cpu":
+            message = "each rank of this CPU engine reserves a GPU"
+            yield source.problem((*path, "placement", "useGpus"), message, "set it to false")

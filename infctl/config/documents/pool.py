@@ -1,4 +1,4 @@
-"""The schema of a Pool document: the model name, routing policy, disruption and recovery budgets, and the canary.
+"""The schema of a Pool document: the model name, routing policy, disruption and recovery budgets, canary and replicas.
 
 A configured canary answer must have exactly as many tokens as the canary requests.
 """
@@ -9,6 +9,8 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field
 
+from infctl.config.documents.replica_rules import replica_problems
+from infctl.config.documents.replicas import RolePart, RolloutPart
 from infctl.config.validation.check import Part
 from infctl.config.validation.values import Metadata, PlainText, ServedModel
 from infctl.config.validation.yaml_source import Document, Problem
@@ -37,7 +39,7 @@ class BudgetsPart(Part):
     recovery_tokens: int = Field(default=0, ge=0)
 
 
-class PoolPart(Part):
+class PoolPart(RolePart):
     model: ServedModel
     aliases: list[ServedModel] = Field(default_factory=list, max_length=64)
     min_ready: int = Field(default=1, ge=0)
@@ -45,6 +47,15 @@ class PoolPart(Part):
     seed_requests: bool = False
     budgets: BudgetsPart = Field(default_factory=BudgetsPart)
     canary: CanaryPart = Field(default_factory=CanaryPart)
+    prefill: RolePart | None = None
+    decode: RolePart | None = None
+    rollout: RolloutPart = Field(default_factory=RolloutPart)
+
+    @property
+    def roles(self) -> dict[str, RolePart]:
+        """The roles that have a template."""
+        roles = {"unified": self, "prefill": self.prefill, "decode": self.decode}
+        return {name: role for name, role in roles.items() if role and role.template}
 
 
 class PoolDocument(Part):
@@ -56,6 +67,10 @@ class PoolDocument(Part):
 
 def pool_problems(document: Document) -> list[Problem]:
     """Check the constraints between a pool's keys, even if other keys are invalid."""
+    return [*_canary_problems(document), *replica_problems(document)]
+
+
+def _canary_problems(document: Document) -> list[Problem]:
     data: Any = document.data
     for key in _CANARY:
         data = data.get(key) if isinstance(data, dict) else None

@@ -121,7 +121,7 @@ def known_keys(model: type[BaseModel], path: Path_) -> list[str]:
             continue
         for name, info in here.model_fields.items():
             inner = info.annotation
-            inner = next(iter(get_args(inner)), inner) if get_origin(inner) is list else inner
+            inner = next(iter(get_args(inner)), inner) if get_origin(inner) in (list, Union, UnionType) else inner
             if (info.alias or name) == part and isinstance(inner, type) and issubclass(inner, BaseModel):
                 here = inner
                 break

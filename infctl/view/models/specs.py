@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from infctl.store.gpu_records import Policy
-from infctl.store.records import GroupSpec, PoolSpec
+from infctl.store.records import GroupSpec, PoolSpec, RoleSpec
 from infctl.store.slo_records import ObjectiveRecord
 from infctl.view.models.base import View
 
@@ -24,18 +27,6 @@ class BudgetsView(View, frozen=True, kw_only=True):
 
     disruptions: int
     recovery_tokens: int
-
-
-class PoolSpecView(View, frozen=True, kw_only=True):
-    """`model` is the name that clients request."""
-
-    model: str
-    aliases: tuple[str, ...] = ()
-    min_ready: int
-    routing: str
-    seed_requests: bool = False
-    budgets: BudgetsView
-    canary: CanaryView
 
 
 class RestartView(View, frozen=True, kw_only=True):
@@ -98,6 +89,82 @@ class GroupSpecView(View, frozen=True, kw_only=True):
     restart: RestartView
     drain: DrainView
     health: HealthView
+
+
+TemplateView: Any = msgspec.defstruct(
+    "TemplateView",
+    [
+        (f.name, f.type)
+        for f in msgspec.structs.fields(GroupSpecView)
+        if f.name not in ("pool", "node", "hosts", "role")
+    ],
+    bases=(View,),
+    namespace={"__doc__": "The spec of each replica: that of a group, without its pool, hosts and role."},
+)
+
+
+class PlacementView(View, frozen=True, kw_only=True):
+    """Where the controller may put groups. `gpus` restricts the choice on every node; `maxPerNode` 0 is no limit."""
+
+    node_selector: dict[str, str]
+    hosts_per_group: int
+    spread_by: str | None
+    use_gpus: bool
+    gpus: list[str]
+    max_per_node: int
+
+
+class AutoscaleView(View, frozen=True, kw_only=True):
+    """Groups are added above `queue` waiting requests per group, or above the share `kvUsage` of KV memory in use."""
+
+    min_replicas: int
+    max_replicas: int
+    queue: float
+    kv_usage: float
+    scale_up_seconds: float
+    scale_down_seconds: float
+
+
+class RolloutPolicyView(View, frozen=True, kw_only=True):
+    """How a changed template replaces the old groups. Counts are groups of each role."""
+
+    max_surge: int
+    max_unavailable: int
+    canary: int
+    auto_promote: bool
+    auto_revert: bool
+    min_healthy_seconds: float
+    progress_deadline_seconds: float
+
+
+class RoleSpecView(View, frozen=True, kw_only=True):
+    """The groups of one role that the controller keeps running."""
+
+    replicas: int
+    spares: int
+    template: TemplateView
+    placement: PlacementView
+    autoscale: AutoscaleView | UnsetType = UNSET
+
+
+class PoolSpecView(View, frozen=True, kw_only=True):
+    """`model` is the name that clients request. The keys from `replicas` on are present only with a template."""
+
+    model: str
+    aliases: tuple[str, ...] = ()
+    min_ready: int
+    routing: str
+    seed_requests: bool = False
+    budgets: BudgetsView
+    canary: CanaryView
+    replicas: int | UnsetType = UNSET
+    spares: int | UnsetType = UNSET
+    template: TemplateView | UnsetType = UNSET
+    placement: PlacementView | UnsetType = UNSET
+    autoscale: AutoscaleView | UnsetType = UNSET
+    prefill: RoleSpecView | UnsetType = UNSET
+    decode: RoleSpecView | UnsetType = UNSET
+    rollout: RolloutPolicyView | UnsetType = UNSET
 
 
 class XidRuleView(View, frozen=True, kw_only=True):
@@ -181,6 +248,16 @@ def _plain(one: ObjectiveRecord) -> PlainObjectiveView:
 
 
 def pool_spec(pool: PoolSpec) -> PoolSpecView:
+    roles, rollout = {name: _role(role) for name, role in pool.roles.items()}, pool.rollout
+    policy = RolloutPolicyView(
+        max_surge=rollout.max_surge,
+        max_unavailable=rollout.max_unavailable,
+        canary=rollout.canary,
+        auto_promote=rollout.auto_promote,
+        auto_revert=rollout.auto_revert,
+        min_healthy_seconds=rollout.min_healthy,
+        progress_deadline_seconds=rollout.progress_deadline,
+    )
     return PoolSpecView(
         model=pool.model,
         aliases=tuple(pool.aliases),
@@ -193,6 +270,37 @@ def pool_spec(pool: PoolSpec) -> PoolSpecView:
             tokens=pool.canary_tokens,
             answer=list(pool.canary_answer),
             revision=pool.canary_revision,
+        ),
+        **(msgspec.structs.asdict(roles["unified"]) if "unified" in roles else {}),
+        prefill=roles.get("prefill", UNSET),
+        decode=roles.get("decode", UNSET),
+        rollout=policy if roles else UNSET,
+    )
+
+
+def _role(role: RoleSpec) -> RoleSpecView:
+    group, placement, scale = group_spec(role.template), role.placement, role.autoscale
+    return RoleSpecView(
+        replicas=role.replicas,
+        spares=role.spares,
+        template=TemplateView(**{name: getattr(group, name) for name in TemplateView.__struct_fields__}),
+        placement=PlacementView(
+            node_selector=dict(placement.selector),
+            hosts_per_group=placement.hosts,
+            spread_by=placement.spread_by or None,
+            use_gpus=placement.use_gpus,
+            gpus=list(placement.gpus),
+            max_per_node=placement.max_per_node,
+        ),
+        autoscale=UNSET
+        if scale is None
+        else AutoscaleView(
+            min_replicas=scale.min,
+            max_replicas=scale.max,
+            queue=scale.queue,
+            kv_usage=scale.kv_usage,
+            scale_up_seconds=scale.up_after,
+            scale_down_seconds=scale.down_after,
         ),
     )
 

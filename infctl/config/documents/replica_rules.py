@@ -1,0 +1,125 @@
+"""Constraints between a pool's replicas, templates, placement and rollout. A template gets every rule of a group.
+
+As in `group_rules`, all violations are found in one pass, and a rule skips unreadable values.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import chain
+from typing import Any
+
+from infctl.config.documents.group_rules import RawGroup, RawSection, Violation, rank_count, worker_violations
+from infctl.config.documents.replicas import MAX_REPLICAS, RolePart, RolloutPart
+from infctl.config.validation.values import PORT_STEP
+from infctl.config.validation.yaml_source import Document, Path_, Problem
+
+ROLE_PATHS: dict[str, Path_] = {"unified": ("spec",), "prefill": ("spec", "prefill"), "decode": ("spec", "decode")}
+_MAX_NAME = 63
+
+
+def replica_problems(document: Document) -> list[Problem]:
+    spec = RawSection(document.data, RolePart).inner("spec", RolePart)
+    roles = {"unified": spec} if any(key in spec.spec for key in RolePart.model_fields) else {}
+    roles |= {role: spec.inner(role, RolePart) for role in ("prefill", "decode") if role in spec.spec}
+    found = {ROLE_PATHS[name]: _role(name, role) for name, role in roles.items()}
+    found["spec", "rollout"] = _rollout(spec.inner("rollout", RolloutPart), roles)
+    found[()] = chain(_pairs(roles), _ports(roles), _name(document, roles))
+    return [document.problem((*path, *key), text, hint) for path in found for key, text, hint in found[path]]
+
+
+def _role(name: str, role: RawSection) -> Iterator[Violation]:
+    if role("template") is None:
+        yield ("template",), "required, but missing", "the spec of each replica: a group's, without pool, node or hosts"
+    elif role("replicas") is None and role("autoscale") is None:
+        yield ("replicas",), "required with a template", "or autoscale, with minReplicas and maxReplicas"
+    if isinstance(role("template"), dict):
+        yield from _template(name, role)
+    least, most = role.number("autoscale", "minReplicas"), role.number("autoscale", "maxReplicas")
+    if least is None or most is None:
+        return
+    if least > most:
+        yield ("autoscale", "minReplicas"), f"minReplicas ({least:g}) must not exceed maxReplicas ({most:g})", ""
+    elif (replicas := role.number("replicas")) is not None and not least <= replicas <= most:
+        yield (
+            ("replicas",),
+            f"replicas ({replicas:g}) is outside autoscale's range of {least:g} to {most:g}",
+            "omit it to start with minReplicas",
+        )
+
+
+def _template(name: str, role: RawSection) -> Iterator[Violation]:
+    template, hosts = role("template"), min(role.size("placement", "hostsPerGroup") or 1, 64)
+    if template.get("role") in [other for other in ROLE_PATHS if other != name]:
+        yield ("template", "role"), f"this template is for the role {name}", "use spec.prefill and spec.decode"
+    group = RawGroup({**template, "role": name, "hosts": [{}] * hosts})
+    for key, text, hint in worker_violations(group):
+        yield ("placement", "hostsPerGroup") if key == ("hosts",) else ("template", *key), text, hint
+    if group.size("port") and role("placement", "maxPerNode") != 1:
+        yield (
+            ("template", "port"),
+            "several groups on a node cannot share a fixed port",
+            "set placement.maxPerNode to 1, or remove port to let the daemon choose",
+        )
+    gpus, ranks = [str(gpu) for gpu in role.entries("placement", "gpus")], rank_count(group)
+    if gpus and role("placement", "useGpus") is False:
+        yield ("placement", "gpus"), "has no effect with useGpus: false", "remove one of the two"
+    elif len(set(gpus)) < len(gpus):
+        yield ("placement", "gpus"), "a GPU is given twice", ""
+    elif gpus and ranks and len(gpus) < ranks // hosts:
+        yield ("placement", "gpus"), f"GPUs: {len(gpus)}, ranks on each host: {ranks // hosts}", "one GPU for each rank"
+
+
+def _rollout(rollout: RawSection, roles: dict[str, RawSection]) -> Iterator[Violation]:
+    if rollout.spec and not roles:
+        yield (), "has no effect without a template", "add spec.replicas and spec.template"
+    if rollout.number("maxSurge") == 0 and rollout.number("maxUnavailable") == 0:
+        yield (
+            ("maxUnavailable",),
+            "maxSurge and maxUnavailable cannot both be 0",
+            "a rollout must either add a group or stop one first",
+        )
+    if rollout("autoPromote") is False and rollout.number("canary") == 0:
+        yield ("autoPromote",), "has no effect without canary groups", "set rollout.canary to 1 or more"
+    healthy, deadline = rollout.number("minHealthySeconds"), rollout.number("progressDeadlineSeconds")
+    if healthy is not None and deadline is not None and 0 < deadline <= healthy:
+        yield (
+            ("minHealthySeconds",),
+            f"minHealthySeconds ({healthy:g}) must be shorter than progressDeadlineSeconds ({deadline:g})",
+            "otherwise every rollout misses its deadline",
+        )
+
+
+def _pairs(roles: dict[str, RawSection]) -> Iterator[Violation]:
+    for role, other in (("prefill", "decode"), ("decode", "prefill")):
+        if role in roles and other not in roles:
+            yield ROLE_PATHS[role], f"{role} groups cannot serve without {other} groups", f"add spec.{other}"
+
+
+def _ports(roles: dict[str, RawSection]) -> Iterator[Violation]:
+    """Find roles whose fixed port ranges overlap and whose selectors allow the same node."""
+    fixed: list[tuple[str, int, dict[str, Any]]] = []
+    for name, role in roles.items():
+        port, selector = role.size("template", "port"), role("placement", "nodeSelector")
+        if not port or not isinstance(selector, dict):
+            continue
+        for other, other_port, labels in fixed:
+            if abs(port - other_port) < PORT_STEP and all(labels.get(k, v) == v for k, v in selector.items()):
+                yield (
+                    (*ROLE_PATHS[name], "template", "port"),
+                    f"{port} is less than {PORT_STEP} from {other_port} of the {other} groups, which may share a node",
+                    "or remove port to let the daemon choose",
+                )
+        fixed.append((name, port, selector))
+
+
+def _name(document: Document, roles: dict[str, RawSection]) -> Iterator[Violation]:
+    name = RawSection(document.data, RolePart)("metadata", "name")
+    suffix = max(("-" if role == "unified" else f"-{role}-" for role in roles), key=len, default="")
+    most = _MAX_NAME - len(f"{suffix}{MAX_REPLICAS}")
+    if roles and isinstance(name, str) and most < len(name) <= _MAX_NAME:
+        yield (
+            ("metadata", "name"),
+            f"has {len(name)} characters, but at most {most} fit into the names of its groups",
+            f"groups are named POOL{suffix}NUMBER",
+        )

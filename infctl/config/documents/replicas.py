@@ -1,0 +1,77 @@
+"""The part of a Pool document that the controller acts on: replicas, templates, placement, autoscaling and rollouts.
+
+The keys of the role `unified` are directly below `spec`; `spec.prefill` and `spec.decode` hold the same keys.
+`replica_rules` checks the constraints between keys.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal, NoReturn
+
+from pydantic import BeforeValidator, Field
+
+from infctl.config.documents.group import WorkerPart
+from infctl.config.validation.check import Name, Part
+from infctl.config.validation.values import Gpu, Seconds, SomeSeconds
+
+MAX_REPLICAS = 10_000
+Count = Annotated[int, Field(ge=0, le=MAX_REPLICAS)]
+
+
+def _refuse(_: object) -> NoReturn:
+    raise ValueError("not allowed in a template: the controller sets it; use placement to choose nodes and GPUs")
+
+
+_SetByController = Annotated[None, BeforeValidator(_refuse)]
+
+
+class TemplatePart(WorkerPart):
+    """A group's spec without its pool and hosts. The role follows from where the template is."""
+
+    role: Literal["unified", "prefill", "decode"] | None = None
+    pool: _SetByController = None
+    node: _SetByController = None
+    hosts: _SetByController = None
+
+
+class PlacementPart(Part):
+    node_selector: dict[Name, Name] = Field(default_factory=dict)
+    hosts_per_group: int = Field(default=1, ge=1, le=64)
+    spread_by: Name | None = None
+    use_gpus: bool = True
+    gpus: list[Gpu] = Field(default_factory=list)
+    max_per_node: Count = 0
+
+
+class AutoscalePart(Part):
+    """The minimum is at least 1, because a pool without groups has no queue that could show demand."""
+
+    min_replicas: int = Field(ge=1, le=MAX_REPLICAS)
+    max_replicas: int = Field(ge=1, le=MAX_REPLICAS)
+    queue: float = Field(default=1.0, gt=0)
+    kv_usage: float = Field(default=0.8, gt=0, le=1)
+    scale_up_seconds: Seconds = 15.0
+    scale_down_seconds: Seconds = 300.0
+
+
+class RolloutPart(Part):
+    max_surge: Count = 1
+    max_unavailable: Count = 1
+    canary: Count = 0
+    auto_promote: bool = True
+    auto_revert: bool = True
+    min_healthy_seconds: Seconds = 10.0
+    progress_deadline_seconds: SomeSeconds = 1200.0
+
+
+class RolePart(Part):
+    replicas: Count | None = None
+    spares: Count = 0
+    template: TemplatePart | None = None
+    placement: PlacementPart = Field(default_factory=PlacementPart)
+    autoscale: AutoscalePart | None = None
+
+    @property
+    def count(self) -> int:
+        """The number of replicas to start with."""
+        return self.replicas or (self.autoscale.min_replicas if self.autoscale else 0)
