@@ -1,0 +1,1 @@
+"""The controller's decisions: placement, replicas, rollouts and autoscaling. `plan.plan` is the entry point."""

@@ -1,0 +1,115 @@
+"""The input of a plan: one complete snapshot of the cluster. Everything in it comes from the store."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence, Set
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+from infctl.domain.operations.planner.spec import PoolSpec, PoolStatus, RolloutControl
+
+
+@dataclass(frozen=True, slots=True)
+class Gpu:
+    """Mirrors `GpuRecord`. `groups` have processes on it, even if their specs are gone."""
+
+    index: int
+    uuid: str = ""
+    pci: str = ""
+    state: str = "ok"
+    held: bool = False
+    check_due: bool = False
+    groups: Sequence[str] = ()
+    default_rank: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Node:
+    """`alive`: its daemon holds a lease. `drained`: a node drain is in force, finished or not."""
+
+    name: str
+    alive: bool = True
+    labels: Mapping[str, str] = field(default_factory=dict)
+    gpus: Sequence[Gpu] = ()
+    cordoned: bool = False
+    drained: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Host:
+    node: str
+    gpus: Sequence[str] = ()
+
+
+class DrainedBy(StrEnum):
+    """Who asked for a group's drain, from the moment the intent is written until the hold is lifted."""
+
+    NOBODY = ""
+    CONTROLLER = "controller"
+    NODE = "node"  # an operator drained one of its hosts
+    OPERATOR = "operator"  # an operator drained or restarts the group itself
+
+
+@dataclass(frozen=True, slots=True)
+class Load:
+    """A launch's `LaunchLoad` over all gateways: counts are summed, the rest is averaged. None: not measured."""
+
+    streams: int = 0
+    tokens: int = 0
+    waiting: int = 0
+    attempts: int = 0
+    failures: int = 0
+    prompt_tokens: int = 0
+    cached_tokens: int = 0
+    kv_usage: float | None = None
+    ttft_ms: float | None = None
+    itl_ms: float | None = None
+    prefill_tokens_per_s: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Group:
+    """Any group with a spec. The controller changes only those with a `template_hash`."""
+
+    name: str
+    pool: str
+    hosts: Sequence[Host]  # the owner first
+    role: str = "unified"
+    template_hash: str = ""
+    default_gpus: int = 0  # how many GPUs it takes on each host without naming them
+    port: int = 0
+    settings: tuple[object, object] = (None, None)  # `restart` and `drain` of its spec
+    ready: bool = False  # it has an endpoint in the state `ready`
+    phase: str = "idle"  # "idle" also while it has no status of its own
+    restarts: int = 0
+    message: str = ""  # of its status
+    drained_by: DrainedBy = DrainedBy.NOBODY
+    stopped: bool = False  # its hold is `drained`
+    fenced: bool = False  # its generation is fenced, or it has no launch to fence
+    load: Load = Load()
+
+
+@dataclass(frozen=True, slots=True)
+class Pool:
+    """`queued`: the requests for its model that wait in gateways; None if no gateway reports."""
+
+    spec: PoolSpec
+    template_hash: str
+    control: RolloutControl = RolloutControl()
+    status: PoolStatus | None = None
+    queued: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Cluster:
+    """Groups of a pool that is neither in `pools` nor in `unreadable_pools` belong to a deleted pool.
+
+    `reserved_names` are not given to new groups: those of unreadable specs, and of removed groups that are still
+    stopping.
+    """
+
+    nodes: Sequence[Node] = ()
+    groups: Sequence[Group] = ()
+    pools: Sequence[Pool] = ()
+    unreadable_pools: Set[str] = frozenset()
+    reserved_names: Set[str] = frozenset()

@@ -1,0 +1,134 @@
+"""What a pool asks for and what the controller reports about it.
+
+These mirror the stored records of the same names field by field, so `msgspec.convert(..., from_attributes=True)`
+translates in both directions. The records describe the fields.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import Protocol, runtime_checkable
+
+
+@runtime_checkable
+class Template(Protocol):
+    """The parts of a group's spec that plans depend on."""
+
+    @property
+    def ranks(self) -> int: ...
+    @property
+    def port(self) -> int: ...
+    @property
+    def max_running(self) -> int: ...
+    @property
+    def restart(self) -> object: ...
+    @property
+    def drain(self) -> object: ...
+
+
+@dataclass(frozen=True, slots=True)
+class Placement:
+    selector: Mapping[str, str] = field(default_factory=dict)
+    hosts: int = 1
+    spread_by: str = ""
+    use_gpus: bool = True
+    gpus: Sequence[str] = ()
+    max_per_node: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Autoscale:
+    min: int
+    max: int
+    queue: float = 1.0
+    kv_usage: float = 0.8
+    up_after: float = 15.0
+    down_after: float = 300.0
+
+
+@dataclass(frozen=True, slots=True)
+class RoleSpec:
+    replicas: int
+    template: Template
+    spares: int = 0
+    placement: Placement = field(default_factory=Placement)
+    autoscale: Autoscale | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class RolloutPolicy:
+    max_surge: int = 1
+    max_unavailable: int = 1
+    canary: int = 0
+    auto_promote: bool = True
+    auto_revert: bool = True
+    min_healthy: float = 10.0
+    progress_deadline: float = 1200.0
+
+
+@dataclass(frozen=True, slots=True)
+class PoolSpec:
+    name: str
+    min_ready: int = 1
+    disruptions: int = 1
+    roles: Mapping[str, RoleSpec] = field(default_factory=dict)
+    rollout: RolloutPolicy = RolloutPolicy()
+    restarted_at: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class RolloutControl:
+    paused: bool = False
+    promoted: str = ""
+    retries: int = 0
+
+
+class State(StrEnum):
+    """Of a pool or a revision. Only revisions are `superseded`."""
+
+    COMPLETE = "complete"
+    PROGRESSING = "progressing"
+    AWAITING_PROMOTION = "awaiting-promotion"
+    PAUSED = "paused"
+    REVERTING = "reverting"
+    REVERTED = "reverted"
+    FAILED = "failed"
+    SUPERSEDED = "superseded"
+
+
+@dataclass(frozen=True, slots=True)
+class RoleStatus:
+    desired: int = 0
+    groups: int = 0
+    ready: int = 0
+    updated: int = 0
+    spares: Sequence[str] = ()
+    unplaced: int = 0
+    why_unplaced: Mapping[str, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class PoolRevision:
+    number: int
+    template_hash: str
+    roles: Mapping[str, RoleSpec]
+    restarted_at: str = ""
+    state: str = ""
+    message: str = ""
+    at: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class PoolStatus:
+    pool: str
+    state: str
+    message: str = ""
+    hint: str = ""
+    target: str = ""
+    stable: str = ""
+    promoted: bool = False
+    retries: int = 0
+    roles: Mapping[str, RoleStatus] = field(default_factory=dict)
+    history: Sequence[PoolRevision] = ()
