@@ -8,37 +8,20 @@ its owner re-registers it.
 from __future__ import annotations
 
 import contextlib
-from dataclasses import dataclass
-
-import msgspec
 
 from infctl.client.connect import actor
-from infctl.client.ops.intents import BY_INFCTL, KEPT
+from infctl.client.ops.intents import KEPT
 from infctl.client.ops.uncertain_write import uncertain_write
 from infctl.domain.causes import Cause
 from infctl.domain.errors import Conflict, NotFound, StoreError
 from infctl.domain.operations.intents import IntentKind, State
-from infctl.ports.store import Compare, Get, Op, Put, Store
+from infctl.ports.store import Compare, Get, Put, Store
 from infctl.store.codec import decode, encode
-from infctl.store.fault_notice import ended, withdrawn
+from infctl.store.fence import BY_INFCTL, NOTICE_TTL, FenceTarget, fence
 from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.keys import Keys
-from infctl.store.records import EventRecord, FaultNotice, Generation, GroupSpec, LaunchRecord
-from infctl.store.stamp import event_id, fault_id, intent_id, now_ms, now_text
-
-NOTICE_TTL = 600.0
-
-
-@dataclass(frozen=True, slots=True)
-class FenceTarget:
-    """A group's registered launch, and the revisions on which a bump is conditional."""
-
-    group: str
-    spec: GroupSpec
-    generation: Generation
-    launch: LaunchRecord
-    generation_at: int
-    launch_at: int
+from infctl.store.records import EventRecord, Generation, GroupSpec, LaunchRecord
+from infctl.store.stamp import event_id, intent_id, now_text
 
 
 async def look(store: Store, keys: Keys, group: str) -> FenceTarget:
@@ -70,7 +53,6 @@ async def bump(store: Store, keys: Keys, seen: FenceTarget, *, fence_only: bool,
     """Raise the generation and return the new one. Raises Conflict on a concurrent change, or StoreError."""
     who, at, group = actor(), now_text(), seen.group
     new = seen.generation.generation + 1
-    raised = msgspec.structs.replace(seen.generation, generation=new, owner=BY_INFCTL, at=at, fenced=fence_only)
     outcome = "fenced" if fence_only else "bumped"
     intent = Intent(
         intent=intent_id(),
@@ -88,27 +70,16 @@ async def bump(store: Store, keys: Keys, seen: FenceTarget, *, fence_only: bool,
     )  # fmt: skip
     event = EventRecord(
         at=at, kind=f"group.{outcome}", subject=f"group/{group}", actor=who, message=reason,
-        fields={"launch": raised.launch, "generation": new, "intent": intent.intent},
+        fields={"launch": seen.generation.launch, "generation": new, "intent": intent.intent},
     )  # fmt: skip
     lease = (await store.grant(KEPT)).id
     notice_lease = 0 if fence_only else (await store.grant(NOTICE_TTL)).id
-    ops: list[Op] = [
-        Put(keys.group_generation(group), encode(raised)),
+    evidence = f"bumped{f': {reason}' if reason else ''}"
+    compares, ops = fence(keys, seen, by=who, cause=Cause.OPERATOR, evidence=evidence, notice_lease=notice_lease)
+    ops += [
         Put(keys.intent(intent.intent), encode(intent), lease),
         Put(keys.intent_status(intent.intent, BY_INFCTL), encode(status), lease),
         Put(keys.event(event_id()), encode(event), lease),
-    ]
-    if not fence_only:
-        notice = FaultNotice(
-            fault_id=fault_id(), group=group, launch=raised.launch, generation=seen.generation.generation,
-            reason=str(Cause.OPERATOR), evidence=f"bumped{f': {reason}' if reason else ''}", by=who, at=at,
-            at_ms=now_ms(),
-        )  # fmt: skip
-        ops += [*withdrawn(keys, group), *ended(keys, notice, seen.launch, notice_lease)]
-    compares = [
-        Compare.unchanged(keys.group_generation(group), seen.generation_at),
-        Compare.unchanged(keys.group_launch(group, raised.launch), seen.launch_at),
-        Compare.absent(keys.fault(group, raised.launch)),
     ]
     with uncertain_write(f"group/{group} may have been {outcome}", f"infctl describe group/{group}"):
         done = await store.txn(compares, ops)

@@ -23,6 +23,7 @@ from infctl.domain.errors import Conflict, NotFound, StoreError
 from infctl.domain.operations.intents import IntentKind, State
 from infctl.ports.store import Compare, Events, Get, Put, Relist, Store
 from infctl.store.codec import BadRecord, Stored, decode, decode_stored, encode
+from infctl.store.fence import BY_INFCTL
 from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.intent_timer import with_timer
 from infctl.store.keys import Keys
@@ -31,7 +32,6 @@ from infctl.store.stamp import event_id, intent_id, now_text
 from infctl.view.state.drains import executors, is_over, open_intents
 
 KEPT = 6 * 3600.0
-BY_INFCTL = "@infctl"
 _TRIES = 4
 
 
