@@ -24,6 +24,7 @@ from infctl.domain.errors import (
     UsageError,
 )
 from infctl.domain.ids import parse_address
+from infctl.domain.operations.disruption import REPLACE_FIRST
 from infctl.domain.operations.drain_forecast import Forecast
 from infctl.domain.operations.intents import State
 from infctl.ports.store import Store
@@ -71,16 +72,20 @@ def show_plan(plan: DrainPlan, verb: str, *, at_once: bool = False, later: bool 
         return (now + timedelta(seconds=seconds)).strftime("%H:%M:%S")
 
     io.err(f"{verb} {plan.target}: {_count(len(plan.groups), 'group')}, {_count(plan.streams, 'stream')} in flight")
+    replaced = {group.name for group in plan.groups if group.replaced and verb == "drain"}
     if later:
         io.err("  starts when the group before it is ready again")
     elif not at_once:
+        when = "once replacements are ready" if replaced else "now"
         io.err(
-            f"  new requests stop now; SIGTERM by {at(plan.instants.stop)}, SIGKILL at "
+            f"  new requests stop {when}; SIGTERM by {at(plan.instants.stop)}, SIGKILL at "
             f"{at(plan.instants.kill)} (deadline: {duration(plan.instants.kill)} in total)"
         )
     owners = {group.node for group in plan.groups}
     for group in plan.groups:
         waits = f"; waits for {group.waits.rule}: {group.waits.why}" if group.waits and not at_once else ""
+        if group.name in replaced:
+            waits = f"; {REPLACE_FIRST.why}"
         streams = f", {_count(group.streams, 'stream')}" if group.serves else ""
         owner = f" on node/{group.node}" if owners - {plan.executors[0]} else ""
         io.err(f"  group/{group.name}{owner}: {group.state}{streams}{waits}")

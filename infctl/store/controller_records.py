@@ -7,6 +7,8 @@ import msgspec
 from infctl.store.codec import Record
 from infctl.store.records import RoleSpec
 
+CONTROLLER = "controller"  # the actor of its intents and events
+
 
 class Leader(Record, frozen=True, kw_only=True):
     """`nodes/@controller/leader`, leased: the daemon that runs the controller. All its writes compare this key.
@@ -74,6 +76,7 @@ class PoolStatus(Record, frozen=True, kw_only=True):
     `state` is complete, progressing, awaiting-promotion, paused, reverting, reverted or failed; `message` says what it
     waits for or what went wrong. `target` is the template hash that groups converge to, and `stable` the last one that
     completed. `history` is bounded, newest first. `control_revision` is the mod revision of the `RolloutControl` seen.
+    `may_stop` maps groups that an operator is draining to that intent, once no replacement is starting for them.
     """
 
     pool: str
@@ -86,4 +89,5 @@ class PoolStatus(Record, frozen=True, kw_only=True):
     stable: str = ""
     roles: dict[str, RoleStatus] = msgspec.field(default_factory=dict)
     history: list[PoolRevision] = msgspec.field(default_factory=list)
+    may_stop: dict[str, str] = msgspec.field(default_factory=dict)
     updated_at: str = ""

@@ -30,7 +30,8 @@ from infctl.view.state.snapshot import Snapshot
 class GroupPlan:
     """One affected group. `waits` is the rule that would block it now.
 
-    `fate` is the forecast for its streams, or None if there are none or too little is known about them.
+    `fate` is the forecast for its streams, or None if there are none or too little is known about them. `replaced`:
+    a drain waits for the controller to start another group.
     """
 
     name: str
@@ -40,6 +41,7 @@ class GroupPlan:
     streams: int
     waits: DisruptionBlock | None
     fate: Forecast | None = None
+    replaced: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,6 +147,7 @@ def _group(
         streams=sum(load.streams for load in found),
         waits=waits,
         fate=_fate(s, endpoint, sum(load.tokens for load in found), instants, leaving) if endpoint else None,
+        replaced=bool(spec.template_hash) and name in ready and s.pause is None,
     )
 
 

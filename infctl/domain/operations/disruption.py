@@ -19,12 +19,16 @@ class Rule(StrEnum):
 
     MIN_READY = "MinReady"
     BUDGET = "DisruptionBudget"
+    REPLACEMENT = "Replacement"
 
 
 @dataclass(frozen=True, slots=True)
 class DisruptionBlock:
     rule: Rule
     why: str
+
+
+REPLACE_FIRST = DisruptionBlock(Rule.REPLACEMENT, "the controller first starts another group, if there is room")
 
 
 def strength(roles: Iterable[str]) -> int:

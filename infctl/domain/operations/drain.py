@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 
 from infctl.domain.operations import drain_events as ev
+from infctl.domain.operations.disruption import Rule
 from infctl.domain.operations.drain_events import DrainEffect, DrainEvent, GatewayLoad
 
 STORE_RETRY = 0.5
@@ -92,6 +93,11 @@ class Drain:
     why: str = ""
 
     @property
+    def replace_by(self) -> float:
+        """When to stop waiting for a replacement, so that half of the time is left for the streams."""
+        return self.began + self.instants.stop / 2
+
+    @property
     def streams(self) -> int:
         """The remaining streams: the larger of the gateways' and the engine's counts, both of which lag."""
         return max(sum(g.streams for g in self.gateways or ()), self.requests or 0)
@@ -113,7 +119,8 @@ def step(drain: Drain, event: DrainEvent, now: float) -> Step:
         case ev.Permitted() if not drain.permitted:
             return drain, (ev.GiveBackPermission(),)
         case ev.Blocked(rule, why) if drain.stage is Stage.ASKING:
-            return replace(drain, blocked=why, rule=rule), (ev.SetTimer("ask", ASK_AGAIN),)
+            again = min(ASK_AGAIN, max(0.0, drain.replace_by - now)) if rule == Rule.REPLACEMENT else ASK_AGAIN
+            return replace(drain, blocked=why, rule=rule), (ev.SetTimer("ask", again),)
         case ev.RulesChanged() if drain.stage is Stage.ASKING and drain.blocked:
             return drain, (ev.AskPermission(),)
         case ev.Withdrawn(revision) if drain.stage is Stage.WITHDRAWING:

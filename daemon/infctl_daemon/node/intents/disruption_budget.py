@@ -14,6 +14,7 @@ from infctl.domain.errors import StoreError, StoreUnavailable
 from infctl.domain.operations.disruption import DisruptionBlock, judge
 from infctl.ports.store import Compare, Get, KeyValue, Put, Store
 from infctl.store.codec import BadRecord, Stored, decode, decode_stored, encode
+from infctl.store.controller_records import PoolStatus
 from infctl.store.intent_records import Disruption, Disruptions
 from infctl.store.keys import Keys
 from infctl.store.records import EndpointRecord, PoolSpec
@@ -60,6 +61,15 @@ class DisruptionBudget:
             if (await self._store.txn(compares, [Put(key, value)])).succeeded:
                 return None
         raise StoreUnavailable("too many concurrent changes to the pool's disruptions")
+
+    async def awaits_replacement(self, group: str, pool: str, intent: str) -> bool:
+        """Check whether the controller may still start a group in place of this one. Raises StoreError."""
+        seen = await self._store.txn([], [Get(self._keys.controller_pause), Get(self._keys.pool_status(pool))])
+        pause, status = seen.gets
+        try:
+            return not pause and bool(status) and decode(PoolStatus, status[0].value).may_stop.get(group) != intent
+        except BadRecord:
+            return False
 
     async def release_permit(self, group: str, pool: str, intent: str) -> None:
         """Release this intent's permit, retrying for up to `RELEASE_TIMEOUT` seconds."""

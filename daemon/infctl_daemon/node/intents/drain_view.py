@@ -74,7 +74,7 @@ class ClusterDrainView:
                 case ("endpoints", name):
                     self._keep(self.endpoints, name, decode(EndpointRecord, value) if value is not None else None)
                     self._tell(self.on_rules)
-                case ("disruptions", _) | ("pools", _, "spec"):
+                case ("disruptions", _) | ("pools", _, "spec" | "status"):
                     self._tell(self.on_rules)
         except BadRecord as error:
             self._log.error("ignoring a record that cannot be decoded", key=key, why=error.message)

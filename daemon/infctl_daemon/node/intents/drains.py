@@ -17,6 +17,7 @@ from infctl.domain.group import events as gev
 from infctl.domain.group.machine import ALIVE, Phase
 from infctl.domain.operations import drain as machine
 from infctl.domain.operations import drain_events as ev
+from infctl.domain.operations.disruption import REPLACE_FIRST, DisruptionBlock
 from infctl.domain.operations.drain import Drain, DrainSchedule, Result, Stage
 from infctl.domain.operations.drain_progress import progress
 from infctl.store.codec import BadRecord
@@ -36,7 +37,10 @@ LIST_STREAMS = 1.0
 
 @dataclass(frozen=True, slots=True)
 class DrainRequest:
-    """A drain of one group. `began` is on the loop's clock; `resumed`: a previous run started it."""
+    """A drain of one group. `began` is on the loop's clock; `resumed`: a previous run started it.
+
+    `replace_first`: the group keeps serving while the controller starts its replacement.
+    """
 
     intent: str
     began: float
@@ -45,6 +49,7 @@ class DrainRequest:
     at_once: bool = False
     below_min: bool = False
     resumed: bool = False
+    replace_first: bool = False
 
 
 class GroupDrain:
@@ -63,6 +68,7 @@ class GroupDrain:
         self._context = context
         self._loop = loop
         self._order = order
+        self.intent = order.intent
         self._view = view
         self._budget = permissions
         self._changed = changed
@@ -221,7 +227,11 @@ class GroupDrain:
         if pool is None:
             self.feed(ev.Permitted())  # a deleted pool has no disruption budget
             return
-        wait = await self._budget.ask(self.state.group, pool, self._order.intent, below_min=self._order.below_min)
+        group, order = self.state.group, self._order
+        patient = order.replace_first and asyncio.get_running_loop().time() < self.state.replace_by
+        wait: DisruptionBlock | None = REPLACE_FIRST
+        if not (patient and await self._budget.awaits_replacement(group, pool.name, order.intent)):
+            wait = await self._budget.ask(group, pool, order.intent, below_min=order.below_min)
         self.feed(ev.Permitted() if wait is None else ev.Blocked(wait.rule, wait.why))
 
     async def _withdraw(self, launch: str) -> None:

@@ -16,6 +16,7 @@ from infctl.domain.operations.drain import DrainSchedule, Result
 from infctl.domain.operations.intents import State
 from infctl.ports.store import Compare, Delete, Op, Put
 from infctl.store.codec import BadRecord, Stored, decode_stored, encode
+from infctl.store.controller_records import CONTROLLER
 from infctl.store.intent_records import Hold, Intent, IntentStatus
 from infctl.store.records import NodeSpec
 from infctl.store.stamp import now_ms, now_text, text_of
@@ -98,8 +99,11 @@ class IntentHandlers:
         context, intent, keys = self._context, entry.intent, self._context.keys
         holds = context.world.holds
         todo = []
+        joined = self._removals(groups) if by.startswith("node/") else {}
         for group in groups:
             hold, busy = holds.get(group), self._drain_of.get(group)
+            if group in joined:
+                continue
             if resumed and (hold is None or hold.intent != intent.intent):
                 continue  # undrained in the meantime
             if busy is not None:
@@ -128,6 +132,11 @@ class IntentHandlers:
         for group, hold in hold_of.items():
             holds.setdefault(group, hold)  # do not wait for the watch
         ended = await self._run(entry, status, todo, resumed=resumed)
+        if by.startswith("node/"):  # the node is not drained before the controller's drains on it have ended
+            joined |= self._removals(groups)
+            if tasks := [self._tasks[d.intent] for d in joined.values() if d.intent in self._tasks]:
+                await asyncio.wait(tasks)
+            ended = joined | ended
         ops: list[Op] = []
         for group in todo:
             if (now := holds.get(group)) is None or now.intent != intent.intent:
@@ -139,7 +148,12 @@ class IntentHandlers:
             hold = msgspec.structs.replace(hold_of[group], state="drained", at=now_text())
             ops.append(Put(keys.group_hold(group), encode(hold)))
         shared = by == f"node/{context.node}" and len(intent.executors) > 1
-        await self._end(entry, ended, "cordoned" if shared and not todo else "drained", ops)
+        await self._end(entry, ended, "cordoned" if shared and not (todo or joined) else "drained", ops)
+
+    def _removals(self, groups: list[str]) -> dict[str, GroupDrain]:
+        """Return the controller's running drains of these groups."""
+        holds = self._context.world.holds
+        return {g: self._drains[g] for g in groups if g in self._drains and g in holds and holds[g].actor == CONTROLLER}
 
     async def restart(self, entry: IntentEntry, group: str, resumed: bool) -> None:
         context = self._context
@@ -200,6 +214,7 @@ class IntentHandlers:
                 at_once=bool(intent.parameters.get("now")),
                 below_min=bool(intent.parameters.get("below_min")),
                 resumed=resumed,
+                replace_first=bool(specs[group][0].template_hash) and not restart and intent.actor != CONTROLLER,
             )
             drains[group] = GroupDrain(self._context, loop, order, self.view, self._budget, moved.set, self._let_go)
         self._drains |= drains
