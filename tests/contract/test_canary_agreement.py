@@ -16,9 +16,9 @@ from infctl.adapters.etcd import EtcdStore
 from infctl.domain.errors import StoreUnavailable
 from infctl.store.codec import decode
 from infctl.store.keys import Keys
-from infctl.store.records import KnownAnswer, PoolSpec
+from infctl.store.records import GroupSpec, KnownAnswer, PoolSpec
 from infctl_daemon.engine import identity
-from infctl_daemon.engine.canary import Canary, WrongAnswer
+from infctl_daemon.engine.canary import Canary, WrongAnswer, arithmetic
 from infctl_daemon.engine.client import EngineClient, GenerateResult
 from infctl_daemon.engine.identity import ModelIdentity
 from tests.support.etcd import BINARIES, LiveEtcd, live_etcd, store_on
@@ -97,6 +97,7 @@ async def test_one_that_differs_is_refused_and_the_evidence_names_both(world: Wo
         assert wrong is not None
         assert wrong.why == (
             f"group/b answered {list(WRONG)}, the pool's known answer is {list(RIGHT)}, given only by group/a"
+            "; if new settings explain that, change the pool's spec.canary.prompt"
         )
     assert world.kinds == ["answer.recorded", "answer.differs"]
     assert world.told[1][1] == (
@@ -105,7 +106,23 @@ async def test_one_that_differs_is_refused_and_the_evidence_names_both(world: Wo
     await world.check("c", RIGHT)
     wrong = await world.check("b", WRONG)
     assert wrong is not None
-    assert wrong.why.endswith("agreed by group/a and group/c")
+    assert "agreed by group/a and group/c;" in wrong.why
+
+
+async def test_a_template_has_its_own_answer_only_if_its_arithmetic_differs(world: World) -> None:
+    async def passes(group: str, ids: tuple[int, ...], *args: str) -> bool:
+        spec = GroupSpec(
+            name=group, pool="p", node="n", model_path="m", max_running=1, max_queued=1, engine_args=list(args),
+            template_hash=group,
+        )  # fmt: skip
+        canary = replace(world.canary(group, ids), arithmetic=arithmetic(spec))
+        return await canary.check(world.store, KEYS, 5.0) is None
+
+    assert await passes("a", RIGHT) and await passes("b", RIGHT)
+    assert not await passes("c", WRONG, "--chunked-prefill-size", "64")
+    assert await passes("c", WRONG, "--quantization", "fp8") and await passes("d", WRONG, "--quantization=fp8")
+    assert not await passes("e", ODD, "--quantization", "fp8")
+    assert not await passes("a", WRONG) and await passes("a", RIGHT), "a revert finds the old answer"
 
 
 async def test_two_that_agree_outvote_a_wrong_first_whose_next_checked_canary_fails(world: World) -> None:
@@ -144,7 +161,7 @@ async def test_the_operators_answer_needs_no_vote(world: World) -> None:
     world.pool = PoolSpec(name="p", model="tiny", canary_answer=list(RIGHT))
     wrong = await world.check("a", WRONG)
     assert wrong is not None
-    assert wrong.why.endswith("given by the operator")
+    assert wrong.why.endswith("operator; if new settings explain that, change the pool's spec.canary.answer")
     one = world.canary("c", RIGHT)
     assert await one.check(world.store, KEYS, 5.0) is None
     assert one.confirmed

@@ -5,23 +5,25 @@ is provisional until a second group confirms it, and a group serving on a provis
 outvoted. A store outage changes nothing (R5).
 
 A prefill worker generates one token, which is compared within its role. A decode worker has no KV cache on its own, so
-it only has to respond.
+it only has to respond. Templates that differ in their arithmetic, such as the dtype, each have their own answer.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from infctl.domain.engine.flags import value_of
 from infctl.domain.errors import InfctlError, Rejected, StoreError
 from infctl.domain.group.canary_quorum import Quorum, Vote, VoteResult
 from infctl.domain.model import Role
 from infctl.ports.store import Store
 from infctl.store.keys import Keys
-from infctl.store.records import PoolSpec
+from infctl.store.records import GroupSpec, PoolSpec
 from infctl.store.stamp import now_text
 from infctl_daemon.engine import identity, known_answer
 from infctl_daemon.engine.client import EngineClient
@@ -29,6 +31,11 @@ from infctl_daemon.engine.identity import ModelIdentity
 from infctl_daemon.engine.known_answer import CanaryRequest
 
 LOOKUP_TIMEOUT = 1.0
+# Flags that may change correct output. If any other changes it, the template is broken, and its rollout fails.
+_ARITHMETIC = (
+    "--dtype", "--quantization", "--kv-cache-dtype", "--torchao-config", "--modelopt-quant", "--attention-backend",
+    "--prefill-attention-backend", "--decode-attention-backend", "--moe-runner-backend", "--device",
+)  # fmt: skip
 
 # emits an event, like `EventWriter.say`
 Say = Callable[..., None]
@@ -39,6 +46,12 @@ class WrongAnswer:
     """The canary ran and failed."""
 
     why: str
+
+
+def arithmetic(spec: GroupSpec) -> str:
+    """Return a hash of the template's settings that may change correct output; "" for a hand-written group."""
+    settings = [value_of(spec.engine_args, flag) for flag in _ARITHMETIC], spec.tp, spec.ep, spec.deterministic
+    return hashlib.sha256(repr(settings).encode()).hexdigest()[:8] if spec.template_hash else ""
 
 
 @dataclass(slots=True)
@@ -56,6 +69,7 @@ class Canary:
     confirmed: bool = False
     source: str = ""
     role: Role = Role.UNIFIED
+    arithmetic: str = ""
     _known: tuple[Store, str] | None = None
 
     async def _prompt(self) -> list[int]:
@@ -80,10 +94,10 @@ class Canary:
 
     @property
     def _question(self) -> CanaryRequest:
-        model = self.model
-        return CanaryRequest(
-            model.published, tuple(self.input_ids or ()), self.tokens, model.legacy, model.legacy_exact
-        )
+        model, ids = self.model, tuple(self.input_ids or ())
+        if self.arithmetic:
+            return CanaryRequest(f"{model.published}+{self.arithmetic}", ids, self.tokens)
+        return CanaryRequest(model.published, ids, self.tokens, model.legacy, model.legacy_exact)
 
     def _operators(self) -> tuple[int, ...]:
         """Return the answer in the pool's specification, if it applies to this revision."""
@@ -105,7 +119,9 @@ class Canary:
         verdict = await known_answer.tell(store, key, self._question, voice, self._operators(), f"node/{self.node}")
         self._announce(verdict, voice)
         if not verdict.right:
-            return WrongAnswer(self._differs(ids, verdict.answers.ids, verdict.answers.source))
+            setting = "answer" if verdict.answers.by_operator else "prompt"
+            why = self._differs(ids, verdict.answers.ids, verdict.answers.source)
+            return WrongAnswer(f"{why}; if new settings explain that, change the pool's spec.canary.{setting}")
         self._known = (store, key)
         self._adopt(verdict.answers)
         return None

@@ -22,7 +22,7 @@ from infctl.store.records import GroupSpec, LaunchPlan
 from infctl.store.stamp import now_text
 from infctl_daemon.engine import argv as command_line
 from infctl_daemon.engine import identity, kv_events, plugin
-from infctl_daemon.engine.canary import Canary
+from infctl_daemon.engine.canary import Canary, arithmetic
 from infctl_daemon.engine.client import EngineClient
 from infctl_daemon.engine.identity import ModelIdentity
 from infctl_daemon.engine.version import Version
@@ -161,8 +161,9 @@ def attach_engine(context: NodeContext, launch: Launch, model: ModelIdentity) ->
     half = role is not Role.UNIFIED
     launch.engine = EngineClient(context.http, context.kept, launch.url, launch.api_key, tls, half=half)
     launch.canary = Canary(
-        launch.engine, model, launch.pool, context.node, group=launch.spec.name, say=context.events.say, role=role
-    )
+        launch.engine, model, launch.pool, context.node, group=launch.spec.name, say=context.events.say, role=role,
+        arithmetic=arithmetic(launch.spec),
+    )  # fmt: skip
     return launch.canary
 
 
