@@ -64,6 +64,8 @@ class Endpoint:
     gateways: int = 1  # that send to it
     role: Role = Role.UNIFIED
     capabilities: frozenset[str] = frozenset()  # the request state that it can restore in a replay
+    template_hash: str = ""  # "" for a hand-written group
+    standby: bool = False  # a warm spare: it gets only requests that no other ready group can take
 
     @property
     def variant(self) -> Variant:

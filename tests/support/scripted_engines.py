@@ -58,6 +58,7 @@ class Engine:
         self.full = False
         self.receipts = True  # it confirms a replay as the engine plugin does
         self.refuses = False
+        self.fails = False
         self.downloads = 0
         self.refused_downloads = 0  # the first ones
         app = web.Application(client_max_size=2**26)
@@ -85,8 +86,9 @@ class Engine:
             reason = {"type": "abort", "status_code": 503, "message": "The request queue is full."}
             await response.write(_frame(body, [], reason))
             return response
-        if self.refuses:
-            await response.write(_frame(body, [], {"type": "abort", "status_code": 400, "message": "No."}))
+        if self.refuses or self.fails:
+            reason = {"type": "abort", "status_code": 500 if self.fails else 400, "message": "No."}
+            await response.write(_frame(body, [], reason))
             return response
         carried = body["sampling_params"].get("custom_params", {}).get("infctl_k")
         receipt = {"infctl_ack": [carried]} if carried and self.receipts else {}
@@ -106,7 +108,7 @@ class Engine:
         return web.json_response({"tokens": self.tokenizer.encode_batch_fast([text])[0].ids})
 
     async def _loads(self, request: web.Request) -> web.Response:
-        return web.json_response({"loads": [{"timestamp": time.time(), "num_waiting_reqs": 1}]})
+        return web.json_response({"loads": [{"timestamp": time.time(), "num_waiting_reqs": 1, "token_usage": 0.25}]})
 
     async def _download(self, request: web.Request) -> web.Response:
         self.downloads += 1

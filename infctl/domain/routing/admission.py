@@ -65,9 +65,10 @@ def free(
     `load` counts running requests by launch, `silent` those without a first token, and `ours` those of this gateway,
     which may always fill its own share of a group. An engine queues a whole burst before it starts any of it and
     rejects what overflows its queue, even with free slots. A request with `count` > 1 may exceed the queue limit of an
-    engine that has no silent request. A request on a pair takes a slot in both workers.
+    engine that has no silent request. A request on a pair takes a slot in both workers, of one template.
     """
-    whole = first = second = 0
+    whole = 0
+    halves: dict[str, list[int]] = {}
     for e in endpoints:
         left = _open_to(priority, e.capacity, bounds) - load.get(e.launch, 0)
         if ours is not None:
@@ -80,11 +81,9 @@ def free(
             whole += left
             if whole >= enough:
                 break
-        elif e.role is Role.PREFILL:
-            first += left
         else:
-            second += left
-    return whole + min(first, second)
+            halves.setdefault(e.template_hash, [0, 0])[e.role is Role.DECODE] += left
+    return whole + sum(map(min, halves.values()))
 
 
 def _open_to(priority: Priority, capacity: int, bounds: AdmissionLimits) -> int:

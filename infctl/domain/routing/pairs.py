@@ -1,7 +1,7 @@
 """Routing for prefill/decode pairs.
 
-Invariants: a prefill or decode worker counts only while it has a counterpart with the same weights and tokenizer; both
-workers of a pair can serve the request, and a new request needs capacity on both.
+Invariants: a prefill or decode worker counts only while it has a counterpart with the same weights, tokenizer and
+template; both workers of a pair can serve the request, and a new request needs capacity on both.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ class Route:
     prefill: Endpoint | None = None
 
 
-def _kind(endpoint: Endpoint) -> tuple[str, str, str]:
-    return endpoint.model, endpoint.revision, endpoint.tokenizer_digest
+def _kind(endpoint: Endpoint) -> tuple[str, ...]:
+    return endpoint.model, endpoint.revision, endpoint.tokenizer_digest, endpoint.template_hash
 
 
 def _partners(endpoint: Endpoint) -> tuple[str, ...]:
@@ -124,7 +124,7 @@ def route(
             tokenizer_digest=speaker.tokenizer_digest,
             engine_version=speaker.engine_version,
         )
-        prefill = choose(prefills, same)
+        prefill = choose([e for e in prefills if e.template_hash == speaker.template_hash], same)
         if not isinstance(prefill, NoRoute):
             return Route(speaker, prefill)
         alone = alone or prefill

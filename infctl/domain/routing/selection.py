@@ -67,7 +67,8 @@ def _same_engine(endpoint: Endpoint, wanted: Requirements) -> bool:
 def able(endpoints: Iterable[Endpoint], wanted: Requirements, *, last_resort: bool = False) -> list[Endpoint] | NoRoute:
     """Return the ready endpoints that can serve the request, full or not.
 
-    With `last_resort`, fall back to suspect ones: a new request has nothing to lose, while a replay waits instead.
+    If there are none, fall back to spares. With `last_resort`, fall back to suspect ones then: a new request has
+    nothing to lose, while a replay waits instead.
     """
     known = [e for e in endpoints if e.model == wanted.model]
     if not known:
@@ -80,7 +81,8 @@ def able(endpoints: Iterable[Endpoint], wanted: Requirements, *, last_resort: bo
         and e.launch not in wanted.exclude_launches
         and e.group not in wanted.exclude_groups
     ]
-    return [e for e in fit if e.state is EndpointState.READY] or (fit if last_resort else []) or NoRoute.NONE_READY
+    ready = [e for e in fit if e.state is EndpointState.READY]
+    return [e for e in ready if not e.standby] or ready or (fit if last_resort else []) or NoRoute.NONE_READY
 
 
 def pick(

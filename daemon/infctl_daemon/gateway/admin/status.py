@@ -93,6 +93,7 @@ class GatewayStatus:
                 snapshot_age_ms=round((context.now() - table.fresh_at) * 1000.0, 1),
                 endpoints_revision=table.endpoints_revision,
                 queued=self.admission.stats()["waiting"],
+                queued_by_model=self.admission.queued_by_model(),
                 launches=self.load.loads(),
                 trials=self.replays.trials(),
                 started_at=started,

@@ -15,6 +15,7 @@ class PendingPrefill:
         self._unanswered = unanswered
         self._known: dict[str, tuple[PrefillRate, int]] = {}
         self._cache: dict[str, int] = {}
+        self.kv_usage: dict[str, float] = {}  # by launch: the mean of its schedulers
 
     def observe_load(self, launch: str, loads: Sequence[EngineLoad]) -> None:
         pace, _ = self._known.get(launch, (PrefillRate(), 0))
@@ -25,6 +26,8 @@ class PendingPrefill:
             queued = sum(one.num_waiting_uncached_tokens or 0 for one in loads)
             self._known[launch] = pace.looked(tokens, busy), int(queued)
             self._cache[launch] = sum(one.max_total_num_tokens or 0 for one in loads)
+        if shares := [one.token_usage for one in loads if one.token_usage is not None]:
+            self.kv_usage[launch] = round(sum(shares) / len(shares), 4)
 
     def step(self, launch: str) -> float:
         """Return the seconds that one prefill step may take now."""
@@ -40,3 +43,4 @@ class PendingPrefill:
         """Drop the state of a launch that has none of our streams."""
         self._known.pop(launch, None)
         self._cache.pop(launch, None)
+        self.kv_usage.pop(launch, None)

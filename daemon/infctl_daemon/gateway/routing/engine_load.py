@@ -16,5 +16,6 @@ class EngineLoad(msgspec.Struct):
     total_prefill_busy_us: float | None = None
     num_waiting_uncached_tokens: float | None = None
     max_total_num_tokens: int | None = None
+    token_usage: float | None = None  # the share of KV memory in use, without what may be evicted
     num_prealloc_ready_tokens: float | None = None  # decode workers: prompt tokens waiting for KV memory
     dp_rank: int | None = None

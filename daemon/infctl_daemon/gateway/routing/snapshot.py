@@ -16,6 +16,7 @@ from typing import Protocol
 import msgspec
 import structlog
 
+from infctl.domain.routing.spares import Spares
 from infctl.store import stamp
 from infctl.store.records import EndpointRecord, FaultNotice, Generation, PoolSpec, Secret
 from infctl_daemon.proc.state_file import write_durably
@@ -43,6 +44,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     generations: dict[str, Generation]
     faults: list[FaultNotice]
     pools: dict[str, PoolSpec]
+    spares: dict[str, dict[str, Spares]] = {}
 
     def age(self) -> float:
         """Return the seconds since etcd confirmed it."""

@@ -22,6 +22,7 @@ from infctl.domain.routing.candidates import Candidates
 from infctl.domain.routing.peer_load import PeerLoad
 from infctl.domain.routing.policies import LEAST_LOADED
 from infctl.domain.routing.revisions import Revisions
+from infctl.domain.routing.spares import Spares, with_standby
 from infctl.store.records import EndpointRecord, FaultNotice, Generation, PoolSpec, Secret
 from infctl_daemon.gateway.routing.lease_grace import FOREVER, UnverifiedLaunches
 from infctl_daemon.gateway.routing.load import ClusterLoad
@@ -58,6 +59,7 @@ class RoutingTable:
         self._generations: dict[str, Generation] = {}
         self._faults: dict[str, FaultNotice] = {}
         self._pools: dict[str, PoolSpec] = {}
+        self._spares: dict[str, dict[str, Spares]] = {}  # by pool and role
         self._quarantine: dict[str, str] = {}
         self._silent: set[str] = set()
         self._over: set[str] = set()
@@ -89,14 +91,8 @@ class RoutingTable:
         open_circuits, limits = self.open_circuits(), self.cluster_load.limits
         inputs = open_circuits, self.unverified.barred(), self._tokenizers.count, limits
         if self._candidates is None or self._candidates[0] != inputs:
-            candidates = Candidates(
-                [
-                    self._current_view(record, open_circuits)
-                    for record in self._records.values()
-                    if self._routable(record)
-                ]
-            )
-            self._candidates = (*inputs[:3], dict(limits)), candidates
+            views = [self._current_view(one, open_circuits) for one in self._records.values() if self._routable(one)]
+            self._candidates = (*inputs[:3], dict(limits)), Candidates(with_standby(views, self._spares))
         return self._candidates[1]
 
     def endpoints(self) -> Sequence[Endpoint]:
@@ -323,6 +319,18 @@ class RoutingTable:
         (self.least_loaded_pools.add if spec.routing == LEAST_LOADED else self.least_loaded_pools.discard)(pool)
         self._pools_changed()
 
+    def put_spares(self, pool: str, roles: dict[str, Spares]) -> None:
+        """Set the warm spares of the pool's roles that have any."""
+        if roles == self._spares.get(pool, {}):
+            return
+        if roles:
+            self._spares[pool] = roles
+        else:
+            del self._spares[pool]
+        self._changed()
+        self.changed.set()
+        notify(self.on_capacity)
+
     def _pools_changed(self) -> None:
         self.seeded_models = {spec.model for spec in self._pools.values() if spec.seed_requests}
         self._changed()
@@ -429,6 +437,7 @@ def _endpoint(record: EndpointRecord, gateways: int) -> Endpoint:
         gateways=gateways,
         capabilities=frozenset(record.capabilities),
         role=Role(record.role) if known else Role.UNIFIED,
+        template_hash=record.template_hash,
     )
 
 

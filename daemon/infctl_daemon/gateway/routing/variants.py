@@ -82,9 +82,10 @@ class Variants:
         )
         return ServedVariant(record, tokenizer, endpoints, min(e.context_length for e in endpoints))
 
-    def _rank(self, served: ServedVariant) -> tuple[bool, float, float]:
+    def _rank(self, served: ServedVariant) -> tuple[bool, bool, float, float]:
         """Rank by utilisation. Ties are drawn by capacity, so that an idle pool uses all variants."""
         ready = [e for e in served.endpoints if e.state is EndpointState.READY and e.role is not Role.PREFILL]
-        capacity = max(1, sum(e.capacity for e in ready))
-        load = sum(self._table.cluster_load.soon.get(e.launch, 0) for e in ready)
-        return not ready, load / capacity, random.expovariate(capacity)
+        active = [e for e in ready if not e.standby]
+        capacity = max(1, sum(e.capacity for e in active))
+        load = sum(self._table.cluster_load.soon.get(e.launch, 0) for e in active)
+        return not ready, not active, load / capacity, random.expovariate(capacity)

@@ -13,9 +13,11 @@ from collections.abc import AsyncIterator, Callable
 import structlog
 
 from infctl.domain.errors import Compacted, ConfigError, StoreError
+from infctl.domain.routing.spares import Spares
 from infctl.ports.store import Alive, Events, Interrupted, KeyValue, Relist, Store, WatchItem
 from infctl.store import stamp
 from infctl.store.codec import BadRecord, decode
+from infctl.store.controller_records import PoolStatus
 from infctl.store.keys import Keys
 from infctl.store.records import EndpointRecord, FaultNotice, Generation, PoolSpec, Secret
 from infctl_daemon.gateway.routing.daemon_probe import DaemonProbe
@@ -90,6 +92,7 @@ class RoutingWatcher(RoutingTable):
             generations=dict(self._generations),
             faults=list(self._faults.values()),
             pools=dict(self._pools),
+            spares=dict(self._spares),
         )
 
     async def run(self) -> None:
@@ -170,6 +173,8 @@ class RoutingWatcher(RoutingTable):
             self.put_fault(notice)
         for pool, spec in snapshot.pools.items():
             self.put_pool(pool, spec)
+        for pool, roles in snapshot.spares.items():
+            self.put_spares(pool, roles)
         for group, secret in snapshot.secrets.items():
             self.put_secret(group, secret)
         for record in snapshot.endpoints:
@@ -290,7 +295,7 @@ class RoutingWatcher(RoutingTable):
         if prefix == self._keys.secrets:
             return {self._keys.secret(g) for g in self._secrets}
         if prefix == self._keys.pools:
-            return {self._keys.pool_spec(p) for p in self._pools}
+            return {self._keys.pool_spec(p) for p in self._pools} | {self._keys.pool_status(p) for p in self._spares}
         return set()  # faults and generations outlive their keys
 
     async def _put(self, key: str, value: bytes) -> None:
@@ -307,6 +312,11 @@ class RoutingWatcher(RoutingTable):
                     self.put_fault(decode(FaultNotice, value))
                 case ("pools", pool, "spec"):
                     self.put_pool(pool, decode(PoolSpec, value))
+                case ("pools", pool, "status"):
+                    roles = decode(PoolStatus, value).roles.items()
+                    self.put_spares(
+                        pool, {name: Spares(r.desired, frozenset(r.spares)) for name, r in roles if r.spares}
+                    )
                 case ("groups", group, "generation"):
                     self.put_generation(group, decode(Generation, value))
         except BadRecord as error:
@@ -320,6 +330,8 @@ class RoutingWatcher(RoutingTable):
                 self.delete_secret(group)
             case ("pools", pool, "spec"):
                 self.delete_pool(pool)
+            case ("pools", pool, "status"):
+                self.put_spares(pool, {})
 
     async def _load_tokenizer(self, record: EndpointRecord) -> None:
         """Load the endpoint's tokenizer from this host, or start fetching it from the endpoint's node."""

@@ -145,6 +145,12 @@ class Admission:
             "retries_left": round(self._left().held(self._now()), 2),
         }
 
+    def queued_by_model(self) -> dict[str, int]:
+        found: dict[str, int] = defaultdict(int)
+        for key, queue in self._queues.items():
+            found[key.model] += queue.queued
+        return {model: count for model, count in found.items() if count}
+
     def _left(self) -> TokenBucket:
         if earned := self._earned:
             self._retries, self._earned = self._retries.give(earned, self._now()), 0.0

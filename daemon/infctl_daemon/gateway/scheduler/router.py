@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import random
 from collections import deque
+from collections.abc import Mapping, Sequence
 from functools import partial
 
-from infctl.domain.model import CONTINUED, Contract
+from infctl.domain.model import CONTINUED, Contract, Endpoint, EndpointState
 from infctl.domain.request import events as ev
 from infctl.domain.request.replay import NO_CAPABILITIES, context_needed, preferred, required
 from infctl.domain.routing.pairs import Route
 from infctl.domain.routing.policies import Policy
-from infctl.domain.routing.selection import NoRoute, Requirements, pick
+from infctl.domain.routing.selection import NoRoute, Requirements, compatible, pick
 from infctl.domain.value import replace
 from infctl.store.records import EndpointRecord
 from infctl_daemon.gateway.routing.table import RoutingTable
@@ -18,6 +20,8 @@ from infctl_daemon.gateway.scheduler.prefix_lookup import RECENT, PrefixLookup, 
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.streams.request_registry import ClientRequest, RequestRegistry
 from infctl_daemon.gateway.streams.stream import Stream
+
+TIE = 0.001  # of a request: too little load to decide anything but a tie
 
 
 class Router:
@@ -78,7 +82,7 @@ class Router:
             last_resort=not recovering or overdue,
             silent=self._table.silent,
             soon=self._table.cluster_load.soon,
-            policy=policy,
+            policy=partial(_any_template, policy) if wanted.model in workers.rolling else policy,
         )
         roomy = context_needed(stream.job.sampling, stream.job.prompt_tokens, len(stream.tokens))
         if stream.tokens and (helpful := preferred(stream.job.sampling)):
@@ -144,7 +148,20 @@ class Router:
         )
 
     def any_worker(self, wanted: Requirements, pin: str = "") -> EndpointRecord | None:
-        """Return the least loaded worker, for a request that is not a stream."""
+        """Return the least loaded worker, for a request that is not a stream.
+
+        A draining one is the last resort: the output of the last group of a revision may still have to be parsed.
+        """
         able = [e for e in self._table.endpoints() if not pin or e.group == pin]
         found = pick(able, wanted, self._table.cluster_load.soon, ignore_caps=True, last_resort=True)
-        return None if isinstance(found, NoRoute) else self._table.record(found.launch)
+        if not isinstance(found, NoRoute):
+            return self._table.record(found.launch)
+        draining = (e for e in able if e.state is EndpointState.DRAINING and e.launch not in wanted.exclude_launches)
+        return next((self._table.record(e.launch) for e in draining if compatible(e, wanted)), None)
+
+
+def _any_template(policy: Policy, endpoints: Sequence[Endpoint], load: Mapping[str, float]) -> Endpoint:
+    """Apply the policy, with ties going to the template of a random group, so that canaries get light traffic too."""
+    drawn = random.choice(endpoints).template_hash
+    nudged = {e.launch: load.get(e.launch, 0) + TIE * (e.template_hash != drawn) for e in endpoints}
+    return policy(endpoints, nudged)

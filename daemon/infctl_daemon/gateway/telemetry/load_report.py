@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from infctl.domain.model import EndpointState, Role
+from infctl.domain.request.events import Announce, Break, ErrorType
 from infctl.domain.routing.headroom import GroupUsage
 from infctl.store.records import LaunchLoad
 from infctl_daemon.gateway.context import GatewayContext
@@ -17,11 +18,14 @@ from infctl_daemon.gateway.streams.registry import StreamObserver, StreamRegistr
 from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.telemetry.cache_hits import CacheHits
 from infctl_daemon.gateway.telemetry.latency import LatencyStats, LatencyTracker
+from infctl_daemon.gateway.telemetry.recent_counts import RecentCounts
+
+_WORKER_ERRORS = (ErrorType.UNAVAILABLE, ErrorType.NOT_RECOVERABLE, ErrorType.POISON)
 
 
 @dataclass(eq=False)
 class LoadReport(StreamObserver):
-    """Measures each launch's latency and cache hits from the attempts that run on it."""
+    """Measures each launch's latency, failures and cache hits from the attempts that run on it."""
 
     context: GatewayContext
     table: RoutingTable
@@ -29,6 +33,8 @@ class LoadReport(StreamObserver):
     prefills: PendingPrefill
     latency: LatencyTracker = field(default_factory=LatencyTracker)
     hits: CacheHits = field(default_factory=CacheHits)
+    attempts: RecentCounts = field(default_factory=RecentCounts)
+    failures: RecentCounts = field(default_factory=RecentCounts)
 
     def first_token(self, stream: Stream) -> None:
         self.latency.first_token(stream.attempt, stream.placement.launch, stream.waited(), self.context.now())
@@ -44,12 +50,24 @@ class LoadReport(StreamObserver):
     def attempt_ended(self, attempt: Attempt) -> None:
         self.latency.ended(attempt, attempt.launch, attempt.upstream.frames.count, self.context.now())
 
+    def load_changed(self, launch: str, count: int, *, freed: bool) -> None:
+        if freed:  # unlike `attempt_ended`, also for the prefill half of an attempt
+            self.attempts.add(launch, self.context.now())
+
+    def announced(self, stream: Stream, event: Announce) -> None:
+        """Count a failure of the worker. A full queue, a bad request and a planned move are none."""
+        migrated = event.kind == "stream.migrating" and event.cause != Break.OVERLOADED
+        if event.launch and (migrated or (event.kind == "stream.failed" and event.cause in _WORKER_ERRORS)):
+            self.failures.add(event.launch, self.context.now())
+
     def loads(self) -> dict[str, LaunchLoad]:
         """Return our streams, their tokens and the latency, by launch."""
         running, now = self.registry.received(), self.context.now()
         latencies = self.latency.latencies(running, now)
         found: dict[str, LaunchLoad] = {}
-        for launch in {**running, **latencies, **dict.fromkeys(filter(self.table.record, self.hits.recent(now)))}:
+        attempts, failures = self.attempts.totals(now), self.failures.totals(now)
+        recent = filter(self.table.record, (*self.hits.recent(now), *attempts))
+        for launch in {**running, **latencies, **dict.fromkeys(recent)}:
             streams = [attempt.stream for attempt in self.registry.attempts_on(launch)]
             latency = latencies.get(launch, LatencyStats())
             rate, cache = self.prefills.stats(launch)
@@ -67,6 +85,10 @@ class LoadReport(StreamObserver):
                 prompt_tokens=round(hits.prompt),
                 predicted_tokens=round(hits.predicted),
                 cached_tokens=round(hits.cached),
+                attempts=attempts[launch],
+                failures=min(failures[launch], attempts[launch]),
+                waiting=sum(attempt.silent for attempt in self.registry.attempts_on(launch)),
+                kv_usage=self.prefills.kv_usage.get(launch),
             )
         return found
 

@@ -6,7 +6,7 @@ from infctl.domain.model import Endpoint
 
 # A pure function: given at least one eligible endpoint and the requests per launch, return one of the endpoints.
 # A policy that depends on the request takes that as a first argument, which the caller binds.
-Policy = Callable[[Sequence[Endpoint], Mapping[str, int]], Endpoint]
+Policy = Callable[[Sequence[Endpoint], Mapping[str, float]], Endpoint]
 
 CACHE_AWARE = "cache-aware"
 LEAST_LOADED = "least-loaded"

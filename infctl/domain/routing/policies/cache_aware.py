@@ -46,7 +46,7 @@ class Prompt(Protocol):
         """Count the recent requests that began with the prompt's first `tokens` tokens."""
 
 
-def cache_aware(prompt: Prompt, endpoints: Sequence[Endpoint], load: Mapping[str, int]) -> Endpoint:
+def cache_aware(prompt: Prompt, endpoints: Sequence[Endpoint], load: Mapping[str, float]) -> Endpoint:
     """Return the cheapest endpoint; the least loaded one if no prefix is cached and no cache is full."""
     states = prompt.states(endpoints)
     prefixes, _, rates, retentions = zip(*states, strict=True)

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from infctl.domain.model import Endpoint
 
 
-def by_session(session: str, endpoints: Sequence[Endpoint], load: Mapping[str, int]) -> Endpoint:
+def by_session(session: str, endpoints: Sequence[Endpoint], load: Mapping[str, float]) -> Endpoint:
     """Return the session's endpoint. Each gets sessions in proportion to its slots; losing one moves only its own."""
 
     def score(endpoint: Endpoint) -> float:

@@ -118,3 +118,12 @@ def test_a_half_counts_only_with_its_other_half() -> None:
     assert strength(["prefill", "prefill", "decode"]) == 1
     assert strength(["prefill", "prefill"]) == 0
     assert strength(["unified", "decode", "prefill", "unified"]) == 3
+
+
+def test_halves_pair_only_within_a_template() -> None:
+    new_p, new_d = replace(P2, template_hash="new"), replace(D2, template_hash="new")
+    assert route([P1, new_d], WANTED, {}) is NoRoute.UNKNOWN_MODEL
+    assert route([P1, new_p, D1, new_d], WANTED, {"p2-1": 3, "d1-1": 1}) == Route(new_d, new_p)
+    crossed = {"p2-1": 8, "d1-1": 8}
+    assert route([P1, new_p, D1, new_d], WANTED, crossed) is NoRoute.ALL_FULL
+    assert free([P1, new_p, D1, new_d], crossed, Priority.STANDARD, AdmissionLimits()) == 0

@@ -1,0 +1,40 @@
+"""Decides which warm spares stand by. Each gateway does so from its own table, without waiting for the controller.
+
+Invariant: a spare serves exactly while its role lacks a ready replica that no earlier spare, by name, makes up for.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import NamedTuple
+
+from infctl.domain.model import Endpoint, EndpointState
+from infctl.domain.routing.pairs import complete
+
+
+class Spares(NamedTuple):
+    """The `groups` that stand by while `desired` other replicas of their role are ready."""
+
+    desired: int
+    groups: frozenset[str]
+
+
+def with_standby(endpoints: list[Endpoint], pools: Mapping[str, Mapping[str, Spares]]) -> list[Endpoint]:
+    """Mark the spares that are not needed. `pools` holds them by pool and role. Hand-written groups are no replicas."""
+    if not pools:
+        return endpoints
+    serving: Counter[tuple[str, str]] = Counter()
+    spares: list[tuple[Endpoint, int]] = []
+    for e in complete(e for e in endpoints if e.state is EndpointState.READY):
+        if (role := pools.get(e.pool, {}).get(e.role)) is not None and e.group in role.groups:
+            spares.append((e, role.desired))
+        elif e.template_hash:
+            serving[e.pool, e.role] += 1
+    standby = set()
+    for e, desired in sorted(spares, key=lambda spare: spare[0].group):
+        serving[e.pool, e.role] += 1
+        if serving[e.pool, e.role] > desired:
+            standby.add(e.group)
+    return [replace(e, standby=True) if e.group in standby else e for e in endpoints]

@@ -1,0 +1,179 @@
+"""A gateway's part in rollouts, without a controller: spares, canaries, the last old group, and its load report."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+import pytest_asyncio
+
+from infctl.ports.store import Delete
+from infctl.store.codec import decode, encode
+from infctl.store.controller_records import PoolStatus, RoleStatus
+from infctl.store.records import GatewayRecord
+from tests.support.scripted_engines import WORD, Engine, Stage, staged
+from tests.support.stream_client import Seen, body, until, watch
+
+pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Stage]:
+    async with staged(tmp_path_factory.mktemp("stage"), "admission: {queueSeconds: 120}\n") as stage:
+        yield stage
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def stage(shared: Stage) -> AsyncIterator[Stage]:
+    yield shared
+    await shared.clear()
+    await shared.cluster.store.txn([], [Delete(shared.cluster.keys.pool_status("p"))])
+
+
+async def replicas(stage: Stage, desired: int, spares: int) -> list[Engine]:
+    """Return the replicas, followed by their spares. The spares' names come first, which would win them every tie."""
+    engines = [await stage.add(template_hash="t") for _ in range(spares + desired)]
+    role = RoleStatus(desired=desired, spares=[one.record.group for one in engines[:spares]])
+    status = PoolStatus(pool="p", state="complete", roles={"unified": role})
+    await stage.cluster.store.put(stage.cluster.keys.pool_status("p"), encode(status))
+    await until(lambda: role.spares[0] in str(json.loads(snapshot(stage)).get("spares")), 60, "the gateway knows them")
+    return engines[spares:] + engines[:spares]
+
+
+def snapshot(stage: Stage) -> str:
+    file = stage.cluster.folder / "gateway" / "gw1.snapshot.json"
+    return file.read_text() if file.exists() else "{}"
+
+
+async def report(stage: Stage) -> GatewayRecord:
+    return decode(GatewayRecord, (await stage.cluster.store.get(stage.cluster.keys.gateway("gw1"))).value)
+
+
+async def change(stage: Stage, engine: Engine, state: str) -> None:
+    """Publish the state, and wait until the gateway has seen it."""
+    await stage.publish(engine, state=state)
+    revision = (await stage.cluster.store.get(stage.cluster.keys.endpoint(engine.record.group))).mod_revision
+
+    async def seen() -> bool:
+        return (await report(stage)).endpoints_revision >= revision
+
+    await until(seen, 60, "the gateway has seen it")
+
+
+async def begin(stage: Stage, engine: Engine, after: int = 3) -> tuple[Seen, asyncio.Task[Seen]]:
+    engine.hold(after)
+    seen, before = Seen(), len(engine.generated)
+    task = asyncio.create_task(watch(stage.cluster.url, body(tokens=10), seen, engine.record.group))
+    await until(lambda: len(engine.generated) > before and len(seen.ids) == after, 60, "it has begun")
+    return seen, task
+
+
+async def spread(stage: Stage, engines: list[Engine], url: str = "") -> list[int]:
+    """Send six requests that overlap, and return how many each engine got."""
+    before = [len(one.generated) for one in engines]
+    for one in engines:
+        one.hold()
+    tasks = [asyncio.create_task(watch(url or stage.cluster.url, body(tokens=2))) for _ in range(6)]
+    await until(lambda: sum(len(one.generated) for one in engines) == sum(before) + 6, 60, "all are dispatched")
+    for one in engines:
+        one.flowing.set()
+    assert [seen.text for seen in await asyncio.gather(*tasks)] == [WORD * 2] * 6
+    return [len(one.generated) - had for one, had in zip(engines, before, strict=True)]
+
+
+async def test_one_spare_serves_for_each_replica_that_cannot(stage: Stage) -> None:
+    engines = first, second, _, _ = await replicas(stage, 2, spares=2)
+    assert await spread(stage, engines) == [3, 3, 0, 0]
+    await change(stage, first, "suspect")
+    assert await spread(stage, engines) == [0, 3, 3, 0]
+    await change(stage, second, "draining")
+    assert await spread(stage, engines) == [0, 0, 3, 3]
+    await change(stage, first, "ready")
+    await change(stage, second, "ready")
+    assert await spread(stage, engines) == [3, 3, 0, 0]
+
+
+async def test_a_spare_continues_the_streams_of_a_failed_group(stage: Stage) -> None:
+    only, spare = await replicas(stage, 1, spares=1)
+    seen, task = await begin(stage, only)
+    await stage.kill(only)
+    await task
+    assert (seen.text, seen.error, len(spare.generated)) == (WORD * 10, None, 1)
+
+
+async def test_a_gateway_that_starts_without_etcd_knows_the_spares(stage: Stage) -> None:
+    engines = await replicas(stage, 1, spares=1)
+    copy = stage.cluster.folder / "gateway" / "gw2.snapshot.json"
+    copy.touch(0o600)
+    copy.write_text(snapshot(stage))
+    no_store = ["--endpoints", f"127.0.0.1:{engines[0].server.port}"]  # answers, but is no etcd
+    url, admin = await stage.cluster.spawn_gateway("gw2", "gw2", [*stage.command, *no_store])
+
+    async def routes() -> bool:
+        return len((await stage.cluster.get(admin + "/v1/status"))["routable"]) == 2
+
+    await until(routes, 60, "it has probed both")
+    assert await spread(stage, engines, url) == [6, 0]
+    stage.cluster.processes["gw2"].kill()
+    stage.cluster.processes["gw2"].wait(60)
+
+
+@pytest.mark.parametrize("new", [{"revision": "new"}, {}], ids=["weights", "arguments"])
+async def test_a_canary_gets_a_share_of_light_traffic(stage: Stage, new: dict[str, Any]) -> None:
+    old = [await stage.add(template_hash="old") for _ in range(2)]
+    canary = await stage.add(template_hash="new", **new)
+    for _ in range(90):
+        assert (await stage.post("/v1/completions", {"prompt": "a", "max_tokens": 1}))[0] == 200
+    assert 5 < len(canary.generated) < 60 and old[0].generated  # 30 on average, with a standard deviation of 4.5
+
+
+async def test_the_last_old_group_finishes_its_streams_and_its_queue_goes_to_the_new_revision(stage: Stage) -> None:
+    old = await stage.add(max_running=1, max_queued=0)
+    seen, running = await begin(stage, old)
+    queued = asyncio.create_task(stage.post("/v1/completions", {"prompt": "a", "max_tokens": 2}))
+
+    async def waits() -> bool:
+        return (await report(stage)).queued_by_model == {"tiny": 1}
+
+    await until(waits, 60, "it is queued")
+    await stage.publish(old, hand_over_at="2020-01-01T00:00:00Z")
+    await change(stage, old, "draining")
+    new = await stage.add(stage.reversed, revision="new")
+    assert (await queued)[1]["choices"][0]["text"] == WORD * 2
+    old.flowing.set()
+    await running
+    assert (seen.text, seen.error, len(new.generated)) == (WORD * 10, None, 1)
+
+
+async def test_a_chat_that_is_being_rendered_when_its_revision_drains_is_served(stage: Stage) -> None:
+    old = await stage.add()
+    old.rendering.clear()
+    messages = [{"role": "user", "content": "a"}]
+    chat = asyncio.create_task(stage.post("/v1/chat/completions", {"messages": messages, "max_tokens": 2}))
+    await until(lambda: old.rendered, 60, "it is being rendered")
+    await stage.add(stage.reversed, revision="new")
+    await change(stage, old, "draining")
+    old.rendering.set()
+    assert (await chat)[1]["choices"][0]["message"]["content"] == WORD * 2 and not old.generated
+
+
+async def test_the_load_report_counts_only_a_workers_own_failures(stage: Stage) -> None:
+    broken, refusing, good = [await stage.add() for _ in range(3)]
+    broken.fails = refusing.refuses = True
+    await watch(stage.cluster.url, body(tokens=2), group=refusing.record.group)
+    refusing.refuses, refusing.full = False, True
+    assert (await watch(stage.cluster.url, body(tokens=2))).text == WORD * 2
+    _, task = await begin(stage, good, 0)
+
+    async def reported() -> bool:
+        launches = (await report(stage)).launches
+        loads = [launches.get(one.record.launch) for one in (broken, refusing, good)]
+        found = [one and (one.attempts, one.failures, one.waiting, one.kv_usage) for one in loads]
+        return found == [(1, 1, 0, None), (2, 0, 0, None), (1, 0, 1, 0.25)]
+
+    await until(reported, 60, "the report has the attempts")
+    good.flowing.set()
+    await task
