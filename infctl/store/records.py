@@ -12,6 +12,7 @@ import msgspec
 
 from infctl.store.codec import Record
 from infctl.store.gpu_records import FindingRecord, GpuRecord
+from infctl.store.kv_store import KvStore
 from infctl.store.replica_records import Autoscale, Placement, RolloutPolicy
 from infctl.store.routing_choice import RoutingChoice
 
@@ -30,6 +31,7 @@ class NodeLease(Record, frozen=True, kw_only=True):
     content_revisions: bool = False  # False: a daemon that knows only legacy revisions
     kv_events: bool = False  # it follows `LaunchPlan.kv_events`
     engine_plugin: bool = False  # it follows `LaunchPlan.engine_plugin`
+    kv_store: bool = False  # it follows `LaunchPlan.kv_store`
 
 
 class NodeStatus(Record, frozen=True, kw_only=True):
@@ -80,6 +82,7 @@ class PoolSpec(Record, frozen=True, kw_only=True):
     roles: dict[str, RoleSpec] = msgspec.field(default_factory=dict)  # the groups that the controller keeps running
     rollout: RolloutPolicy = msgspec.field(default_factory=RolloutPolicy)
     restarted_at: str = ""  # set by `infctl rollout restart`; `apply` keeps it
+    kv_store: KvStore | None = None
 
 
 class Voice(msgspec.Struct, frozen=True, kw_only=True):
@@ -266,6 +269,7 @@ class LaunchPlan(Record, frozen=True, kw_only=True):
     commit: str = ""  # where the model is a Hugging Face id
     kv_events: bool = False  # the engine publishes KV events to the owner
     engine_plugin: bool = False  # all ranks load it, or they would disagree about a replay
+    kv_store: KvStore | None = None  # all ranks use it, or none
 
 
 class RankPart(Record, frozen=True, kw_only=True):
@@ -370,6 +374,7 @@ class EndpointRecord(Record, frozen=True, kw_only=True):
     capabilities: list[str] = msgspec.field(default_factory=list)
     plugin_problem: str = ""  # why capabilities are missing
     template_hash: str = ""  # the launch's; prefill and decode groups pair only if theirs are equal
+    kv_identity: str = ""  # launches with the same one share blocks in the pool's KV store; "": it uses none
 
 
 class Secret(Record, frozen=True, kw_only=True):

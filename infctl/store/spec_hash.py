@@ -10,21 +10,29 @@ from typing import Any
 
 import msgspec
 
+from infctl.store.kv_store import KvStore
 from infctl.store.records import GroupSpec, PoolSpec
 
 _DEFAULTS = msgspec.to_builtins(GroupSpec(name="", pool="", node="", model_path="", max_running=0, max_queued=0))
 _NOT_LAUNCH_SETTINGS = {"v", "restart", "drain", "created_at", "template_hash"}
 
 
-def launch_hash(spec: GroupSpec, model: str) -> str:
-    """Identify what a launch of this spec runs; `model` is the name that it serves."""
-    return _hash([_launch_settings(spec), model])
+def launch_hash(spec: GroupSpec, model: str, kv_store: KvStore | None = None) -> str:
+    """Identify what a launch of this spec runs; `model` and `kv_store` are its pool's."""
+    return _hash([_launch_settings(spec), model, *_kv_settings(kv_store)])
 
 
 def template_hash(pool: PoolSpec) -> str:
     """Identify the pool's templates. All roles share one hash, so prefill and decode groups roll out together."""
     roles = {role: [_launch_settings(one.template), one.placement.hosts] for role, one in pool.roles.items()}
-    return _hash([roles, pool.model, pool.restarted_at])
+    return _hash([roles, pool.model, pool.restarted_at, *_kv_settings(pool.kv_store)])
+
+
+def _kv_settings(store: KvStore | None) -> list[dict[str, Any]]:
+    if store is None:
+        return []
+    defaults = msgspec.to_builtins(KvStore(path=""))
+    return [{name: value for name, value in msgspec.to_builtins(store).items() if value != defaults[name]}]
 
 
 def _launch_settings(spec: GroupSpec) -> dict[str, Any]:

@@ -196,7 +196,9 @@ class GroupLoop:
             conditions=self._conditions.now(state, processes, self.executor.findings(state.launch)),
             kill_at=self.executor.kill_at(state.launch),
             spec_revision=known[1] if known else 0,
-            launch_hash=launch_hash(launch.spec, launch.pool.model) if launch and state.phase not in _NO_LAUNCH else "",
+            launch_hash=launch_hash(launch.spec, launch.pool.model, launch.pool.kv_store)
+            if launch and state.phase not in _NO_LAUNCH
+            else "",
         )
         stamped = msgspec.structs.replace(status, updated_at=now_text())
         self._context.status.set(self._context.keys.group_status(self.name), encode(stamped), compare=encode(status))

@@ -1,0 +1,21 @@
+"""A pool's shared KV store. Only these settings are in etcd; everything about blocks is in the store's folder."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+
+
+class KvStore(msgspec.Struct, frozen=True, kw_only=True):
+    """`max_age`: how long an unused block is kept. `timeout`: how long one read may take before engines compute."""
+
+    path: str
+    size_mib: int = 51_200
+    max_age: float = 86_400.0
+    timeout: float = 1.0
+
+
+def folder_of(path: str, cluster: str, pool: str) -> Path:
+    """Return the pool's own folder in the shared one. infctl touches nothing beside it."""
+    return Path(path, f"infctl_{cluster}_{pool}")
