@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from infctl.view.dashboard.board import Board
-from infctl.view.dashboard.columns import GPUS, STREAMS
+from infctl.view.dashboard.columns import GPUS, GROUPS, STREAMS
 from infctl.view.dashboard.row import LoadRow, Row
 from infctl.view.documents.columns import COLUMNS, Column
 from infctl.view.kinds import Kind
@@ -41,7 +41,7 @@ def _gateways(board: Board) -> list[Row]:
 VIEWS = (
     View("1", "Overview", Kind.GROUP, LOADS[TopKind.GROUPS], _groups, always=True),
     _of("2", "Nodes", Kind.NODE),
-    _of("3", "Groups", Kind.GROUP),
+    _of("3", "Groups", Kind.GROUP, GROUPS),
     _of("4", "GPUs", Kind.GPU, GPUS),
     _of("5", "Streams", Kind.STREAM, STREAMS),
     View("6", "Gateways", Kind.GATEWAY, LOADS[TopKind.GATEWAYS], _gateways, always=True),

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import UTC, datetime
 
+MAX_NAMES = 5  # names per message
 _UNITS = (("B", 1), ("KiB", 2**10), ("MiB", 2**20), ("GiB", 2**30), ("TiB", 2**40))
 
 
@@ -53,6 +55,12 @@ def short(text: str | None, most: int) -> str:
         return clean
     head = (most - 1) // 2
     return f"{clean[:head]}…{clean[-(most - 1 - head) :]}"
+
+
+def some_of(names: Sequence[str], separator: str = ", ") -> str:
+    """Join the first few names, and count the others."""
+    more = f" and {len(names) - MAX_NAMES} more" if len(names) > MAX_NAMES else ""
+    return separator.join(names[:MAX_NAMES]) + more
 
 
 def clock(text: str, now: datetime) -> str:

@@ -8,8 +8,9 @@ import tarfile
 from pathlib import Path
 
 from infctl.store.codec import encode
+from infctl.store.controller_records import Leader, PoolRevision, PoolStatus
 from infctl.store.keys import Keys
-from infctl.store.records import GroupSpec, Secret
+from infctl.store.records import GroupSpec, RoleSpec, Secret
 from tests.support.command import Run
 from tests.support.etcd import store_on
 
@@ -19,6 +20,7 @@ K = Keys("bundled")
 def test_bundle_has_no_prompts_responses_or_secrets(infctl: Run, endpoint: str, tmp_path: Path) -> None:
     spec = GroupSpec(name="a", pool="p", node="n", model_path="/m", max_running=1, max_queued=1,
                      env={"WORD": "hush-1"}, engine_args=["--admin-api-key", "hush-2"])  # fmt: skip
+    earlier = PoolRevision(number=1, template_hash="t", roles={"unified": RoleSpec(replicas=1, template=spec)})
 
     async def prepare() -> None:
         async with store_on(endpoint) as store:
@@ -27,6 +29,8 @@ def test_bundle_has_no_prompts_responses_or_secrets(infctl: Run, endpoint: str, 
             await store.put(K.prompt("r1"), b'{"text": "hush-4"}')
             await store.put(K.segment("r1", 1, 0), b'{"text": "hush-5"}')
             await store.put(K.peer_key, b"hush-6")
+            await store.put(K.pool_status("p"), encode(PoolStatus(pool="p", state="failed", history=[earlier])))
+            await store.put(K.controller_leader, encode(Leader(node="n")))
 
     asyncio.run(prepare())
     file = tmp_path / "out.tar.gz"
@@ -39,6 +43,9 @@ def test_bundle_has_no_prompts_responses_or_secrets(infctl: Run, endpoint: str, 
     assert {"about.json", "doctor.json", "groups.json", "streams.json", "events.json", "intents.json"} <= set(texts)
     (group,) = json.loads(texts["groups.json"])["items"]
     assert group["metadata"]["name"] == "a"
+    controller = json.loads(texts["controller.json"])
+    assert (controller["leader"]["node"], controller["pools"][0]["history"][0]["number"]) == ("n", 1)
+    assert json.loads(texts["nodes.json"])["items"] == [], "the controller is no node"
 
 
 def test_bundle_without_etcd_lists_missing_data(infctl: Run, tmp_path: Path) -> None:

@@ -56,6 +56,9 @@ async def test_upgrade_in_place_keeps_the_launch_and_a_journalled_stream(tmp_pat
         assert await cluster.launch("a") == launch
         assert identity(cluster.state("a")) == identity(before)
         assert (await cluster.record("groups/a/status"))["restarts"] == 0
+        assert (await cluster.record("groups/a/status"))["launch_hash"]
+        _, listed = await cluster.cli("get", "group/a", "-o", "json")
+        assert json.loads(listed)["items"][0]["status"]["outdated"] is False
 
         # The adopted launch is supervised, and its streams continue on a launch of today's code.
         seen = Seen()

@@ -9,6 +9,7 @@ from datetime import UTC, datetime, timedelta
 
 from infctl.client.state.etcd_status import EtcdStatus
 from infctl.store.codec import Record, encode
+from infctl.store.controller_records import Leader, PoolStatus, RoleStatus
 from infctl.store.gpu_records import FindingRecord, GpuRecord
 from infctl.store.intent_records import DrainProgress, Intent, IntentStatus
 from infctl.store.keys import Keys
@@ -33,6 +34,7 @@ from infctl.view.state.snapshot import Snapshot
 
 NOW = datetime(2026, 1, 2, 9, 30, tzinfo=UTC)
 K = Keys("prod")
+TEMPLATES = {"qwen-a": "3f9c20ab71", "qwen-b": "c81d5e04f6"}  # pool qwen is rolling out
 DAY, HOUR, MINUTE = 86400.0, 3600.0, 60.0
 
 
@@ -75,7 +77,7 @@ class _Group:
         found: dict[str, Record] = {
             K.group_spec(self.name): GroupSpec(name=self.name, pool=self.pool, node=self.node, hosts=hosts,
                                                model_path=f"/models/{self.pool}", tp=len(self.gpus), max_running=64,
-                                               max_queued=32),
+                                               max_queued=32, template_hash=TEMPLATES.get(self.name, "")),
             K.group_status(self.name): GroupStatus(group=self.name, node=self.node, phase=self.phase,
                                                    launch=self.launch, generation=self.generation, pid=4321,
                                                    processes=len(self.gpus) + 2, restarts=self.generation - 1,
@@ -184,6 +186,10 @@ def records() -> dict[str, Record]:
     found: dict[str, Record] = {
         K.pool_spec("llama"): PoolSpec(name="llama", model="llama", min_ready=2),
         K.pool_spec("qwen"): PoolSpec(name="qwen", model="qwen"),
+        K.pool_status("qwen"): PoolStatus(pool="qwen", state="progressing", message="waiting for qwen-b",
+                                          target=TEMPLATES["qwen-b"], stable=TEMPLATES["qwen-a"],
+                                          roles={"unified": RoleStatus(desired=2, groups=2, ready=2, updated=1)}),
+        K.controller_leader: Leader(node="gpu-01"),
         K.intents + "i1": Intent(intent="i1", kind="drain", target="group/llama-b", generation=4, actor="amy",
                                  reason="new firmware", at=ago(45)),
         K.intents + "i1/status/node-gpu-02": IntentStatus(intent="i1", executor="node/gpu-02", state="running",

@@ -80,10 +80,10 @@ async def test_active_filter_is_shown() -> None:
 
 
 async def test_sort_and_reverse() -> None:
-    async with dashboard(size=(120, 40)) as driver:
+    async with dashboard(size=(140, 40)) as driver:
         await driver.press("3", "S")
         assert driver.rows == ["qwen-b", "qwen-a", "llama-c", "llama-b", "llama-a"]
-        text = await driver.press("S", *["s"] * 8)
+        text = await driver.press("S", *["s"] * 9)
         assert "GEN^" in text and driver.rows == ["llama-a", "qwen-a", "qwen-b", "llama-c", "llama-b"]
         assert "LAUNCH" not in text and "LAUNCH" in await driver.press("w")
 

@@ -44,6 +44,9 @@ async def collect(place: ClusterTarget) -> dict[str, Any]:
         else:
             found |= {f"{kind.plural}.json": as_list(kind, documents(s, kind), s.revision) for kind in Kind}
             found["intents.json"] = _intents(wanted)
+            found["controller.json"] = msgspec.to_builtins(
+                {"leader": s.leader, "pause": s.pause, "pools": [*s.pool_status.values()], "rollouts": s.rollouts}
+            )
             answers = await ask_all(list(s.node_leases.values()), place)
             found["incidents.json"] = msgspec.to_builtins(answers.incidents)
             missing += [f"incidents of node/{node}: {error.message}" for node, error in sorted(answers.silent.items())]

@@ -10,6 +10,7 @@ from infctl.domain.operations.disruption import strength
 from infctl.view.humanize import reason_and_message
 from infctl.view.state.drains import AT_REST, group_phase, node_phase, placed
 from infctl.view.state.gpus import class_weight, short_name
+from infctl.view.state.pool_problems import all_problems
 from infctl.view.state.snapshot import Snapshot
 from infctl.view.tones import Tone
 
@@ -29,6 +30,7 @@ class Alert:
 
 def alerts(s: Snapshot) -> list[Alert]:
     found = [*_pools(s), *_nodes(s), *_groups(s), *_gpus(s), *_gateways(s)]
+    found += [Alert(Tone.BAD if one.bad else Tone.WARN, one.subject, one.text, one.since) for one in all_problems(s)]
     return sorted(found, key=lambda alert: (alert.tone is not Tone.BAD, alert.subject))
 
 

@@ -1,4 +1,4 @@
-"""Dashboard columns for streams and GPUs, which include live values."""
+"""Dashboard columns for groups, and for streams and GPUs, which include live values."""
 
 from __future__ import annotations
 
@@ -65,6 +65,8 @@ def _by(columns: Iterable[Column], sort_by: dict[str, str]) -> tuple[Column, ...
 _OF = {kind: {column.title: column for column in COLUMNS[kind]} for kind in (Kind.STREAM, Kind.GPU)}
 _STREAM, _GPU = _OF[Kind.STREAM], _OF[Kind.GPU]
 
+# NOTES comes early, so that a narrow terminal shows it
+GROUPS = sorted(COLUMNS[Kind.GROUP], key=lambda column: column.title not in ("NAME", "STATUS", "REASON", "NOTES"))
 STREAMS = _by(
     (
         _STREAM["STREAM"],

@@ -7,6 +7,7 @@ from typing import Any
 
 from infctl.store.records import StreamRecord
 from infctl.view.documents.build import Doc, as_document, gpu_view, stream_view
+from infctl.view.documents.columns import group_notes
 from infctl.view.state.drains import group_phase
 from infctl.view.state.gpus import Gpu
 from infctl.view.state.snapshot import Snapshot
@@ -53,7 +54,7 @@ class Row:
     def _words(self) -> Iterable[str]:
         document = self.document
         values = (*document["status"].values(), *(document["spec"] or {}).values())
-        return [value for value in values if isinstance(value, str)]
+        return [*(value for value in values if isinstance(value, str)), *group_notes(document["status"])]
 
 
 class StreamRow(Row):

@@ -16,12 +16,13 @@ from infctl.view.state.drains import (
     why_held,
 )
 from infctl.view.state.hosts import HostPart, host_parts
+from infctl.view.state.replicas import has_old_template, is_outdated, is_retiring, is_spare, runs_old_spec
 from infctl.view.tones import Tone
 
 MEANS = {
     "idle": "no launch is running or requested",
     "draining": "not accepting new requests; stops when running requests are done",
-    "drained": "stopped by an operator until it is undrained",
+    "drained": "stopped until it is undrained or removed",
     "claiming": "registering a new launch and generation in etcd",
     "spawning": "starting the engine's processes",
     "loading": "loading the model; the canary runs once every rank is up",
@@ -54,6 +55,10 @@ def describe(ctx: PageContext, name: str) -> Page:
         ready = ctx.ready_in(spec.pool)
         page.fact("Pool", spec.pool, f"model {pool.model}, {ready} ready, {pool.min_ready} needed" if pool
                   else "which does not exist")  # fmt: skip
+    if spec and spec.template_hash:
+        page.fact("Managed by", "the controller", f"from template {spec.template_hash} of pool/{spec.pool}")
+    if is_spare(s, name):
+        page.fact("Spare", "gets requests only while fewer groups are ready than the pool has replicas")
     if spec and spec.hosts and not parts:
         page.fact("GPUs", _gpus(spec))
     if node:
@@ -92,7 +97,10 @@ def describe(ctx: PageContext, name: str) -> Page:
     launch = generation.launch if generation else ""
     live = ctx.live_streams(launch=launch) if launch else []
     page.fact("Streams", count(len(live), "stream") + " on this launch")
-    if spec and status and status.spec_revision:
+    if is_outdated(s, name):
+        page.fact("Spec", "outdated", "the pool has another template now" if has_old_template(s, name)
+                  else "this launch was started with an older spec")  # fmt: skip
+    elif spec and status and status.spec_revision:
         seen = status.spec_revision == s.spec_revisions.get(name)
         page.fact("Spec", "up to date" if seen else "the daemon has not seen the latest change yet")
     if status:
@@ -196,6 +204,7 @@ def _advise(
     if spec is None:
         page.step("The group was deleted. Its generation is kept so that a new group of this name continues from it.")
         return
+    _advise_on_spec(ctx, page, spec)
     if not ctx.node_is_live(spec.node):
         page.step(f"Check that infctl-noded runs on {spec.node}. Engines and streams there may still be running.",
                   "infctl describe", f"node/{spec.node}")  # fmt: skip
@@ -203,7 +212,7 @@ def _advise(
     if status is None:
         page.step(f"The daemon on {spec.node} has not picked up the group yet; this normally takes seconds.", *follow)
         return
-    if name in ctx.snapshot.holds:
+    if name in ctx.snapshot.holds and not is_retiring(ctx.snapshot, name):
         page.step("It stays out of service until it is undrained.", "infctl undrain", ctx.snapshot.holds[name].by)
     log = "See the " + _log_location(ctx, name, f"--launch {status.launch}", status.launch, spec.node)
     if status.reason == "canary-failed":
@@ -243,13 +252,31 @@ def _advise(
         page.step("A gateway's requests to this launch failed, but the daemon reports no fault. "
                   "Check the network between them.", *follow)  # fmt: skip
     pool = ctx.snapshot.pools.get(spec.pool)
-    if pool is None:
+    if pool is None and not spec.template_hash:
         page.step(
             f"Clients cannot reach it because its pool does not exist. Apply pool {spec.pool}.",
             "infctl apply -f POOL.yaml",
         )
-    elif ctx.ready_in(spec.pool) < pool.min_ready:
+    elif pool is not None and ctx.ready_in(spec.pool) < pool.min_ready:
         page.step(f"pool/{spec.pool} has fewer ready groups than it needs.", "infctl describe", f"pool/{spec.pool}")
+
+
+def _advise_on_spec(ctx: PageContext, page: Page, spec: GroupSpec) -> None:
+    """Say what the controller will do with the group, or how to make it run its latest spec."""
+    s, name, pool = ctx.snapshot, spec.name, f"pool/{spec.pool}"
+    on_drained_node = name in s.holds and s.holds[name].by.startswith("node/")
+    if spec.template_hash and spec.pool not in s.pools:
+        page.step("Its pool was deleted, so the controller drains and removes it.", "infctl controller status")
+    elif is_retiring(s, name):
+        page.step("The controller removes it once it is drained.", "infctl describe", pool)
+    elif has_old_template(s, name):
+        page.step("It is outdated; the pool's rollout replaces it.", "infctl rollout status", pool)
+    elif spec.template_hash and (on_drained_node or not ctx.node_is_live(spec.node)):
+        page.step("The controller replaces it on another node if there is room.", "infctl describe", pool)
+    elif spec.template_hash and group_phase(s, name) == "failed":
+        page.step("Its spec comes from the pool's template; make changes there.", "infctl describe", pool)
+    elif runs_old_spec(s, name) and name not in s.holds:
+        page.step("It is outdated; the changed spec takes effect with a restart.", "infctl restart", f"group/{name}")
 
 
 def _hosts_table(ctx: PageContext, page: Page, parts: list[HostPart]) -> None:

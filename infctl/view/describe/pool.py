@@ -1,4 +1,4 @@
-"""`infctl describe pool`: ready and required groups, budgets and the canary."""
+"""`infctl describe pool`: ready and required groups, replicas, the rollout, budgets and the canary."""
 
 from __future__ import annotations
 
@@ -6,8 +6,10 @@ from infctl.domain.operations.disruption import strength
 from infctl.store.records import KnownAnswer
 from infctl.view.describe.context import PageContext, count
 from infctl.view.describe.page import Page
-from infctl.view.humanize import short
+from infctl.view.humanize import reason_and_message, short, some_of
 from infctl.view.state.drains import group_state
+from infctl.view.state.pool_problems import controller_problems, pool_problems
+from infctl.view.state.replicas import awaits_controller, is_outdated, is_retiring, is_spare
 from infctl.view.tones import Tone
 
 
@@ -29,6 +31,10 @@ def describe(ctx: PageContext, name: str) -> Page:
     )
     revisions = sorted({e.revision for e in ready})
     page.fact("Revisions", *(short(r, 20) for r in revisions))
+    outdated = [g for g in groups if is_outdated(s, g)]
+    if outdated:
+        page.fact("Outdated", some_of(outdated))
+    _replicas(ctx, page, name)
     answer = s.answers.get(name)
     page.fact("Routing", pool.routing)
     if pool.seed_requests:
@@ -44,12 +50,15 @@ def describe(ctx: PageContext, name: str) -> Page:
                   "none yet; recorded by the first launch that responds")  # fmt: skip
     live = [r for r in ctx.live_streams() if r.model == pool.model]
     page.fact("Streams", f"{count(len(live), 'stream')} of this model running")
-    page.table("Groups", ("GROUP", "STATE", "REASON", "NODE", "GEN", "LAUNCH"), [_row(ctx, g) for g in groups],
-               right="GEN")  # fmt: skip
+    _groups_table(ctx, page, groups)
     ctx.add_events(page, f"pool/{name}", *(f"group/{g}" for g in groups))
-    if not groups:
+    for one in (*(controller_problems(s) if pool.roles else ()), *pool_problems(s, name, outdated)):
+        text = f"Controller: {one.text}" if one.check == "controller" else f"{one.text[0].upper()}{one.text[1:]}"
+        command = "infctl get nodes -o wide" if one.check == "placement" else one.command
+        page.step(f"{'; '.join(filter(None, (text, one.hint)))}.", command)
+    if not groups and not pool.roles:
         page.step(f"The pool has no groups. Apply one with pool: {name}.", "infctl apply -f GROUP.yaml")
-    missing = [g for g in groups if g not in {e.group for e in ready}]
+    missing = [g for g in groups if g not in {e.group for e in ready} and not is_retiring(s, g)]
     for node in sorted({s.groups[g].node for g in missing if not ctx.node_is_live(s.groups[g].node)}):
         page.step(f"The daemon on node/{node} is not responding.", "infctl describe", f"node/{node}")
     for group in missing:
@@ -68,6 +77,37 @@ def describe(ctx: PageContext, name: str) -> Page:
         page.step("Tokenizers differ; streams migrate only between groups with the same tokenizer.",
                   "infctl get endpoints -o json")  # fmt: skip
     return page
+
+
+def _replicas(ctx: PageContext, page: Page, name: str) -> None:
+    """Add what the controller reports about the pool."""
+    s = ctx.snapshot
+    status, roles = s.pool_status.get(name), s.pools[name].roles
+    if awaits_controller(s, name):
+        page.fact("Spec", "the controller has not seen the latest change yet")
+    if status is None:
+        return
+    page.fact("Rollout", reason_and_message(status.state, status.message))
+    page.fact("Template", status.target, f"last complete {status.stable}" * (status.stable not in ("", status.target)))
+    for role, spec in roles.items():
+        if spec.autoscale is not None:
+            page.fact("Autoscale", f"{spec.autoscale.min} to {spec.autoscale.max} {role} replicas")
+    reported = status.roles.items()
+    page.table("Replicas", ("ROLE", "DESIRED", "GROUPS", "READY", "UPDATED", "UNPLACED", "SPARES"),
+               [(role, *map(str, (r.desired, r.groups, r.ready, r.updated, r.unplaced)), ", ".join(r.spares) or "-")
+                for role, r in reported], right="DESIRED GROUPS READY UPDATED UNPLACED")  # fmt: skip
+    page.table("Why groups cannot be placed", ("ROLE", "NODE", "REASON"),
+               [(role, node, why) for role, r in reported for node, why in sorted(r.why_unplaced.items())])  # fmt: skip
+
+
+def _groups_table(ctx: PageContext, page: Page, groups: list[str]) -> None:
+    """Add the table of groups. NOTES appears only if one is outdated or a spare."""
+    s, heads = ctx.snapshot, ("GROUP", "STATE", "REASON", "NODE", "GEN", "LAUNCH")
+    notes = {g: ",".join(["outdated"] * is_outdated(s, g) + ["spare"] * is_spare(s, g)) for g in groups}
+    if any(notes.values()):
+        page.table("Groups", (*heads, "NOTES"), [(*_row(ctx, g), notes[g] or "-") for g in groups], right="GEN")
+    else:
+        page.table("Groups", heads, [_row(ctx, g) for g in groups], right="GEN")
 
 
 def _answer_source(answer: KnownAnswer) -> str:

@@ -14,10 +14,11 @@ from infctl.domain.operations.intents import FOR_DAEMONS
 from infctl.domain.request.phases import TERMINAL
 from infctl.store.stamp import ms_of
 from infctl.view.doctor.cluster_report import Check
+from infctl.view.humanize import MAX_NAMES, some_of
+from infctl.view.state.pool_problems import all_problems, uses_controller
 from infctl.view.state.snapshot import Snapshot
 
 SKEW, TOO_SKEWED = 2.0, 60.0  # seconds
-MAX_NAMES = 5  # names per message
 _PUBLISHED = 15.0  # assumed maximum age of a gateway's record, which is written every 2 s
 
 
@@ -95,7 +96,7 @@ def check_timers(s: Snapshot) -> Iterator[Check]:
             wrong.append(f"group/{name}")
     if wrong:
         hint = "set drain.handOverSeconds < deadlineSeconds - killGraceSeconds, then run infctl apply"
-        yield Check("timers", "warn", f"draining {_names(wrong)} would send SIGTERM before the handover", hint)
+        yield Check("timers", "warn", f"draining {some_of(wrong)} would send SIGTERM before the handover", hint)
     elif s.groups:
         yield Check("timers", "ok", "consistent for every group")
 
@@ -108,7 +109,7 @@ def check_versions(s: Snapshot, ours: str) -> Check:
         versions.setdefault(version or "unknown", []).append(who)
     if len(versions) == 1:
         return Check("versions", "ok", f"all components run {ours}")
-    message = "; ".join(f"{version}: {_names(who)}" for version, who in sorted(versions.items()))
+    message = "; ".join(f"{version}: {some_of(who)}" for version, who in sorted(versions.items()))
     return Check(
         "versions",
         "warn",
@@ -125,11 +126,25 @@ def check_plugin(s: Snapshot) -> Iterator[Check]:
             lacking.setdefault(endpoint.plugin_problem or "launched by an older infctl-noded", []).append(name)
     for why, groups in lacking.items():
         chosen = all(name in s.groups and not s.groups[name].engine_plugin for name in groups)
-        message = f"{_names([f'group/{name}' for name in groups])} cannot continue every request after a fault: {why}"
+        message = f"{some_of([f'group/{name}' for name in groups])} cannot continue every request after a fault: {why}"
         hint = f"remove the cause and run infctl restart group/{groups[0]} (docs/operate/engine-plugin.md)"
         yield Check("plugin", "ok", message) if chosen else Check("plugin", "warn", message, hint)
     if s.endpoints and not lacking:
         yield Check("plugin", "ok", "every serving group has the engine plugin")
+
+
+def check_pools(s: Snapshot) -> Iterator[Check]:
+    """Check the controller, placement and rollouts, and that every group runs its latest spec."""
+    passed = {"outdated": "none"} if s.groups else {}
+    if uses_controller(s) and s.leader is not None:
+        passed["controller"] = f"led by node/{s.leader.node}"
+    if s.pool_status:
+        passed |= {"placement": "every group is placed", "rollouts": "none needs an operator"}
+    for one in all_problems(s):
+        passed.pop(one.check, None)
+        message = one.text if one.subject == one.check else f"{one.subject}: {one.text}"
+        yield Check(one.check, "bad" if one.bad else "warn", message, "; ".join(filter(None, (one.hint, one.command))))
+    yield from (Check(check, "ok", message) for check, message in passed.items())
 
 
 def check_stale(s: Snapshot, unleased: Sequence[str], now_ms: float) -> Iterator[Check]:
@@ -161,27 +176,25 @@ def check_orphans(s: Snapshot) -> Iterator[Check]:
     """Check for objects whose node, pool, group or gateway is missing."""
     homeless = [f"group/{n}" for n, group in sorted(s.groups.items()) if group.node not in s.node_leases]
     if homeless:
-        message = f"no daemon supervises {_names(homeless)}: the node is not responding"
-        yield Check("orphans", "bad", message, "infctl get nodes; start infctl-noded there, or apply with another node")
-    if poolless := [f"group/{n}" for n, group in sorted(s.groups.items()) if group.pool not in s.pools]:
+        message = f"no daemon supervises {some_of(homeless)}: the node is not responding"
+        by_hand = any(not group.template_hash and group.node not in s.node_leases for group in s.groups.values())
+        otherwise = "apply with another node" if by_hand else "let the controller replace the groups"
+        yield Check("orphans", "bad", message, f"infctl get nodes; start infctl-noded there, or {otherwise}")
+    # the controller removes its own groups of a deleted pool
+    if poolless := [f"group/{n}" for n, g in sorted(s.groups.items()) if g.pool not in s.pools and not g.template_hash]:
         yield Check(
-            "orphans", "bad", f"the pool of {_names(poolless)} does not exist", "create the pool with infctl apply"
+            "orphans", "bad", f"the pool of {some_of(poolless)} does not exist", "create the pool with infctl apply"
         )
     if held := [f"group/{n}" for n in sorted(s.holds) if n not in s.groups]:
-        message = f"a drain is still recorded for deleted {_names(held)}"
+        message = f"a drain is still recorded for deleted {some_of(held)}"
         yield Check("orphans", "warn", message, "any running daemon removes it; check infctl get nodes")
     gone = {stream.owner for stream in s.streams.values() if stream.state not in TERMINAL} - set(s.gateways)
     left = [f"stream/{n}" for n, r in sorted(s.streams.items()) if r.owner in gone and r.state not in TERMINAL]
     if left:
-        message = f"the gateway of {_names(left)} is gone"
+        message = f"the gateway of {some_of(left)} is gone"
         hint = (
             "another gateway takes over when the client reconnects; otherwise the stream ends after the resume window"
         )
         yield Check("orphans", "warn", message, hint)
     if not (homeless or poolless or held or left):
         yield Check("orphans", "ok", "none")
-
-
-def _names(names: Sequence[str]) -> str:
-    more = f" and {len(names) - MAX_NAMES} more" if len(names) > MAX_NAMES else ""
-    return ", ".join(names[:MAX_NAMES]) + more

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from infctl.domain.operations.disruption import strength
+from infctl.store.controller_records import PoolStatus, RoleStatus
 from infctl.store.records import StreamRecord
 from infctl.view.kinds import Kind
 from infctl.view.models import resources as m
@@ -18,6 +19,7 @@ from infctl.view.models.specs import group_spec, pool_spec
 from infctl.view.state.drains import group_created, group_phase, group_restarts, is_there, node_phase, placed, why_held
 from infctl.view.state.gpus import Gpu, action_name, every_gpu, finding_view, gpus_of, node_gpu
 from infctl.view.state.hosts import HostPart, host_parts
+from infctl.view.state.replicas import awaits_controller, is_managed, is_outdated, is_spare
 from infctl.view.state.snapshot import Snapshot
 
 Doc = dict[str, Any]
@@ -117,6 +119,8 @@ def _pools(s: Snapshot) -> list[m.PoolView]:
     for name, pool in sorted(s.pools.items()):
         ready = [e for e in s.endpoints.values() if e.pool == name and e.state == "ready"]
         serving = strength(e.role for e in ready)
+        groups = [group for group, spec in s.groups.items() if spec.pool == name]
+        roles = s.pool_status[name].roles if name in s.pool_status else {}
         found.append(
             m.PoolView(
                 api_version=m.API_VERSION,
@@ -124,13 +128,43 @@ def _pools(s: Snapshot) -> list[m.PoolView]:
                 spec=pool_spec(pool),
                 status=m.PoolStatusView(
                     phase="Ready" if serving >= max(1, pool.min_ready) else ("Degraded" if serving else "NotReady"),
-                    groups=sum(g.pool == name for g in s.groups.values()),
+                    groups=len(groups),
                     ready=len(ready),
                     revisions=sorted({e.revision for e in ready}),
+                    outdated=sum(is_outdated(s, group) for group in groups),
+                    roles={role: _role(one) for role, one in roles.items()},
+                    rollout=_rollout(s, name),
                 ),
             )
         )
     return found
+
+
+def _role(role: RoleStatus) -> m.RoleStatusView:
+    return m.RoleStatusView(
+        desired=role.desired,
+        groups=role.groups,
+        ready=role.ready,
+        updated=role.updated,
+        spares=role.spares,
+        unplaced=role.unplaced,
+        why_unplaced=role.why_unplaced,
+    )
+
+
+def _rollout(s: Snapshot, name: str) -> m.RolloutStateView | None:
+    if name not in s.pool_status and not s.pools[name].roles:
+        return None
+    status = s.pool_status.get(name) or PoolStatus(pool=name, state="pending")
+    return m.RolloutStateView(
+        state=status.state,
+        message=status.message or None,
+        hint=status.hint or None,
+        observed_spec=not awaits_controller(s, name),
+        target=status.target or None,
+        stable=status.stable or None,
+        updated_at=status.updated_at or None,
+    )
 
 
 def _groups(s: Snapshot) -> list[m.GroupView]:
@@ -174,6 +208,9 @@ def _group(s: Snapshot, name: str) -> m.GroupView:
             kill_at=(status.kill_at or None) if status else None,
             url=endpoint.url if endpoint else None,
             observed_spec=status.spec_revision == wanted if status and wanted and status.spec_revision else None,
+            outdated=is_outdated(s, name),
+            managed=is_managed(s, name),
+            spare=is_spare(s, name),
             last_fault=FaultView(reason=faults[-1].reason, launch=faults[-1].launch, at=faults[-1].at)
             if faults
             else None,

@@ -24,7 +24,7 @@ NEEDS: dict[Kind, tuple[str, ...]] = {
     Kind.NODE: ("nodes", "groups", "endpoints"),
     Kind.GPU: ("nodes",),
     Kind.POOL: ("pools", "groups", "endpoints"),
-    Kind.GROUP: ("groups", "endpoints", "faults", "nodes"),
+    Kind.GROUP: ("groups", "endpoints", "faults", "nodes", "pools"),
     Kind.ENDPOINT: ("endpoints",),
     Kind.STREAM: ("streams",),
     Kind.GATEWAY: ("gateways",),
@@ -158,13 +158,19 @@ class DocumentTracker:
                     names.add(group)
                 case Kind.GROUP, ("nodes", node, "lease"):
                     heard.add(node)
+                case Kind.GROUP, ("pools", pool, "spec" | "status"):
+                    names.update(name for name, spec in s.groups.items() if spec.pool == pool)
+                case Kind.POOL, ("groups", group, "status") if group in s.groups:
+                    names.add(s.groups[group].pool)
                 case Kind.NODE, ("endpoints", group) | ("groups", group, "spec" | "status" | "hold"):
                     affected.add(group)
                 case Kind.NODE, ("groups", _, "ranks", _, node):
                     names.add(node)
                 case Kind.GPU, ("nodes", node, *_):
                     names.add(node)
-                case (Kind.GROUP, ("nodes", *_)) | (Kind.NODE, ("groups", _, "generation" | "launches", *_)):
+                case Kind.GROUP, ("nodes" | "pools", *_):
+                    pass
+                case Kind.NODE, ("groups", _, "generation" | "launches", *_):
                     pass
                 case Kind.POOL, ("groups", _, what, *_) if what != "spec":
                     pass

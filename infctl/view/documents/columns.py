@@ -13,6 +13,7 @@ from infctl.view.kinds import Kind
 from infctl.view.state.drains import state_text
 from infctl.view.state.gpus import short_name
 from infctl.view.state.hosts import ABSENT, UNREACHABLE
+from infctl.view.state.pool_problems import unplaced_text
 
 Cell = Callable[[Doc, datetime], str]
 
@@ -22,7 +23,8 @@ class Column:
     """A table column.
 
     `wide` columns appear only with `-o wide`, and `flex` columns may wrap. A change in a `restless` column does not
-    count as an update when watching. `sort_by` overrides sorting by the cell's text.
+    count as an update when watching. `sort_by` overrides sorting by the cell's text. An `optional` column is left out
+    of a listing in which it is empty.
     """
 
     title: str
@@ -33,6 +35,7 @@ class Column:
     restless: bool = False
     sort_by: Callable[[Any], Any] | None = None
     sorts: bool = True
+    optional: bool = False
 
 
 def _text(value: object) -> str:
@@ -77,6 +80,29 @@ def _hosts(parts: list[Doc]) -> str:
     """Format per-host states as `a loaded, b loading, c absent`."""
     words = (f"{p['node']} {p['state'] or (ABSENT if p['heard'] else UNREACHABLE)}" for p in parts)
     return ", ".join(words) or "-"
+
+
+def _of_roles(title: str, count: Callable[[Doc], int]) -> Column:
+    """Sum a count over the roles of a pool with templates."""
+
+    def total(document: Doc) -> int | None:
+        roles = document["status"]["roles"]
+        return sum(map(count, roles.values())) if roles else None
+
+    return Column(title, lambda d, _: _text(total(d)), right=True, sort_by=total, optional=True)
+
+
+def _pool_message(status: Doc) -> str:
+    rollout, roles = status["rollout"], status["roles"].items()
+    if rollout is None:
+        return "-"
+    parts = [rollout["message"] if rollout["observedSpec"] else "waiting for the controller"]
+    parts += [unplaced_text(role, one["unplaced"], one["whyUnplaced"]) for role, one in roles if one["unplaced"]]
+    return "; ".join(filter(None, parts)) or "-"
+
+
+def group_notes(status: Doc) -> list[str]:
+    return [note for note in ("outdated", "spare", "managed") if status.get(note)]
 
 
 AGE = Column("AGE", lambda d, now: age(d["metadata"]["createdAt"], now), sort_by=lambda d: d["metadata"]["createdAt"])
@@ -124,7 +150,13 @@ COLUMNS: dict[Kind, tuple[Column, ...]] = {
         _spec("MODEL", "model"),
         Column("READY", lambda d, _: f"{d['status']['ready']}/{d['status']['groups']}", right=True),
         _spec("MIN", "minReady", right=True),
+        _of_roles("DESIRED", lambda role: role["desired"]),
+        _of_roles("UPDATED", lambda role: role["updated"]),
+        _of_roles("SPARES", lambda role: len(role["spares"])),
+        Column("OUTDATED", lambda d, _: _text(d["status"]["outdated"] or None), right=True, optional=True),
+        Column("ROLLOUT", lambda d, _: _text((d["status"]["rollout"] or {}).get("state")), optional=True),
         Column("REVISIONS", lambda d, _: ",".join(short(r, 12) for r in d["status"]["revisions"]) or "-", wide=True),
+        Column("MESSAGE", lambda d, _: _pool_message(d["status"]), flex=True, optional=True),
     ),
     Kind.GROUP: (
         _name(),
@@ -137,6 +169,7 @@ COLUMNS: dict[Kind, tuple[Column, ...]] = {
         _status("GEN", "generation", right=True),
         _status("RESTARTS", "restarts", right=True),
         AGE,
+        Column("NOTES", lambda d, _: ",".join(group_notes(d["status"])) or "-", optional=True),
         _status("LAUNCH", "launch", wide=True),
         _status("PID", "pid", wide=True, right=True),
         _status("URL", "url", wide=True),
@@ -202,4 +235,5 @@ COLUMNS: dict[Kind, tuple[Column, ...]] = {
 def rows(kind: Kind, documents: list[Doc], now: datetime, *, wide: bool) -> tuple[list[Column], list[list[str]]]:
     """Return the columns to show and the text of every cell."""
     columns = [c for c in COLUMNS[kind] if wide or not c.wide]
+    columns = [c for c in columns if not c.optional or any(c.cell(d, now) != "-" for d in documents)]
     return columns, [[c.cell(d, now) for c in columns] for d in documents]

@@ -6,6 +6,7 @@ Invariant: every signal comes from a record in etcd. No signals means that nothi
 from __future__ import annotations
 
 from collections.abc import Iterator
+from operator import attrgetter
 
 from infctl.domain.causes import traits
 from infctl.domain.group.health_events import Reason
@@ -14,6 +15,7 @@ from infctl.store.records import EndpointRecord, FaultNotice, GroupSpec, GroupSt
 from infctl.view.explain.signal import Signal
 from infctl.view.humanize import duration, reason_and_message
 from infctl.view.state.drains import group_phase
+from infctl.view.state.replicas import is_retiring, is_spare
 from infctl.view.state.snapshot import Snapshot
 
 # what clears each health reason (docs/concepts/health.md)
@@ -54,7 +56,10 @@ def _of_group(s: Snapshot, group: str) -> Iterator[Signal]:
         yield Signal("NotWanted", "it has no spec: it was deleted or never applied",
                      clears="a spec is applied", command="infctl apply -f GROUP.yaml")  # fmt: skip
         return
-    if spec.pool not in s.pools:
+    if spec.pool not in s.pools and spec.template_hash:
+        yield Signal("PoolMissing", f"pool/{spec.pool} was deleted", clears="the controller removes the group",
+                     command="infctl controller status")  # fmt: skip
+    elif spec.pool not in s.pools:
         yield Signal("PoolMissing", f"pool/{spec.pool} does not exist", clears="that pool is applied",
                      command="infctl apply -f POOL.yaml")  # fmt: skip
     generation, endpoint = s.generations.get(group), s.endpoints.get(group)
@@ -63,7 +68,11 @@ def _of_group(s: Snapshot, group: str) -> Iterator[Signal]:
         yield Signal("Fenced", f"generation {generation.generation} of {generation.launch} was set by an operator",
                      generation.at, "its daemon registers the launch again", _owner(generation.owner),
                      command=f"infctl describe node/{spec.node}")  # fmt: skip
-    if hold is not None:
+    if hold is not None and is_retiring(s, group):
+        yield Signal("Drained" if hold.state == "drained" else "Draining",
+                     f"the controller is removing it{f': {hold.reason}' if hold.reason else ''}", hold.at,
+                     "the group is removed", hold.actor, command=f"infctl describe pool/{spec.pool}")  # fmt: skip
+    elif hold is not None:
         yield Signal("Drained" if hold.state == "drained" else "Draining",
                      f"{hold.by} was drained{f': {hold.reason}' if hold.reason else ''}", hold.at,
                      "it is undrained", hold.actor, command=f"infctl undrain {hold.by}")  # fmt: skip
@@ -85,7 +94,10 @@ def _of_endpoint(s: Snapshot, endpoint: EndpointRecord) -> Iterator[Signal]:
         yield _unhealthy(endpoint, status)
     if (half := _missing_half(s, endpoint)) is not None:
         yield Signal("HalfMissing", f"disaggregated serving needs a ready {half} group for this model",
-                     clears=f"a {half} group with the same weights and tokenizer is ready")  # fmt: skip
+                     clears=f"a {half} group with the same weights, tokenizer and template is ready")  # fmt: skip
+    if is_spare(s, group):
+        yield Signal("Spare", f"it is a warm spare of pool/{endpoint.pool}", "",
+                     "fewer groups are ready than the pool has replicas", "controller", partial=True)  # fmt: skip
     for (_, of, gateway), one in sorted(s.suspicions.items()):
         if of == launch:
             yield Signal("Suspected", f"{one.kind}: {one.why}" if one.why else one.kind, one.at,
@@ -100,10 +112,9 @@ def _of_endpoint(s: Snapshot, endpoint: EndpointRecord) -> Iterator[Signal]:
 def _missing_half(s: Snapshot, endpoint: EndpointRecord) -> Role | None:
     """Return the complementary role if no group provides it; mirrors the routing rule for pairs."""
     half = _OTHER_HALF.get(endpoint.role)
-    kind = (endpoint.model, endpoint.revision, endpoint.tokenizer_digest)
+    kind = attrgetter("model", "revision", "tokenizer_digest", "template_hash")
     there = any(
-        e.role == half and e.state in ("ready", "suspect") and (e.model, e.revision, e.tokenizer_digest) == kind
-        for e in s.endpoints.values()
+        e.role == half and e.state in ("ready", "suspect") and kind(e) == kind(endpoint) for e in s.endpoints.values()
     )
     return None if there else half
 

@@ -114,13 +114,49 @@ class GpuView(View, frozen=True, kw_only=True, tag_field="kind", tag="Gpu"):
     status: GpuStatusView
 
 
+class RoleStatusView(View, frozen=True, kw_only=True):
+    """The controller's groups of one role. `desired` is the replica count after autoscaling, without spares.
+
+    `updated` groups have the target template. `unplaced` groups fit nowhere; `whyUnplaced` gives the reason by node.
+    """
+
+    desired: int
+    groups: int
+    ready: int
+    updated: int
+    spares: list[str]
+    unplaced: int
+    why_unplaced: dict[str, str]
+
+
+class RolloutStateView(View, frozen=True, kw_only=True):
+    """`state` is complete, progressing, awaiting-promotion, paused, reverting, reverted or failed, or pending until the
+    controller first reports. `observedSpec`: it has seen the pool's latest spec. `target` is the template hash that
+    groups converge to, and `stable` the last one that completed.
+    """
+
+    state: str
+    message: str | None
+    hint: str | None
+    observed_spec: bool
+    target: str | None
+    stable: str | None
+    updated_at: str | None
+
+
 class PoolStatusView(View, frozen=True, kw_only=True):
-    """`phase`: Ready, Degraded (some ready, fewer than minReady) or NotReady. `revisions` are those served now."""
+    """`phase`: Ready, Degraded (some ready, fewer than minReady) or NotReady. `revisions` are those served now.
+
+    `outdated` counts the groups that run an older spec. Without a template, `roles` is empty and `rollout` null.
+    """
 
     phase: str
     groups: int
     ready: int
     revisions: list[str]
+    outdated: int
+    roles: dict[str, RoleStatusView]
+    rollout: RolloutStateView | None
 
 
 class PoolView(View, frozen=True, kw_only=True, tag_field="kind", tag="Pool"):
@@ -138,6 +174,9 @@ class GroupStatusView(View, frozen=True, kw_only=True):
     `ready`: its endpoint accepts new requests. `ownerHeard`: the owner's lease is alive; otherwise `phase` is stale.
     `observedSpec`: the owner has the latest spec. `hosts`: the hosts of a multi-host launch, owner first. `pid` and
     `processes` refer to the owner's host. `killAt`: when a stalled launch will be terminated.
+
+    `outdated`: it is known to run an older spec or template. `managed`: the controller made it from its pool's
+    template. `spare`: it gets requests only while too few other groups are ready.
     """
 
     phase: str | None
@@ -155,6 +194,9 @@ class GroupStatusView(View, frozen=True, kw_only=True):
     hosts: list[HostPartView]
     url: str | None
     observed_spec: bool | None
+    outdated: bool
+    managed: bool
+    spare: bool
     last_fault: FaultView | None
     kill_at: str | None
     updated_at: str | None

@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 import msgspec
 
-from infctl.store.spec_hash import launch_hash
+from infctl.store.controller_records import CONTROLLER
+from infctl.store.records import GroupSpec
+from infctl.store.spec_hash import launch_hash, template_hash
 from infctl.view.redact import GONE
 from infctl.view.state.snapshot import Snapshot
+
+REVERTED = ("reverting", "reverted")
+_REDACTED = GONE.encode()  # in a recording, whose specs then no longer match their hashes
 
 
 def is_outdated(s: Snapshot, name: str) -> bool:
@@ -14,10 +21,34 @@ def is_outdated(s: Snapshot, name: str) -> bool:
     return has_old_template(s, name) or runs_old_spec(s, name)
 
 
+def outdated_by_pool(s: Snapshot) -> dict[str, list[str]]:
+    found: dict[str, list[str]] = {}
+    for name, spec in sorted(s.groups.items()):
+        if is_outdated(s, name):
+            found.setdefault(spec.pool, []).append(name)
+    return found
+
+
 def has_old_template(s: Snapshot, name: str) -> bool:
     spec = s.groups.get(name)
-    status = s.pool_status.get(spec.pool) if spec and spec.template_hash else None
-    return spec is not None and status is not None and status.target not in ("", spec.template_hash)
+    if spec is None or not spec.template_hash:
+        return False
+    return _target(s, spec.pool) not in ("", spec.template_hash)
+
+
+def _target(s: Snapshot, name: str) -> str:
+    """Return the template hash that the pool's groups should have, even if the controller is behind; "": unknown."""
+    pool, status = s.pools.get(name), s.pool_status.get(name)
+    reverted = status is not None and status.state in REVERTED
+    if pool and not reverted and awaits_controller(s, name) and _REDACTED not in msgspec.json.encode(pool):
+        return template_hash(pool)
+    return status.target if status else ""
+
+
+def awaits_controller(s: Snapshot, name: str) -> bool:
+    """Return whether the pool has templates and the controller has not reported on its latest spec."""
+    pool, status = s.pools.get(name), s.pool_status.get(name)
+    return bool(pool and pool.roles) and (status is None or status.spec_revision < s.pool_revisions.get(name, 0))
 
 
 def runs_old_spec(s: Snapshot, name: str) -> bool:
@@ -25,8 +56,22 @@ def runs_old_spec(s: Snapshot, name: str) -> bool:
     spec, status = s.groups.get(name), s.group_status.get(name)
     if spec is None or status is None or not status.launch_hash or spec.pool not in s.pools:
         return False
-    differs = status.launch_hash != launch_hash(spec, s.pools[spec.pool].model)
-    return differs and GONE.encode() not in msgspec.json.encode(spec)  # a recording's specs are redacted
+    return _wanted_hash(msgspec.json.encode(spec), s.pools[spec.pool].model) not in ("", status.launch_hash)
+
+
+@lru_cache(maxsize=16384)  # the dashboard compares every group at each update
+def _wanted_hash(spec: bytes, model: str) -> str:
+    return "" if _REDACTED in spec else launch_hash(msgspec.json.decode(spec, type=GroupSpec), model)
+
+
+def is_managed(s: Snapshot, name: str) -> bool:
+    """Return whether the controller made the group."""
+    return name in s.groups and bool(s.groups[name].template_hash)
+
+
+def is_retiring(s: Snapshot, name: str) -> bool:
+    """Return whether the controller has drained the group in order to remove it."""
+    return is_managed(s, name) and name in s.holds and s.holds[name].actor == CONTROLLER
 
 
 def is_spare(s: Snapshot, name: str) -> bool:

@@ -26,7 +26,7 @@ from infctl.store.records import (
     Suspicion,
 )
 
-CONTROLLER = "@controller"  # the only name in `leaders` and `pauses`
+_NAME = "@controller"  # the only name in `leaders` and `pauses`
 
 
 @dataclass(slots=True)
@@ -66,8 +66,8 @@ class Snapshot:
 
     @property
     def leader(self) -> Leader | None:
-        return self.leaders.get(CONTROLLER)
+        return self.leaders.get(_NAME)
 
     @property
     def pause(self) -> ControllerPause | None:
-        return self.pauses.get(CONTROLLER)
+        return self.pauses.get(_NAME)

@@ -73,6 +73,9 @@ items:
     hosts: []
     url: http://127.0.0.1:12000
     observedSpec: null
+    outdated: false
+    managed: false
+    spare: false
     lastFault:
       reason: process-exited
       launch: a-old
@@ -138,6 +141,9 @@ items:
     hosts: []
     url: null
     observedSpec: null
+    outdated: false
+    managed: false
+    spare: false
     lastFault: null
     killAt: null
     updatedAt: null

@@ -28,3 +28,6 @@ items:
     ready: 1
     revisions:
     - r1
+    outdated: 0
+    roles: {}
+    rollout: null

@@ -14,6 +14,7 @@ import pytest
 import pytest_asyncio
 
 from infctl.store.records import EndpointRecord
+from infctl.store.spec_hash import launch_hash
 from infctl_daemon.proc import ports, procfs
 from tests.support.leftovers import footprint
 from tests.support.noded import Cluster, Noded, killed, node_cluster, until
@@ -56,6 +57,32 @@ async def again(cluster: Cluster, number: signal.Signals = signal.SIGKILL) -> No
     assert await cluster.noded.ended() == (0 if number == signal.SIGTERM else -number)
     assert len(cluster.noded.alive()) == len(before), "an engine outlives its daemon"
     cluster.noded.start(stop_groups=False)
+
+
+async def test_a_launch_reports_the_spec_that_it_was_started_with(patient: Cluster) -> None:
+    cluster = patient
+    old, new = cluster.spec(template_hash="old"), cluster.spec(template_hash="new", max_queued=9)
+    await cluster.apply(old)
+    first = await cluster.ready()
+    cluster.noded.signal(signal.SIGKILL)
+    await cluster.noded.ended()
+    await cluster.apply(new)
+    before = await cluster.status()
+    cluster.noded.start(stop_groups=False)
+
+    async def adopted() -> bool:
+        return (await cluster.status(phase="ready")).spec_revision > before.spec_revision
+
+    await until(adopted, 60, "the next daemon reports on the launch")
+    assert (await cluster.status()).launch_hash == launch_hash(old, "tiny")
+    assert first.template_hash == (await cluster.ready()).template_hash == "old"
+    os.kill(cluster.noded.known("a").processes[0].pid, signal.SIGKILL)
+    assert (await cluster.ready(not_launch=first.launch)).template_hash == "new"
+
+    async def up_to_date() -> bool:
+        return (await cluster.status()).launch_hash == launch_hash(new, "tiny")
+
+    await until(up_to_date, 60, "the next launch reports the new spec")
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])

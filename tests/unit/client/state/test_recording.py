@@ -12,7 +12,8 @@ import pytest
 from infctl.client.state.recording import Recorder, Recording, apply
 from infctl.domain.errors import ConfigError
 from infctl.store.codec import encode
-from infctl.store.records import GroupSpec, StreamRecord
+from infctl.store.controller_records import PoolRevision, PoolStatus
+from infctl.store.records import GroupSpec, RoleSpec, StreamRecord
 from infctl.view.state.snapshot import Snapshot
 
 AT = datetime(2026, 1, 2, tzinfo=UTC)
@@ -27,6 +28,8 @@ def recorded(path: Path) -> Recorder:
     spec = GroupSpec(name="a", pool="p", node="n", model_path="/m", max_running=1, max_queued=1,
                      env={"HF_TOKEN": "very-secret"})  # fmt: skip
     recorder.tap(("groups", "a", "spec"), encode(spec))
+    earlier = PoolRevision(number=1, template_hash="t", roles={"unified": RoleSpec(replicas=1, template=spec)})
+    recorder.tap(("pools", "p", "status"), encode(PoolStatus(pool="p", state="failed", history=[earlier])))
     recorder.tap(("streams", "r1"), stream(1))
     recorder.tap(("streams", "broken"), b"\xff{")
     recorder.mark(AT, 7, "", ("events",))
@@ -56,8 +59,9 @@ def test_what_was_seen_is_seen_again(tmp_path: Path) -> None:
         ("", (), 8, {"r1": 5}),
         ("no quorum", (), 9, {}),
     ]
-    assert seen[0][4] == {("groups", "a", "spec"), ("streams", "r1")}
+    assert seen[0][4] == {("groups", "a", "spec"), ("pools", "p", "status"), ("streams", "r1")}
     assert s.groups["a"].model_path == "/m"
+    assert s.pool_status["p"].history[0].number == 1
 
 
 @pytest.mark.parametrize("text", ["", "{}\n", "no json\n", '{"apiVersion": "infctl/v2", "kind": "Tape"}\n'])

@@ -11,9 +11,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from infctl.store.codec import Record, encode
+from infctl.store.controller_records import Leader, PoolStatus, RoleStatus
 from infctl.store.gpu_records import GpuRecord
 from infctl.store.intent_records import Hold
 from infctl.store.records import Host, LaunchPlan, NodeLease, NodeSpec, NodeStatus, RankPart, StreamRecord
+from infctl.store.spec_hash import launch_hash
 from infctl.view.documents.build import documents
 from infctl.view.documents.changes import Change, ChangeType, DocumentTracker
 from infctl.view.kinds import Kind
@@ -48,6 +50,13 @@ def world() -> dict[str, list[Record]]:
     made[K.node_status("n1")] += [NodeStatus(node="n1", gpus=[moved])]
     made[K.node_status("n2")] = [NodeStatus(node="n2", gpus=[moved, GpuRecord(name="gpu-2", pci="00000000:19:00")])]
     made[K.stream("r3")] = [StreamRecord(stream="r3", owner="gw", term=1, attempt=a, state="DECODING") for a in (1, 2)]
+    # outdated groups and spares depend on the records of their pool
+    pool = made[K.pool_spec("p")][0]
+    made[K.pool_spec("p")] += [msgspec.structs.replace(pool, model="other")]
+    made[K.group_status("a")][0] = msgspec.structs.replace(status, launch_hash=launch_hash(spec, pool.model))
+    roles = {"unified": RoleStatus(spares=["a"])}
+    made[K.pool_status("p")] = [PoolStatus(pool="p", state="complete", roles=r) for r in (roles, {})]
+    made[K.controller_leader] = [Leader(node="n1")]
     return made
 
 
@@ -85,6 +94,18 @@ def test_the_changes_lead_from_one_listing_to_the_next(
                     mirror.append(one.document)
             changed.clear()
             assert sorted(mirror, key=str) == listed(snapshot, kind) == sorted(told.told, key=str)
+
+
+@pytest.mark.parametrize("kind", [Kind.GROUP, Kind.POOL])
+def test_outdated_follows_the_pool_and_the_launch(kind: Kind) -> None:
+    snapshot = Snapshot()
+    for key, values in WORLD.items():
+        change(snapshot, K.parts(key), encode(values[0]), 1)
+    told = DocumentTracker(kind, snapshot)
+    for key, outdated in ((K.pool_spec("p"), True), (K.group_status("a"), False)):
+        change(snapshot, K.parts(key), encode(WORLD[key][1]), 2)
+        (one,) = told.take(snapshot, {K.parts(key)})
+        assert one.document["status"]["outdated"] == outdated
 
 
 def test_a_whole_prefix_that_was_listed_anew_is_compared_as_a_whole() -> None:

@@ -1,0 +1,86 @@
+"""What keeps pools from running as their specs say. `doctor`, `describe` and the dashboard report the same problems."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from infctl.view.humanize import some_of
+from infctl.view.state.replicas import REVERTED, has_old_template, outdated_by_pool
+from infctl.view.state.snapshot import Snapshot
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    """`check` is its name in `doctor`. `command` fixes it or shows more; `hint` may add advice."""
+
+    check: str
+    subject: str
+    text: str
+    command: str
+    hint: str = ""
+    bad: bool = False
+    since: str = ""
+
+
+def all_problems(s: Snapshot) -> Iterator[Problem]:
+    if uses_controller(s):
+        yield from controller_problems(s)
+    outdated = outdated_by_pool(s)
+    for name in sorted(s.pools):
+        yield from pool_problems(s, name, outdated.get(name, ()))
+
+
+def uses_controller(s: Snapshot) -> bool:
+    return any(pool.roles for pool in s.pools.values()) or any(g.template_hash for g in s.groups.values())
+
+
+def controller_problems(s: Snapshot) -> Iterator[Problem]:
+    """Yield the reasons why the controller is not adding, replacing or removing groups."""
+    status = "infctl controller status"
+    if s.leader is None:
+        yield Problem("controller", "controller", "no node daemon leads it, so no group is placed or replaced", status,
+                      "start or upgrade infctl-noded on at least one node", bad=True)  # fmt: skip
+    elif s.leader.blocked:
+        yield Problem("controller", "controller", f"blocked: {s.leader.blocked}", status, bad=True)
+    if (pause := s.pause) is not None:
+        text = f"paused by {pause.actor or 'an operator'}{f': {pause.reason}' if pause.reason else ''}"
+        yield Problem("controller", "controller", text, "infctl controller resume", since=pause.at)
+
+
+def pool_problems(s: Snapshot, name: str, outdated: Sequence[str]) -> Iterator[Problem]:
+    """Yield the pool's unplaced groups, a rollout that needs an operator, and its `outdated` groups."""
+    pool, status = f"pool/{name}", s.pool_status.get(name)
+    for role, one in status.roles.items() if status else ():
+        if one.unplaced:
+            text = unplaced_text(role, one.unplaced, one.why_unplaced)
+            hint = "add nodes, free GPUs, or change the replicas or placement"
+            yield Problem("placement", pool, text, f"infctl describe {pool}", hint)
+    if status is not None and (verb := _NEXT_VERB.get(status.state)):
+        text = f"rollout {status.state}{f': {status.message}' if status.message else ''}"
+        yield Problem("rollouts", pool, text, f"infctl rollout {verb} {pool}", status.hint, status.state == "failed")
+    by_verb: dict[str, list[str]] = {}
+    for group in outdated:
+        by_verb.setdefault("status" if has_old_template(s, group) else "restart", []).append(group)
+    for verb, groups in by_verb.items():
+        runs = f"{some_of(groups)} {'runs' if len(groups) == 1 else 'run'}"
+        text = f"outdated: {runs} an older {'template' if verb == 'status' else 'spec'}"
+        only_one = verb == "restart" and len(groups) == 1
+        command = f"infctl restart group/{groups[0]}" if only_one else f"infctl rollout {verb} {pool}"
+        yield Problem("outdated", pool, text, command)
+
+
+def unplaced_text(role: str, count: int, why: Mapping[str, str]) -> str:
+    """Say how many groups fit nowhere, with the reasons of the first few nodes."""
+    groups = f"{count} {'' if role == 'unified' else f'{role} '}{'group' if count == 1 else 'groups'}"
+    reasons = some_of([f"{node}: {reason}" for node, reason in sorted(why.items())], "; ")
+    return f"{groups} cannot be placed{f' ({reasons})' if reasons else ''}"
+
+
+# the `infctl rollout` command for each state that needs an operator
+_NEXT_VERB = {
+    "awaiting-promotion": "promote",
+    "paused": "resume",
+    "failed": "status",
+    **dict.fromkeys(REVERTED, "history"),
+}
