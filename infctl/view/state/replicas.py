@@ -7,6 +7,7 @@ from functools import lru_cache
 import msgspec
 
 from infctl.store.controller_records import CONTROLLER
+from infctl.store.kv_store import KvStore
 from infctl.store.records import GroupSpec
 from infctl.store.spec_hash import launch_hash, template_hash
 from infctl.view.redact import GONE
@@ -56,12 +57,15 @@ def runs_old_spec(s: Snapshot, name: str) -> bool:
     spec, status = s.groups.get(name), s.group_status.get(name)
     if spec is None or status is None or not status.launch_hash or spec.pool not in s.pools:
         return False
-    return _wanted_hash(msgspec.json.encode(spec), s.pools[spec.pool].model) not in ("", status.launch_hash)
+    pool = s.pools[spec.pool]
+    return _wanted_hash(msgspec.json.encode((spec, pool.model, pool.kv_store))) not in ("", status.launch_hash)
 
 
 @lru_cache(maxsize=16384)  # the dashboard compares every group at each update
-def _wanted_hash(spec: bytes, model: str) -> str:
-    return "" if _REDACTED in spec else launch_hash(msgspec.json.decode(spec, type=GroupSpec), model)
+def _wanted_hash(settings: bytes) -> str:
+    if _REDACTED in settings:
+        return ""
+    return launch_hash(*msgspec.json.decode(settings, type=tuple[GroupSpec, str, KvStore | None]))
 
 
 def is_managed(s: Snapshot, name: str) -> bool:

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from infctl.store.controller_records import ControllerPause, Leader, PoolStatus, RoleStatus
 from infctl.store.intent_records import Hold
+from infctl.store.kv_store import KvStore
 from infctl.store.records import Drain, Restart, RoleSpec
 from infctl.store.spec_hash import launch_hash, template_hash
 from infctl.view.dashboard.alerts import alerts
@@ -70,10 +71,15 @@ def test_a_changed_spec_is_outdated_everywhere_and_names_the_command() -> None:
     assert findings(s)[0][2:] == ("pool/p: outdated: a, b run an older spec", "infctl rollout restart pool/p")
 
 
-def test_a_new_model_name_needs_a_restart() -> None:
+@pytest.mark.parametrize("changed", [{"model": "other"}, {"kv_store": KvStore(path="/kv")}])
+def test_settings_of_the_pool_that_need_a_restart(changed: dict[str, Any]) -> None:
     s = by_hand()
-    s.pools["p"] = replace(s.pools["p"], model="other")
+    pool = s.pools["p"] = replace(s.pools["p"], **changed)
     assert is_outdated(s, "a")
+    s.group_status["a"] = replace(
+        s.group_status["a"], launch_hash=launch_hash(s.groups["a"], pool.model, pool.kv_store)
+    )
+    assert not is_outdated(s, "a")
 
 
 @pytest.mark.parametrize(
