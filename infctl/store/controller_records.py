@@ -76,7 +76,7 @@ class PoolStatus(Record, frozen=True, kw_only=True):
     `state` is complete, progressing, awaiting-promotion, paused, reverting, reverted or failed; `message` says what it
     waits for or what went wrong. `target` is the template hash that groups converge to, and `stable` the last one that
     completed. `history` is bounded, newest first. `control_revision` is the mod revision of the `RolloutControl` seen.
-    `may_stop` maps groups that an operator is draining to that intent, once no replacement is starting for them.
+    `may_stop` maps groups of a node that is being drained to that intent, once no replacement is starting for them.
     """
 
     pool: str
@@ -87,6 +87,8 @@ class PoolStatus(Record, frozen=True, kw_only=True):
     control_revision: int = 0
     target: str = ""
     stable: str = ""
+    promoted: bool = False  # the target's canaries were accepted
+    retries: int = 0  # the `RolloutControl.retries` that was acted on
     roles: dict[str, RoleStatus] = msgspec.field(default_factory=dict)
     history: list[PoolRevision] = msgspec.field(default_factory=list)
     may_stop: dict[str, str] = msgspec.field(default_factory=dict)

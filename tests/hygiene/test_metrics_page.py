@@ -6,6 +6,7 @@ import os
 from pathlib import Path
 
 from infctl.domain.causes import Cause
+from infctl_daemon.controller.metrics import CONTROLLER_METRICS
 from infctl_daemon.gateway.metrics import GATEWAY
 from infctl_daemon.node.metrics import NODE
 from infctl_daemon.runtime.exposition import OURS
@@ -17,6 +18,7 @@ MARK = "<!-- written from the source: INFCTL_UPDATE_GOLDEN=1 pytest tests/hygien
 PARTS: dict[str, list[Catalogue]] = {
     "The gateway": [GATEWAY],
     "The node daemon": [NODE],
+    "The controller": [CONTROLLER_METRICS],
     "Every process": [PROCESS, OURS],
 }
 

@@ -31,7 +31,7 @@ class GroupPlan:
     """One affected group. `waits` is the rule that would block it now.
 
     `fate` is the forecast for its streams, or None if there are none or too little is known about them. `replaced`:
-    a drain waits for the controller to start another group.
+    a drain of its node waits for the controller to start another group.
     """
 
     name: str
@@ -97,7 +97,7 @@ async def make_plan(
         target=target,
         executors=tuple(nodes),
         unheard=tuple(node for node in nodes if node not in s.node_leases),
-        groups=tuple(_group(s, group, below_min, disrupted, instants, leaving) for group in names),
+        groups=tuple(_group(s, group, below_min, disrupted, instants, leaving, kind == "node") for group in names),
         instants=instants,
     )
 
@@ -118,7 +118,13 @@ async def _disrupted(store: Store, keys: Keys, s: Snapshot, names: Iterable[str]
 
 
 def _group(
-    s: Snapshot, name: str, below_min: bool, disrupted: frozenset[str], instants: DrainSchedule, leaving: frozenset[str]
+    s: Snapshot,
+    name: str,
+    below_min: bool,
+    disrupted: frozenset[str],
+    instants: DrainSchedule,
+    leaving: frozenset[str],
+    by_node: bool,
 ) -> GroupPlan:
     spec, status, endpoint = s.groups[name], s.group_status.get(name), s.endpoints.get(name)
     pool = s.pools.get(spec.pool)
@@ -147,7 +153,7 @@ def _group(
         streams=sum(load.streams for load in found),
         waits=waits,
         fate=_fate(s, endpoint, sum(load.tokens for load in found), instants, leaving) if endpoint else None,
-        replaced=bool(spec.template_hash) and name in ready and s.pause is None,
+        replaced=by_node and bool(spec.template_hash) and name in ready and s.pause is None,
     )
 
 

@@ -214,7 +214,7 @@ class IntentHandlers:
                 at_once=bool(intent.parameters.get("now")),
                 below_min=bool(intent.parameters.get("below_min")),
                 resumed=resumed,
-                replace_first=bool(specs[group][0].template_hash) and not restart and intent.actor != CONTROLLER,
+                replace_first=bool(specs[group][0].template_hash) and intent.target.startswith("node/"),
             )
             drains[group] = GroupDrain(self._context, loop, order, self.view, self._budget, moved.set, self._let_go)
         self._drains |= drains

@@ -1,0 +1,1 @@
+"""The controller: one elected node daemon keeps the groups of templated pools as their specs say."""

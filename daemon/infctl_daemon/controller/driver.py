@@ -1,0 +1,148 @@
+"""The leader's loop: read a snapshot, plan, write, wait.
+
+Invariants: every plan is made from a whole snapshot, in a thread; its memory does not outlive a gap or a pause; between
+plans the loop rests for longer than it planned, so that it never takes over the daemon.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from dataclasses import dataclass
+
+from infctl.domain.operations.planner.actions import Action, Drain
+from infctl.domain.operations.planner.plan import Plan, plan
+from infctl.domain.operations.planner.timers import Memory
+from infctl.ports.store import Store
+from infctl.store.controller_records import PoolStatus
+from infctl.store.keys import Keys
+from infctl.store.stamp import now_text
+from infctl_daemon.controller import metrics
+from infctl_daemon.controller.election import Leadership
+from infctl_daemon.controller.inputs import cluster_of, needs_load
+from infctl_daemon.controller.snapshot import ClusterReader, Snapshot
+from infctl_daemon.controller.status import changes, statuses
+from infctl_daemon.controller.writes import Writes, event
+from infctl_daemon.runtime.log import Logger
+from infctl_daemon.runtime.metrics import MetricStore
+
+REST = (0.1, 5.0)  # least and most seconds between plans while the cluster changes
+TICK = 1.0  # further seconds until the next plan if nothing changes
+WRITE_FOR = 2.0  # seconds after which the remaining actions are left to the next plan
+DRAIN_AGAIN = 5.0  # a daemon may refuse a drain at once
+
+
+@dataclass(frozen=True, slots=True)
+class _Decision:
+    plan: Plan
+    statuses: dict[str, PoolStatus]
+    unreadable_pools: frozenset[str]
+
+
+class Driver:
+    """`groups` receives the rows of the metric `GROUPS`."""
+
+    def __init__(
+        self,
+        store: Store,
+        keys: Keys,
+        leadership: Leadership,
+        log: Logger,
+        counts: MetricStore,
+        groups: dict[tuple[str, ...], float],
+    ) -> None:
+        self._store = store
+        self._keys = keys
+        self._leadership = leadership
+        self._log = log
+        self._counts = counts
+        self._groups = groups
+        self._reader = ClusterReader(store, keys)
+        self._memory = Memory()
+        self._with_load = True
+        self._drained_at: dict[str, float] = {}  # by group and its creation time
+        self._unreadable: set[str] = set()
+        self._pools: set[str] = set()  # that may need cleaning up
+
+    async def run(self, revision: int) -> None:
+        """Drive the pools until none has templates or replicas. Raises a group of Gap, Deposed or StoreError."""
+        async with asyncio.TaskGroup() as tasks:
+            watches = self._reader.follow(tasks, revision)
+            while True:
+                began = time.monotonic()
+                s = await self._read()
+                if s.paused:
+                    self._memory = Memory()
+                    took = time.monotonic() - began
+                else:
+                    decision = await asyncio.to_thread(self._decide, s)
+                    self._counts.add(metrics.PLANS, took := time.monotonic() - began)
+                    await self._apply(s, decision)
+                    if not self._pools and not any(pool.roles for pool in s.pools.values()):
+                        break
+                await asyncio.sleep(min(max(REST[0], 3 * took), REST[1]))
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(self._reader.changed.wait(), TICK)
+            for watch in watches:
+                watch.cancel()
+
+    async def _read(self) -> Snapshot:
+        while True:
+            had_load = self._with_load
+            kvs = await self._reader.read(gateways=had_load)
+            s = await asyncio.to_thread(Snapshot.of, self._keys, kvs)
+            self._with_load = needs_load(s)
+            if had_load or not self._with_load:
+                return s
+
+    def _decide(self, s: Snapshot) -> _Decision:
+        cluster = cluster_of(s)
+        planned = plan(cluster, self._memory, time.monotonic(), now_text())
+        return _Decision(planned, statuses(s, cluster, planned), frozenset(cluster.unreadable_pools))
+
+    async def _apply(self, s: Snapshot, decision: _Decision) -> None:
+        writes, planned = Writes(self._store, self._leadership, s, self._log), decision.plan
+        self._memory = planned.memory
+        until = time.monotonic() + WRITE_FOR
+        for action in planned.actions:
+            if time.monotonic() > until:
+                break
+            await self._act(s, writes, action)
+        self._groups.clear()
+        for name, status in decision.statuses.items():
+            before = s.pool_status.get(name)
+            if name in s.pools and status != before and await writes.status(status, list(changes(before, status))):
+                self._counts.count(metrics.WRITES, "status")
+            for role, one in status.roles.items():
+                for state in ("desired", "ready", "updated", "unplaced"):
+                    self._groups[name, role, state] = getattr(one, state)
+        await self._clean_up(s, writes, decision)
+        await self._announce(s, writes, planned.blocked)
+
+    async def _act(self, s: Snapshot, writes: Writes, action: Action) -> None:
+        now, name = time.monotonic(), ""
+        if isinstance(action, Drain):
+            self._drained_at = {group: at for group, at in self._drained_at.items() if now - at < DRAIN_AGAIN}
+            if (name := f"{action.group} {s.groups[action.group].created_at}") in self._drained_at:
+                return
+        if await writes.apply(action):
+            self._counts.count(metrics.WRITES, type(action).__name__.lower())
+            if name:
+                self._drained_at[name] = now
+
+    async def _clean_up(self, s: Snapshot, writes: Writes, decision: _Decision) -> None:
+        """Delete what is left of pools that have neither templates nor replicas any more."""
+        needed = {group.pool for group in s.groups.values() if group.template_hash} | decision.statuses.keys()
+        self._pools |= needed | s.pool_status.keys()
+        for pool in self._pools - needed - decision.unreadable_pools:
+            if await writes.forget(pool):
+                self._pools.discard(pool)
+
+    async def _announce(self, s: Snapshot, writes: Writes, blocked: str) -> None:
+        if await self._leadership.report(blocked) and blocked:
+            await writes.announce(event("controller.blocked", "controller", blocked))
+        if new := sorted(s.unreadable - self._unreadable):
+            message = f"cannot read {', '.join(new[:5])}; pools that depend on such a record are left as they are"
+            await writes.announce(event("controller.unreadable", "controller", message))
+        self._unreadable = s.unreadable

@@ -1,0 +1,125 @@
+"""Runs the controller in a node daemon: stands for election, and drives the pools while it leads.
+
+Invariants: no error leaves `run`; a cluster without templates costs its leader one lease and two watches, and the
+planner is not even imported; after an outage or a gap in a watch, everything starts again from a new listing (R5).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+
+from infctl.domain.errors import StoreError
+from infctl.ports.store import Events, KeyValue, Relist, Store, WatchEvent
+from infctl.store.codec import BadRecord, decode
+from infctl.store.controller_records import PoolStatus
+from infctl.store.keys import Keys
+from infctl.store.records import GroupSpec, PoolSpec
+from infctl_daemon.controller import metrics
+from infctl_daemon.controller.election import Deposed, Gap, Leadership, elected, watching
+from infctl_daemon.runtime.log import Logger, error_fields
+from infctl_daemon.runtime.metrics import Family, Metric, MetricStore, Rows
+
+RETRY = 0.5
+AFTER_ERROR = 10.0  # so that another daemon, perhaps of another version, takes the lead
+
+
+class Controller:
+    """Stands for election only while `registered` is set, which proves that no other daemon has this node's name."""
+
+    def __init__(self, store: Store, keys: Keys, node: str, ttl: float, log: Logger) -> None:
+        self._store = store
+        self._keys = keys
+        self._node = node
+        self._ttl = ttl
+        self._log = log
+        self._leads = False
+        self._counts = MetricStore()
+        self._groups: dict[tuple[str, ...], float] = {}
+        self._last_problem = ""
+        self.registered = asyncio.Event()
+
+    async def run(self) -> None:
+        """Run until cancelled, which releases the lead."""
+        while True:
+            await self.registered.wait()
+            pause = RETRY
+            try:
+                async with elected(self._store, self._keys, self._node, self._ttl) as leadership:
+                    await self._lead(leadership)
+            except* Deposed:
+                pass
+            except* StoreError as errors:
+                self._log.debug("the controller's election is delayed", why=str(errors.exceptions[0]))
+            except* Exception:
+                self._log.exception("the controller failed; running groups are not affected")
+                self._counts.count(metrics.ERRORS)
+                pause = AFTER_ERROR
+            await asyncio.sleep(pause)
+
+    def metrics(self) -> Iterator[Family]:
+        known: dict[Metric, Rows] = {metrics.LEADER: {(): int(self._leads)}, metrics.GROUPS: self._groups}
+        for metric in metrics.CONTROLLER_METRICS:
+            yield metric, known[metric] if metric in known else self._counts.rows(metric)
+
+    async def _lead(self, leadership: Leadership) -> None:
+        self._log.info("this daemon runs the controller")
+        self._leads = True
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(leadership.until_deposed())
+                while True:
+                    await self._drive(leadership)
+        finally:
+            self._leads = False
+            self._log.info("this daemon no longer runs the controller")
+
+    async def _drive(self, leadership: Leadership) -> None:
+        """Wait for work, and do it until there is none or the view of the store breaks."""
+        try:
+            await leadership.settle()
+            revision = await self._until_needed()
+            from infctl_daemon.controller.driver import Driver
+
+            driver = Driver(self._store, self._keys, leadership, self._log, self._counts, self._groups)
+            await driver.run(revision)
+        except* Gap:
+            pass
+        except* StoreError as errors:
+            error = errors.exceptions[0]
+            if isinstance(error, StoreError) and error.reason != self._last_problem:
+                self._last_problem = error.reason
+                self._log.warning("the controller waits for etcd", **error_fields(error))
+        finally:
+            self._groups.clear()
+        await asyncio.sleep(RETRY)
+
+    async def _until_needed(self) -> int:
+        """Wait until a pool has a template or something is left of one that had; return a revision of that time."""
+        store, keys = self._store, self._keys
+        pools = await store.range(keys.pools)
+        self._last_problem = ""
+        if any(map(self._is_work, pools.kvs)) or any(map(self._is_work, (await store.range(keys.groups)).kvs)):
+            return pools.revision
+        async with watching(store, keys.pools, pools.revision) as items:
+            async for item in items:
+                if isinstance(item, Relist):
+                    break
+                if isinstance(item, Events) and any(self._is_work(event) for event in item.events):
+                    return item.revision
+        raise Gap
+
+    def _is_work(self, kv: KeyValue | WatchEvent) -> bool:
+        if kv.value is None:
+            return False
+        try:
+            match self._keys.parts(kv.key):
+                case ("pools", _, "spec"):
+                    return bool(decode(PoolSpec, kv.value).roles)
+                case ("pools", _, "status"):
+                    return bool(decode(PoolStatus, kv.value).pool)
+                case ("groups", _, "spec"):
+                    return bool(decode(GroupSpec, kv.value).template_hash)
+        except BadRecord:
+            pass
+        return False

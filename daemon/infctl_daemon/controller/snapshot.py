@@ -1,0 +1,188 @@
+"""Reads everything that the controller plans from, at one revision.
+
+Invariants: a snapshot is listed after the previous write, so it includes that write; watches only say when to read
+again and save transferring values; an unreadable record is named in `unreadable`, never taken for absent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from infctl.domain.group.state import Phase
+from infctl.domain.operations.intents import CLOSED
+from infctl.ports.store import Compare, Events, Interrupted, KeyValue, Relist, Store
+from infctl.store.codec import BadRecord, Record, decode
+from infctl.store.controller_records import PoolStatus, RolloutControl
+from infctl.store.fence import FenceTarget
+from infctl.store.intent_records import Hold, Intent, IntentStatus
+from infctl.store.keys import Keys
+from infctl.store.records import (
+    EndpointRecord,
+    GatewayRecord,
+    Generation,
+    GroupSpec,
+    GroupStatus,
+    LaunchRecord,
+    NodeLease,
+    NodeSpec,
+    NodeStatus,
+    PoolSpec,
+    RankPart,
+)
+from infctl_daemon.controller.election import Gap, watching
+
+
+@dataclass(slots=True)
+class Snapshot:
+    """Records by name. `kvs` has every listed key, readable or not."""
+
+    keys: Keys
+    kvs: Mapping[str, KeyValue]
+    unreadable: set[str] = field(default_factory=set)
+    node_specs: dict[str, NodeSpec] = field(default_factory=dict)
+    node_status: dict[str, NodeStatus] = field(default_factory=dict)
+    node_leases: dict[str, NodeLease] = field(default_factory=dict)
+    pools: dict[str, PoolSpec] = field(default_factory=dict)
+    pool_status: dict[str, PoolStatus] = field(default_factory=dict)
+    controls: dict[str, RolloutControl] = field(default_factory=dict)
+    groups: dict[str, GroupSpec] = field(default_factory=dict)
+    group_status: dict[str, GroupStatus] = field(default_factory=dict)
+    generations: dict[str, Generation] = field(default_factory=dict)
+    holds: dict[str, Hold] = field(default_factory=dict)
+    launches: dict[str, LaunchRecord] = field(default_factory=dict)
+    ranks: dict[str, RankPart] = field(default_factory=dict)  # by key
+    endpoints: dict[str, EndpointRecord] = field(default_factory=dict)
+    gateways: dict[str, GatewayRecord] = field(default_factory=dict)
+    intents: dict[str, Intent] = field(default_factory=dict)
+    intent_status: dict[str, dict[str, IntentStatus]] = field(default_factory=dict)
+
+    @staticmethod
+    def of(keys: Keys, kvs: Iterable[KeyValue]) -> Snapshot:
+        """Decode the listed keys. This is slow for a large cluster: call it in a thread."""
+        s = Snapshot(keys, {kv.key: kv for kv in kvs})
+        for key, kv in s.kvs.items():
+            if (place := s._place(key)) is not None:
+                table, name, kind = place
+                try:
+                    table[name] = decode(kind, kv.value)
+                except BadRecord:
+                    s.unreadable.add(key)
+        return s
+
+    def _place(self, key: str) -> tuple[dict[str, Any], str, type[Record]] | None:
+        match self.keys.parts(key):
+            case ("nodes", name, "spec"):
+                return self.node_specs, name, NodeSpec
+            case ("nodes", name, "status"):
+                return self.node_status, name, NodeStatus
+            case ("nodes", name, "lease"):
+                return self.node_leases, name, NodeLease
+            case ("pools", name, "spec"):
+                return self.pools, name, PoolSpec
+            case ("pools", name, "status"):
+                return self.pool_status, name, PoolStatus
+            case ("pools", name, "rollout"):
+                return self.controls, name, RolloutControl
+            case ("groups", name, "spec"):
+                return self.groups, name, GroupSpec
+            case ("groups", name, "status"):
+                return self.group_status, name, GroupStatus
+            case ("groups", name, "generation"):
+                return self.generations, name, Generation
+            case ("groups", name, "hold"):
+                return self.holds, name, Hold
+            case ("groups", _, "launches", name):
+                return self.launches, name, LaunchRecord
+            case ("groups", _, "ranks", _, _):
+                return self.ranks, key, RankPart
+            case ("endpoints", name):
+                return self.endpoints, name, EndpointRecord
+            case ("gateways", name):
+                return self.gateways, name, GatewayRecord
+            case ("intents", name):
+                return self.intents, name, Intent
+            case ("intents", name, "status", executor):
+                return self.intent_status.setdefault(name, {}), executor, IntentStatus
+        return None
+
+    @property
+    def paused(self) -> bool:
+        return self.keys.controller_pause in self.kvs
+
+    def is_alive(self, node: str) -> bool:
+        return self.keys.node_lease(node) in self.kvs
+
+    def has_processes(self, group: str) -> bool:
+        """Check whether a live daemon reports a launch of the group that is not over."""
+        status = self.group_status.get(group)
+        busy = status is not None and (status.processes > 0 or status.phase not in (Phase.IDLE, Phase.FAILED))
+        return status is not None and busy and self.is_alive(status.node)
+
+    def fence_target(self, group: str) -> FenceTarget | None:
+        """Return the group's registered launch, unless that has ended."""
+        generation = self.generations.get(group)
+        launch = self.launches.get(generation.launch) if generation else None
+        if generation is None or launch is None or launch.ended_at:
+            return None
+        at = map(self.revision_of, (self.keys.group_generation(group), self.keys.group_launch(group, launch.launch)))
+        return FenceTarget(group, self.groups[group], generation, launch, *at)
+
+    def open_intents(self) -> Iterator[Intent]:
+        for name, intent in self.intents.items():
+            closed = {executor for executor, one in self.intent_status.get(name, {}).items() if one.state in CLOSED}
+            if not (closed and closed.issuperset(intent.executors)):
+                yield intent
+
+    def revision_of(self, key: str) -> int:
+        """Return the key's mod revision; 0 if it is absent."""
+        return self.kvs[key].mod_revision if key in self.kvs else 0
+
+    def unchanged(self, *keys: str) -> list[Compare]:
+        """Require that these keys are still as in this snapshot."""
+        return [Compare.unchanged(key, self.revision_of(key)) for key in keys]
+
+
+class ClusterReader:
+    """Lists the cluster at one revision. `changed` is set when `follow` has seen a change since the last `read`."""
+
+    def __init__(self, store: Store, keys: Keys) -> None:
+        self._store = store
+        self._keys = keys
+        prefixes = (keys.nodes, keys.pools, keys.groups, keys.endpoints, keys.intents)
+        self._known: dict[str, dict[str, KeyValue]] = {prefix: {} for prefix in prefixes}
+        self.changed = asyncio.Event()
+
+    async def read(self, *, gateways: bool) -> list[KeyValue]:
+        """List all keys, and the gateways' only on request. Raises StoreError."""
+        self.changed.clear()
+        revision, found = 0, list[KeyValue]()
+        for prefix, known in self._known.items():
+            listed = await self._store.range(prefix, revision=revision, keys_only=True)
+            revision = revision or listed.revision
+            kvs = [known.get(kv.key, kv) for kv in listed.kvs]
+            if any(kv.key not in known or known[kv.key].mod_revision != kv.mod_revision for kv in listed.kvs):
+                kvs = list((await self._store.range(prefix, revision=revision)).kvs)
+            self._known[prefix] = {kv.key: kv for kv in kvs}
+            found += kvs
+        if gateways:
+            found += (await self._store.range(self._keys.gateways, revision=revision)).kvs
+        return found
+
+    def follow(self, tasks: asyncio.TaskGroup, revision: int) -> list[asyncio.Task[None]]:
+        """Watch for changes after `revision`. The tasks raise Gap."""
+        return [tasks.create_task(self._follow(prefix, revision)) for prefix in self._known]
+
+    async def _follow(self, prefix: str, revision: int) -> None:
+        async with watching(self._store, prefix, revision) as items:
+            async for item in items:
+                if isinstance(item, Interrupted | Relist):
+                    break
+                if isinstance(item, Events):
+                    for e in item.events:
+                        if e.value is not None:
+                            self._known[prefix][e.key] = KeyValue(e.key, e.value, e.create_revision, e.mod_revision, 0)
+                    self.changed.set()
+        raise Gap

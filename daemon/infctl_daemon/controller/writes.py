@@ -1,0 +1,169 @@
+"""Turns the planner's actions into transactions.
+
+Invariants: an action and its event are one transaction; it applies only if the controller is not paused, and if the
+pool, the group and the nodes that it was decided on are as in the snapshot.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import cast
+
+from msgspec.structs import replace
+
+from infctl.domain.causes import Cause
+from infctl.domain.operations.intents import FOR_DAEMONS, IntentKind, State
+from infctl.domain.operations.planner.actions import Action, Create, Drain, Fence, Remove, Update
+from infctl.ports.store import Compare, Delete, Op, Put, Store
+from infctl.store.codec import decode_stored, encode
+from infctl.store.controller_records import CONTROLLER, PoolStatus
+from infctl.store.fence import BY_INFCTL, NOTICE_TTL, fence
+from infctl.store.intent_records import Intent, IntentStatus
+from infctl.store.intent_timer import with_timer
+from infctl.store.records import EventRecord, GroupSpec, Host
+from infctl.store.stamp import event_id, intent_id, now_text
+from infctl_daemon.controller.election import Leadership
+from infctl_daemon.controller.snapshot import Snapshot
+from infctl_daemon.runtime.log import Logger
+
+KEPT = 6 * 3600.0  # events and closed intents
+KEYS_PER_LEASE = 128  # with roles on, newer servers check every key of a lease on each put
+
+Change = tuple[list[Compare], list[Op]]
+
+
+def event(kind: str, subject: str, message: str, **fields: object) -> EventRecord:
+    return EventRecord(at=now_text(), kind=kind, subject=subject, actor=CONTROLLER, message=message, fields=fields)
+
+
+class Writes:
+    """The writes of one plan. Each returns whether it was applied, and raises Deposed or StoreError."""
+
+    def __init__(self, store: Store, leadership: Leadership, s: Snapshot, log: Logger) -> None:
+        self._store = store
+        self._leadership = leadership
+        self._s = s
+        self._keys = s.keys
+        self._log = log
+        self._lease = self._uses = 0
+
+    async def apply(self, action: Action) -> bool:
+        s, keys, name = self._s, self._keys, action.group
+        spec = _spec_of(action) if isinstance(action, Create) else s.groups[name]
+        where = ", ".join(f"node/{host.node}" for host in spec.placement)
+        compares: list[Compare] = []
+        match action:
+            case Create():
+                kind, message = "created", f"on {where}: {action.reason}"
+                compares = [Compare.absent(keys.group_spec(name))]
+                compares += s.unchanged(*(keys.node_spec(host.node) for host in spec.placement))
+                ops: list[Op] = [Put(keys.group_spec(name), encode(spec)), Delete(keys.group_hold(name))]
+            case Update():
+                kind, message = "updated", "restart and drain settings from the pool's template"
+                template = cast("GroupSpec", action.template)
+                stored = decode_stored(GroupSpec, s.kvs[keys.group_spec(name)].value)
+                updated = replace(spec, restart=template.restart, drain=template.drain)
+                ops = [Put(keys.group_spec(name), stored.encode(updated))]
+            case Drain():
+                kind, message = "draining", action.reason
+                ops = await self._drain(spec, action)
+            case Fence():
+                kind, message = "fenced", action.reason
+                compares, ops = await self._fence(name, action.reason, end=False)
+            case Remove():
+                kind, message = "removed", f"from {where}: {action.reason}"
+                compares, ops = await self._fence(name, action.reason, end=True) if action.fence else ([], [])
+                compares += s.unchanged(keys.endpoint(name), keys.group_generation(name))
+                ops += await self._remove(name, fenced=bool(ops))
+        compares += s.unchanged(keys.group_spec(name), keys.group_hold(name))
+        compares += s.unchanged(*(keys.node_lease(host.node) for host in spec.placement))
+        told = event(f"group.{kind}", f"group/{name}", message, pool=spec.pool, template_hash=spec.template_hash)
+        return await self._write(spec.pool, compares, ops, [told])
+
+    async def status(self, status: PoolStatus, events: Sequence[EventRecord]) -> bool:
+        value = encode(replace(status, updated_at=now_text()))
+        return await self._write(status.pool, [], [Put(self._keys.pool_status(status.pool), value)], events)
+
+    async def forget(self, pool: str) -> bool:
+        """Delete the status of a pool without templates, and whatever daemons wrote for a deleted one."""
+        keys = self._keys
+        ops: list[Op] = [Delete(keys.pool_status(pool))]
+        if keys.pool_spec(pool) not in self._s.kvs:
+            ops = [Delete(f"{keys.pools}{pool}/", prefix=True), Delete(keys.disruption(pool))]
+        return await self._write(pool, [], ops, [])
+
+    async def announce(self, record: EventRecord) -> bool:
+        """Write an event about the controller itself."""
+        self._log.warning(record.kind, subject=record.subject, why=record.message)
+        return await self._leadership.write([], [Put(self._keys.event(event_id()), encode(record), await self._kept())])
+
+    async def _write(self, pool: str, compares: list[Compare], ops: list[Op], events: Sequence[EventRecord]) -> bool:
+        keys = self._keys
+        current = self._s.unchanged(keys.pool_spec(pool), keys.pool_status(pool), keys.pool_rollout(pool))
+        told = [Put(keys.event(event_id()), encode(record), await self._kept()) for record in events]
+        done = await self._leadership.write([Compare.absent(keys.controller_pause), *current, *compares], [*ops, *told])
+        for record in events if done else ():
+            self._log.info(record.kind, subject=record.subject, why=record.message)
+        return done
+
+    async def _kept(self) -> int:
+        if self._uses % KEYS_PER_LEASE == 0:
+            self._lease = (await self._store.grant(KEPT)).id
+        self._uses += 1
+        return self._lease
+
+    async def _drain(self, spec: GroupSpec, action: Drain) -> list[Op]:
+        generation = self._s.generations.get(spec.name)
+        intent = Intent(
+            intent=intent_id(),
+            kind=str(IntentKind.DRAIN),
+            target=f"group/{spec.name}",
+            generation=generation.generation if generation else 0,
+            actor=CONTROLLER,
+            reason=action.reason,
+            at=now_text(),
+            parameters={"deadline_s": spec.drain.deadline, "below_min": action.below_min},
+        )
+        return [Put(self._keys.intent(intent.intent), encode(await with_timer(self._store, intent)))]
+
+    async def _fence(self, group: str, why: str, *, end: bool) -> Change:
+        if (target := self._s.fence_target(group)) is None:
+            return [], []
+        lost = not all(self._s.is_alive(host.node) for host in target.spec.placement)
+        lease = (await self._store.grant(NOTICE_TTL)).id if end else 0
+        cause = Cause.HOST_LOST if lost else Cause.DELETED
+        return fence(self._keys, target, by=CONTROLLER, cause=cause, evidence=why, notice_lease=lease)
+
+    async def _remove(self, group: str, *, fenced: bool) -> list[Op]:
+        """Delete the group's keys except its generation (R1), and close its intents: the name will be used again."""
+        s, keys = self._s, self._keys
+        ops: list[Op] = [Delete(keys.group_spec(group)), Delete(keys.group_hold(group))]
+        if not s.has_processes(group):
+            ops.append(Delete(keys.group_status(group)))
+        if not fenced:
+            ops.append(Delete(f"{keys.group(group)}launches/", prefix=True))
+        for intent in s.open_intents():
+            if intent.target == f"group/{group}" and intent.kind in FOR_DAEMONS:
+                name, lease = intent.intent, await self._kept()
+                closed = IntentStatus(
+                    intent=name, executor=CONTROLLER, state=str(State.EXPIRED), outcome="expired",
+                    message="the controller removed the group", updated_at=now_text(),
+                )  # fmt: skip
+                ops.append(Put(keys.intent(name), s.kvs[keys.intent(name)].value, lease))
+                for executor in s.intent_status.get(name) or (BY_INFCTL,):
+                    ops.append(Put(keys.intent_status(name, executor), encode(closed), lease))
+        return ops
+
+
+def _spec_of(action: Create) -> GroupSpec:
+    hosts = [Host(node=host.node, gpus=list(host.gpus)) for host in action.hosts]
+    return replace(
+        cast("GroupSpec", action.template),
+        name=action.group,
+        pool=action.pool,
+        role=action.role,
+        node=hosts[0].node,
+        hosts=hosts if len(hosts) > 1 or hosts[0].gpus else [],
+        template_hash=action.template_hash,
+        created_at=now_text(),
+    )
