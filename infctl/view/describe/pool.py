@@ -21,8 +21,8 @@ def describe(ctx: PageContext, name: str) -> Page:
     ready = [e for e in endpoints if e.state == "ready"]
     serving = strength(e.role for e in ready)
     state, tone = _state(serving, pool.min_ready)
-    page = Page(f"pool/{name}", state, tone, f"{len(ready)} of {count(len(groups), 'group')} ready, "
-                                             f"{pool.min_ready} needed")  # fmt: skip
+    have = f"{len(ready)} of {count(len(groups), 'group')} ready" if groups else "no groups"
+    page = Page(f"pool/{name}", state, tone, f"{have}, {pool.min_ready} needed")
     page.fact(
         "Model", f"{pool.model} (the name clients request)", f"also {', '.join(pool.aliases)}" if pool.aliases else ""
     )
