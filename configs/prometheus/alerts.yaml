@@ -92,6 +92,31 @@ groups:
           summary: No drill has run for three months
           description: "The last drill was {{ $value | humanizeDuration }} ago: infctl drill ls"
 
+  - name: infctl-pools
+    rules:
+      - alert: InfctlRolloutStuck
+        expr: |
+          max by (cluster, pool) (infctl_controller_rollout{state=~"progressing|reverting"})
+            unless on (cluster, pool) changes(infctl_controller_groups{state="updated"}[5m]) > 0
+        for: 30m
+        labels: {severity: warn}
+        annotations:
+          summary: A rollout makes no progress
+          description: "No group was updated for 30 minutes: infctl rollout status pool/{{ $labels.pool }}"
+      - alert: InfctlRolloutFailed
+        expr: max by (cluster, pool, state) (infctl_controller_rollout{state=~"failed|reverted"})
+        labels: {severity: warn}
+        annotations:
+          summary: A rollout failed or was reverted
+          description: "Its state is {{ $labels.state }}: infctl rollout history pool/{{ $labels.pool }}"
+      - alert: InfctlGroupsUnplaced
+        expr: max by (cluster, pool, role) (infctl_controller_groups{state="unplaced"}) > 0
+        for: 10m
+        labels: {severity: warn}
+        annotations:
+          summary: Groups of a pool fit on no node
+          description: "{{ $value }} {{ $labels.role }} groups cannot be placed: infctl describe pool/{{ $labels.pool }}"
+
   - name: infctl-store
     rules:
       - alert: InfctlStoreAway

@@ -9,6 +9,7 @@ from typing import Any
 
 import yaml
 
+from infctl_daemon.controller.metrics import CONTROLLER_METRICS
 from infctl_daemon.gateway.metrics import GATEWAY
 from infctl_daemon.node.metrics import NODE
 from infctl_daemon.runtime.exposition import OURS
@@ -34,9 +35,8 @@ def rules() -> list[dict[str, Any]]:
 
 
 def test_queries_use_only_exported_or_recorded_series() -> None:
-    exported = {
-        name for catalogue in (GATEWAY, NODE, PROCESS, OURS) for metric in catalogue for name in samples(metric)
-    }
+    catalogues = (GATEWAY, NODE, CONTROLLER_METRICS, PROCESS, OURS)
+    exported = {name for catalogue in catalogues for metric in catalogue for name in samples(metric)}
     exported |= {rule["record"] for rule in rules() if "record" in rule}
     queried = {name for text in (*SHOWN, *(rule["expr"] for rule in rules())) for name in NAME.findall(text)}
     assert len(queried) > 30
@@ -81,6 +81,29 @@ def test_alerts_fire_only_after_the_fault(tmp_path: Path) -> None:
     spare = {"expr": 'sum by (model) (ALERTS{alertname="InfctlNoSpareGroup"})', "eval_time": "25m"}
     test = {"interval": "1m", "input_series": series, "alert_rule_test": expected}
     test["promql_expr_test"] = [spare | {"exp_samples": [firing]}]
+    file = tmp_path / "test.yaml"
+    file.write_text(yaml.safe_dump({"rule_files": [str(path) for path in RULES], "tests": [test]}))
+    code, output = promtool("test", "rules", file)
+    assert code == 0, output
+
+
+def test_only_pools_in_trouble_raise_alerts(tmp_path: Path) -> None:
+    series = []
+    for pool, state, updated, unplaced in (
+        ("moving", "progressing", "0+1x45", "0x45"),
+        ("stuck", "progressing", "1x45", "0x45"),
+        ("broken", "reverted", "2x45", "0x45"),
+        ("full", "complete", "2x45", "1x45"),
+    ):
+        series += [
+            {"series": f'infctl_controller_rollout{{pool="{pool}",state="{state}"}}', "values": "1x45"},
+            {"series": f'infctl_controller_groups{{pool="{pool}",state="updated"}}', "values": updated},
+            {"series": f'infctl_controller_groups{{pool="{pool}",state="unplaced"}}', "values": unplaced},
+        ]
+    alerts = {"stuck": "InfctlRolloutStuck", "broken": "InfctlRolloutFailed", "full": "InfctlGroupsUnplaced"}
+    expected = [{"labels": f'{{alertname="{alert}",pool="{pool}"}}', "value": 1} for pool, alert in alerts.items()]
+    firing = {"expr": 'sum by (alertname, pool) (ALERTS{alertstate="firing"})', "eval_time": "40m"}
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": [firing | {"exp_samples": expected}]}
     file = tmp_path / "test.yaml"
     file.write_text(yaml.safe_dump({"rule_files": [str(path) for path in RULES], "tests": [test]}))
     code, output = promtool("test", "rules", file)

@@ -25,7 +25,7 @@ from infctl_daemon.controller.snapshot import ClusterReader, Snapshot
 from infctl_daemon.controller.status import changes, statuses
 from infctl_daemon.controller.writes import Writes, event
 from infctl_daemon.runtime.log import Logger
-from infctl_daemon.runtime.metrics import MetricStore
+from infctl_daemon.runtime.metrics import Metric, MetricStore, Rows
 
 REST = (0.1, 5.0)  # least and most seconds between plans while the cluster changes
 TICK = 1.0  # further seconds until the next plan if nothing changes
@@ -41,7 +41,7 @@ class _Decision:
 
 
 class Driver:
-    """`groups` receives the rows of the metric `GROUPS`."""
+    """`gauges` receives the rows of the metrics `GROUPS` and `ROLLOUT`."""
 
     def __init__(
         self,
@@ -50,14 +50,14 @@ class Driver:
         leadership: Leadership,
         log: Logger,
         counts: MetricStore,
-        groups: dict[tuple[str, ...], float],
+        gauges: dict[Metric, Rows],
     ) -> None:
         self._store = store
         self._keys = keys
         self._leadership = leadership
         self._log = log
         self._counts = counts
-        self._groups = groups
+        self._gauges = gauges
         self._reader = ClusterReader(store, keys)
         self._memory = Memory()
         self._with_load = True
@@ -109,14 +109,17 @@ class Driver:
             if time.monotonic() > until:
                 break
             await self._act(s, writes, action)
-        self._groups.clear()
         for name, status in decision.statuses.items():
             before = s.pool_status.get(name)
             if name in s.pools and status != before and await writes.status(status, list(changes(before, status))):
                 self._counts.count(metrics.WRITES, "status")
-            for role, one in status.roles.items():
-                for state in ("desired", "ready", "updated", "unplaced"):
-                    self._groups[name, role, state] = getattr(one, state)
+        self._gauges[metrics.ROLLOUT] = {(name, status.state): 1 for name, status in decision.statuses.items()}
+        self._gauges[metrics.GROUPS] = {
+            (name, role, state): getattr(one, state)
+            for name, status in decision.statuses.items()
+            for role, one in status.roles.items()
+            for state in ("desired", "ready", "updated", "unplaced")
+        }
         await self._clean_up(s, writes, decision)
         await self._announce(s, writes, planned.blocked)
 

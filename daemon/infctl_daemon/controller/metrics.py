@@ -19,3 +19,6 @@ GROUPS = CONTROLLER_METRICS.gauge(
     role=(),
     state=(),
 )
+ROLLOUT = CONTROLLER_METRICS.gauge(
+    "rollout", "1 for the state of a templated pool's rollout; on the leader only.", pool=(), state=()
+)

@@ -35,7 +35,7 @@ class Controller:
         self._log = log
         self._leads = False
         self._counts = MetricStore()
-        self._groups: dict[tuple[str, ...], float] = {}
+        self._gauges: dict[Metric, Rows] = {}
         self._last_problem = ""
         self.registered = asyncio.Event()
 
@@ -58,7 +58,7 @@ class Controller:
             await asyncio.sleep(pause)
 
     def metrics(self) -> Iterator[Family]:
-        known: dict[Metric, Rows] = {metrics.LEADER: {(): int(self._leads)}, metrics.GROUPS: self._groups}
+        known: dict[Metric, Rows] = {metrics.LEADER: {(): int(self._leads)}, **self._gauges}
         for metric in metrics.CONTROLLER_METRICS:
             yield metric, known[metric] if metric in known else self._counts.rows(metric)
 
@@ -81,7 +81,7 @@ class Controller:
             revision = await self._until_needed()
             from infctl_daemon.controller.driver import Driver
 
-            driver = Driver(self._store, self._keys, leadership, self._log, self._counts, self._groups)
+            driver = Driver(self._store, self._keys, leadership, self._log, self._counts, self._gauges)
             await driver.run(revision)
         except* Gap:
             pass
@@ -91,7 +91,7 @@ class Controller:
                 self._last_problem = error.reason
                 self._log.warning("the controller waits for etcd", **error_fields(error))
         finally:
-            self._groups.clear()
+            self._gauges.clear()
         await asyncio.sleep(RETRY)
 
     async def _until_needed(self) -> int:
