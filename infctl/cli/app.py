@@ -24,6 +24,7 @@ SYNONYMS = {
     "start": "dev up",
     "stop": "dev down",
     "status": "get groups",
+    "rollback": "rollout undo",
     "context": "config",
     "contexts": "config get-contexts",
 }
@@ -66,6 +67,9 @@ def build() -> LazyGroup:
                 "apply": _in("apply", "Create or update pools and groups from YAML files."),
                 "diff": _in("diff", "Show what apply would change."),
                 "delete": _in("delete", "Delete a group or a pool."),
+                "scale": _in("scale", "Change the number of a pool's replicas."),
+                "rollout": _in("rollout", "Follow, pause or undo the rollout of a pool's template."),
+                "controller": _in("controller", "Show, pause or resume the controller."),
                 "policy": _in("policy", "Show or edit the GPU fault policy and the SLOs."),
                 "drain": _in("drain", "Let a group or a node finish its streams, then stop it."),
                 "undrain": _in("undrain", "Cancel a drain, or restart what was drained."),

@@ -26,6 +26,8 @@ from infctl.view.models.base import View
 from infctl.view.models.watch import WatchLine
 from infctl.view.reports.audit import AuditView
 from infctl.view.reports.capacity import LossView
+from infctl.view.reports.controller import ControllerView
+from infctl.view.reports.revisions import RevisionView
 from infctl.view.reports.slo import ObjectiveView
 from infctl.view.reports.tools import ToolExecutionView
 from infctl.view.streams.outcomes import StreamOutcomeView
@@ -77,6 +79,8 @@ def schemas() -> dict[str, dict[str, Any]]:
         "kernel-line.json": KernelLineView,
         "host-report.json": HostReportView,
         "cluster-report.json": ClusterReportView,
+        "controller.json": ControllerView,
+        "revisions.json": _list("RevisionList", RevisionView),
         "losses.json": _list("LossList", LossView),
         "objectives.json": _list("ObjectiveList", ObjectiveView),
         "drills.json": _list("DrillList", DrillKindView),

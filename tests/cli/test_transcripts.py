@@ -119,6 +119,39 @@ SESSIONS: dict[str, str] = {
         ! delete group/spare < a
         ! delete group/spare < spare < too old
         delete pool/tiny --confirm tiny""",
+    "scale": """
+        scale pool/tiny --replicas 3
+        ! scale pool/tiny""",
+    "rollout.status": """
+        rollout status pool/tiny
+        ! rollout status pool/tinny""",
+    "rollout.history": """
+        rollout history pool/tiny
+        ! rollout history tiny""",
+    "rollout.pause": """
+        rollout pause pool/tiny
+        ! rollout pause group/a""",
+    "rollout.resume": """
+        rollout resume pool/tiny
+        ! rollout resume pool/tiny -o xml""",
+    "rollout.promote": """
+        rollout promote pool/tiny
+        ! rollout promote""",
+    "rollout.undo": """
+        rollout undo pool/tiny
+        ! rollout undo pool/tiny --to-revision 0""",
+    "rollout.restart": """
+        rollout restart pool/tiny --outdated
+        ! rollout restart pool/tinny""",
+    "controller.pause": """
+        controller pause -m switches
+        ! controller pause < ENTER""",
+    "controller.status": """
+        controller status -o xml
+        ! controller status -o xml""",
+    "controller.resume": """
+        controller resume
+        ! controller resume < ENTER""",
     "policy.get": """
         policy get
         ! policy get""",

@@ -6,12 +6,15 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from infctl.cli.options import Cluster, Confirm, ContextName, Endpoints, Reason, Yes
+from infctl.cli.options import BelowMin, Cluster, Confirm, ContextName, Endpoints, Reason, Wait, Yes
 from infctl.cli.tree import leaf
 from infctl.domain.errors import InfctlError
 
 if TYPE_CHECKING:
     from infctl.cli.confirmation import ConfirmFlags
+    from infctl.client.ops.drain_plan import DrainPlan
+    from infctl.ports.store import Store
+    from infctl.store.keys import Keys
 
 HELP = """Restart a group: let its streams finish as in a drain, then stop and start it. Also clears the `failed` state.
 
@@ -41,10 +44,8 @@ def restart(
     ] = "",
     reason: Reason = "",
     now: Annotated[bool, typer.Option("--now", help="Kill it without draining.")] = False,
-    below_min: Annotated[
-        bool, typer.Option("--allow-below-min", help="Proceed even if the pool drops below minReady.")
-    ] = False,
-    wait: Annotated[bool, typer.Option("--wait/--no-wait", " /--detach", help="Wait until it is ready.")] = True,
+    below_min: BelowMin = False,
+    wait: Wait = True,
     yes: Yes = False,
     confirm: Confirm = "",
     endpoints: Endpoints = "",
@@ -72,37 +73,70 @@ async def _restart(
     context: str,
     cluster: str,
 ) -> None:
-    from infctl.cli import io
     from infctl.cli.confirmation import Risk, confirm_change
-    from infctl.cli.multi_target import run_each, together
-    from infctl.cli.progress import show_plan, watch_it
+    from infctl.cli.multi_target import together
     from infctl.client.connect import find_cluster, open_cluster
+
+    place = find_cluster(endpoints, context, cluster)
+    async with open_cluster(place) as (store, keys):
+        plans = await plan_restarts(store, keys, targets, deadline, below_min=below_min, wait=wait, now=now)
+        question = f"Restart {', '.join(targets)}{' without draining' if now else ''}?"
+        reason = confirm_change(question, Risk.MEDIUM, together(targets), given, place)
+        await run_restarts(store, keys, plans, reason, below_min=below_min, wait=wait, now=now)
+
+
+async def plan_restarts(
+    store: Store,
+    keys: Keys,
+    targets: list[str],
+    deadline: float = 0.0,
+    *,
+    below_min: bool,
+    wait: bool,
+    now: bool = False,
+) -> dict[str, DrainPlan]:
+    """Print and return the plan for each group."""
+    from infctl.cli.progress import show_plan
     from infctl.client.ops.drain_plan import make_plan
+
+    plans = {target: await make_plan(store, keys, target, deadline, below_min=below_min) for target in targets}
+    for n, plan in enumerate(plans.values()):
+        show_plan(plan, "restart", at_once=now, later=wait and n > 0)
+    return plans
+
+
+async def run_restarts(
+    store: Store,
+    keys: Keys,
+    plans: dict[str, DrainPlan],
+    reason: str,
+    *,
+    below_min: bool,
+    wait: bool,
+    now: bool = False,
+) -> None:
+    """Restart the groups in order. Raises the error that matches the exit code."""
+    from infctl.cli import io
+    from infctl.cli.multi_target import run_each
+    from infctl.cli.progress import watch_it
     from infctl.client.ops.intents import write_intent
     from infctl.domain.operations.intents import IntentKind
     from infctl.store.codec import decode
     from infctl.store.records import GroupSpec
 
-    place = find_cluster(endpoints, context, cluster)
-    async with open_cluster(place) as (store, keys):
-        plans = {target: await make_plan(store, keys, target, deadline, below_min=below_min) for target in targets}
-        for n, plan in enumerate(plans.values()):
-            show_plan(plan, "restart", at_once=now, later=wait and n > 0)
-        question = f"Restart {', '.join(targets)}{' without draining' if now else ''}?"
-        reason = confirm_change(question, Risk.MEDIUM, together(targets), given, place)
-        if wait and len(targets) > 1:
-            io.err("Keep this command running: after Ctrl-C, no further group is restarted.")
+    if wait and len(plans) > 1:
+        io.err("Keep this command running: after Ctrl-C, no further group is restarted.")
 
-        async def one(target: str) -> None:
-            stop = plans[target].instants.kill
-            parameters = {"deadline_s": stop, "below_min": below_min, "now": now}
-            written = await write_intent(store, keys, IntentKind.RESTART, target, reason=reason, parameters=parameters)
-            if not wait:
-                io.out(f"{target} restart requested (intent {written.intent.intent})")
-                return
-            kv = await store.get(keys.group_spec(target.partition("/")[2]))
-            start = decode(GroupSpec, kv.value).restart if kv else None
-            load = start.load_deadline + start.canary_deadline if start else 0.0
-            await watch_it(store, keys, written, stop + load, "restart", f"infctl undrain {target}")
+    async def one(target: str) -> None:
+        stop = plans[target].instants.kill
+        parameters = {"deadline_s": stop, "below_min": below_min, "now": now}
+        written = await write_intent(store, keys, IntentKind.RESTART, target, reason=reason, parameters=parameters)
+        if not wait:
+            io.out(f"{target} restart requested (intent {written.intent.intent})")
+            return
+        kv = await store.get(keys.group_spec(target.partition("/")[2]))
+        start = decode(GroupSpec, kv.value).restart if kv else None
+        load = start.load_deadline + start.canary_deadline if start else 0.0
+        await watch_it(store, keys, written, stop + load, "restart", f"infctl undrain {target}")
 
-        await run_each(targets, one, stop_on=InfctlError)
+    await run_each(list(plans), one, stop_on=InfctlError)

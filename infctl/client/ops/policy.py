@@ -8,9 +8,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from infctl.client.connect import actor
+from infctl.client.ops.audited_write import audited_write, operator_event
 from infctl.client.ops.diff import canonical, changes, unified
-from infctl.client.ops.intents import KEPT
 from infctl.client.ops.specs import THE_POLICY, to_specs
 from infctl.client.ops.uncertain_write import uncertain_write
 from infctl.config.documents.load import load_documents
@@ -19,8 +18,6 @@ from infctl.ports.store import Compare, Put, Store
 from infctl.store.codec import Stored, decode_stored, encode
 from infctl.store.gpu_records import Policy
 from infctl.store.keys import Keys
-from infctl.store.records import EventRecord
-from infctl.store.stamp import event_id, now_text
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,22 +57,11 @@ def parse_policy(text: str, file: str) -> Policy:
 async def write_policy(store: Store, keys: Keys, shown: CurrentPolicy, wanted: Policy, *, reason: str = "") -> None:
     """Replace the policy that was shown. Raises Conflict if it has changed, or StoreError."""
     changed = ", ".join(change.field for change in changes(shown.policy, wanted))
-    event = EventRecord(
-        at=now_text(),
-        kind="spec.configured" if shown.stored else "spec.created",
-        subject=f"policy/{THE_POLICY}",
-        actor=actor(),
-        reason=reason,
-        message=f"changed: {changed}",
-    )
-    value = shown.stored.encode(wanted) if shown.stored else encode(wanted)
-    lease = (await store.grant(KEPT)).id
+    kind = "spec.configured" if shown.stored else "spec.created"
+    event = operator_event(kind, f"policy/{THE_POLICY}", reason, f"changed: {changed}")
+    put = Put(keys.policy, shown.stored.encode(wanted) if shown.stored else encode(wanted))
     with uncertain_write("the policy may have been written", "infctl policy get"):
-        done = await store.txn(
-            [Compare.unchanged(keys.policy, shown.revision)],
-            [Put(keys.policy, value), Put(keys.event(event_id()), encode(event), lease)],
-        )
-    if not done.succeeded:
-        await store.revoke(lease)
+        written = await audited_write(store, keys, [Compare.unchanged(keys.policy, shown.revision)], [put], event)
+    if not written:
         raise Conflict("the policy was modified concurrently: nothing was written", reason="LostRace",
                        hint="run infctl policy edit again to start from the current version")  # fmt: skip

@@ -248,7 +248,7 @@ def _plain(one: ObjectiveRecord) -> PlainObjectiveView:
 
 
 def pool_spec(pool: PoolSpec) -> PoolSpecView:
-    roles, rollout = {name: _role(role) for name, role in pool.roles.items()}, pool.rollout
+    roles, rollout = {name: role_spec(role) for name, role in pool.roles.items()}, pool.rollout
     policy = RolloutPolicyView(
         max_surge=rollout.max_surge,
         max_unavailable=rollout.max_unavailable,
@@ -278,7 +278,7 @@ def pool_spec(pool: PoolSpec) -> PoolSpecView:
     )
 
 
-def _role(role: RoleSpec) -> RoleSpecView:
+def role_spec(role: RoleSpec) -> RoleSpecView:
     group, placement, scale = group_spec(role.template), role.placement, role.autoscale
     return RoleSpecView(
         replicas=role.replicas,

@@ -1,0 +1,128 @@
+"""`infctl controller`: show, pause or resume the controller."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+import typer
+
+from infctl.cli.options import Cluster, ContextName, Endpoints, Reason, TextFormat, Yes, check_output
+from infctl.cli.tree import LazyGroup, leaf
+
+if TYPE_CHECKING:
+    from infctl.ports.store import Store
+    from infctl.store.keys import Keys
+    from infctl.view.reports.controller import ControllerView
+
+HELP = """Show, pause or resume the controller, which places, replaces, scales and rolls out the groups of pools with a
+template. The node daemons elect one of themselves to run it. Serving never depends on it.
+"""
+
+STATUS = """Show which node runs the controller. Exit code 1: none does, or it is paused or blocked.
+
+\b
+Examples:
+  infctl controller status
+  infctl controller status -o json | jq -r .leader
+"""
+
+PAUSE = """Stop the controller from adding, replacing and removing groups, in all pools, until it is resumed.
+
+Groups keep serving, daemons still restart crashed engines, and drains that have begun run to their end.
+
+\b
+Examples:
+  infctl controller pause -m "switch maintenance"
+"""
+
+RESUME = """Let the controller change groups again.
+
+\b
+Examples:
+  infctl controller resume
+"""
+
+
+def command() -> Any:
+    return LazyGroup(
+        "controller",
+        help=HELP,
+        synonyms={"show": "status", "get": "status", "stop": "pause", "start": "resume", "unpause": "resume"},
+        sections={
+            "Commands": {
+                "status": ("Show which node runs the controller.", lambda: leaf("status", status, STATUS)),
+                "pause": ("Stop it from changing groups.", lambda: leaf("pause", _switch(paused=True), PAUSE)),
+                "resume": ("Let it change groups again.", lambda: leaf("resume", _switch(paused=False), RESUME)),
+            }
+        },
+    )
+
+
+def status(
+    output: TextFormat = "text", endpoints: Endpoints = "", context: ContextName = "", cluster: Cluster = ""
+) -> None:
+    check_output(output, "text", "json", "yaml")
+    from infctl.cli.runner import run_async
+    from infctl.client.connect import find_cluster, open_cluster
+
+    async def run() -> ControllerView:
+        async with open_cluster(find_cluster(endpoints, context, cluster)) as (store, keys):
+            return await _show(store, keys, output)
+
+    if run_async(run()).state != "running":
+        raise typer.Exit(1)
+
+
+def _switch(*, paused: bool) -> Callable[..., None]:
+    def switch(
+        reason: Reason = "",
+        yes: Yes = False,
+        output: TextFormat = "text",
+        endpoints: Endpoints = "",
+        context: ContextName = "",
+        cluster: Cluster = "",
+    ) -> None:
+        check_output(output, "text", "json", "yaml")
+        from infctl.cli import io
+        from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
+        from infctl.cli.runner import run_async
+        from infctl.client.connect import find_cluster, open_cluster
+        from infctl.client.ops.controller import set_paused
+
+        place = find_cluster(endpoints, context, cluster)
+        question = f"{'Pause' if paused else 'Resume'} the controller?"
+        why = confirm_change(question, Risk.LOW, "controller", ConfirmFlags(reason, yes), place)
+
+        async def run() -> None:
+            async with open_cluster(place) as (store, keys):
+                changed = await set_paused(store, keys, paused=paused, reason=why)
+                if output != "text":
+                    await _show(store, keys, output)
+                elif changed:
+                    io.out(f"controller {'paused' if paused else 'resumed'}")
+                else:
+                    io.out(f"controller is {'already' if paused else 'not'} paused")
+
+        run_async(run())
+
+    return switch
+
+
+async def _show(store: Store, keys: Keys, output: str) -> ControllerView:
+    from datetime import datetime
+
+    import msgspec
+
+    from infctl.cli import io
+    from infctl.cli.output.data import print_json, print_yaml
+    from infctl.client.state.read import read_prefixes
+    from infctl.view.reports.controller import controller_view, lines
+
+    view = controller_view(await read_prefixes(store, keys, ("nodes", "pools")))
+    if output == "text":
+        for line in lines(view, datetime.now().astimezone()):
+            io.out(io.printable(line))
+    else:
+        (print_json if output == "json" else print_yaml)(msgspec.to_builtins(view))
+    return view

@@ -1,0 +1,290 @@
+"""`infctl rollout`: follow and control how a pool's groups are replaced."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Annotated, Any
+
+import typer
+
+from infctl.cli.options import (
+    Cluster,
+    Confirm,
+    ContextName,
+    DryRun,
+    Endpoints,
+    NoHeaders,
+    Pool,
+    Reason,
+    TableFormat,
+    TextFormat,
+    Timeout,
+    Wait,
+    Yes,
+    check_output,
+)
+from infctl.cli.tree import Entry, LazyGroup, leaf
+
+HELP = "Follow and control rollouts. Applying a pool with a changed template starts one."
+
+STATUS = """Follow a rollout until every replica is ready with the latest template.
+
+Exit code 0: complete; 1: it failed, was reverted, or someone changed the template again; 4: not finished in time, or
+with --no-wait not finished yet.
+
+\b
+Examples:
+  infctl apply -f pool.yaml && infctl rollout status pool/llama --timeout 30m
+  infctl rollout status pool/llama --no-wait -o json
+"""
+
+HISTORY = """List a pool's recent revisions, what changed in each, and how its rollout ended.
+
+\b
+Examples:
+  infctl rollout history pool/llama
+  infctl rollout history pool/llama -o yaml
+"""
+
+PAUSE = """Stop replacing old groups until `infctl rollout resume`. A template that is applied meanwhile waits, too.
+
+Scaling and the replacement of lost groups continue.
+
+\b
+Examples:
+  infctl rollout pause pool/llama -m "latency looks odd"
+"""
+
+RESUME = """Continue a paused rollout. If it is not paused, but has failed or was reverted, try it again.
+
+\b
+Examples:
+  infctl rollout resume pool/llama && infctl rollout status pool/llama
+"""
+
+PROMOTE = """Accept the canary groups, so that the new template rolls out to the rest of the pool.
+
+\b
+Examples:
+  infctl rollout promote pool/llama -m "evals passed"
+"""
+
+UNDO = """Put an earlier template back into the pool's spec, and follow its rollout.
+
+The default is the last revision that completed before the current one. Replica counts stay as they are. An undo ends a
+pause and needs no promotion. Change your file too, or the next `infctl apply` brings its template back.
+
+\b
+Examples:
+  infctl rollout undo pool/llama
+  infctl rollout undo pool/llama --to-revision 3 --yes --detach
+"""
+
+RESTART = """Restart all groups of a pool while it keeps serving.
+
+Replicas are replaced by a rollout. Hand-written groups then restart one after the other, as with `infctl restart`;
+drained ones stay stopped.
+
+\b
+Examples:
+  infctl rollout restart pool/llama -m "new SGLang"
+  infctl rollout restart pool/llama --outdated --yes
+"""
+
+
+def command() -> Any:
+    def entry(name: str, short: str, callback: Callable[..., None], help: str) -> tuple[str, Entry]:
+        return name, (short, lambda: leaf(name, callback, help))
+
+    commands = [
+        entry("status", "Follow a rollout; exit with 0 once it is complete.", status, STATUS),
+        entry("history", "List a pool's revisions.", history, HISTORY),
+        entry("pause", "Stop replacing old groups.", _control("pause"), PAUSE),
+        entry("resume", "Continue a paused rollout, or retry a failed one.", _control("resume"), RESUME),
+        entry("promote", "Accept the canary groups.", _control("promote"), PROMOTE),
+        entry("undo", "Go back to an earlier template.", undo, UNDO),
+        entry("restart", "Restart all groups of a pool, while it keeps serving.", restart, RESTART),
+    ]
+    synonyms = {"rollback": "undo", "revert": "undo", "abort": "undo", "retry": "resume", "watch": "status"}
+    return LazyGroup("rollout", help=HELP, synonyms=synonyms, sections={"Commands": dict(commands)})
+
+
+def status(
+    target: Pool,
+    wait: Annotated[bool, typer.Option("--wait/--no-wait", help="Follow it until it ends.")] = True,
+    timeout: Timeout = "1h",
+    output: TextFormat = "text",
+    endpoints: Endpoints = "",
+    context: ContextName = "",
+    cluster: Cluster = "",
+) -> None:
+    from infctl.cli.pool_session import open_pool
+    from infctl.cli.progress import seconds_of
+    from infctl.cli.runner import run_async
+    from infctl.view.state.rollout import templated
+
+    seconds = seconds_of(timeout, "--timeout")
+
+    async def run() -> None:
+        async with open_pool(target, output, endpoints, context, cluster) as pool:
+            templated(pool.snapshot, pool.name)
+            await pool.follow(seconds if wait else 0.0)
+
+    run_async(run())
+
+
+def history(
+    target: Pool,
+    output: TableFormat = "table",
+    no_headers: NoHeaders = False,
+    endpoints: Endpoints = "",
+    context: ContextName = "",
+    cluster: Cluster = "",
+) -> None:
+    check_output(output, "table", "json", "yaml")
+    from datetime import datetime
+
+    import msgspec
+
+    from infctl.cli import io
+    from infctl.cli.output.data import print_json, print_yaml
+    from infctl.cli.output.table import print_cells
+    from infctl.cli.pool_session import open_pool
+    from infctl.cli.runner import run_async
+    from infctl.client.query.revisions import revisions
+    from infctl.view.documents.build import as_list
+    from infctl.view.reports.revisions import HEADS, row
+
+    async def run() -> None:
+        async with open_pool(target, "text", endpoints, context, cluster) as pool:
+            found = revisions(pool.snapshot, pool.name)
+            if output != "table":
+                whole = as_list(None, msgspec.to_builtins(found), pool.snapshot.revision) | {"kind": "RevisionList"}
+                (print_json if output == "json" else print_yaml)(whole)
+            elif found:
+                now = datetime.now().astimezone()
+                print_cells(HEADS, [row(one, now) for one in found], headers=not no_headers, flex=True)
+            else:
+                io.err(f"{pool.address} has no revisions yet")
+
+    run_async(run())
+
+
+def _control(verb: str) -> Callable[..., None]:
+    """Build `pause`, `resume` or `promote`, which change only the pool's rollout record."""
+
+    def control(
+        target: Pool,
+        reason: Reason = "",
+        yes: Yes = False,
+        output: TextFormat = "text",
+        endpoints: Endpoints = "",
+        context: ContextName = "",
+        cluster: Cluster = "",
+    ) -> None:
+        from infctl.cli.confirmation import ConfirmFlags
+        from infctl.cli.pool_session import open_pool
+        from infctl.cli.runner import run_async
+        from infctl.client.ops.pool_changes import pause, promote, resume
+
+        decide = {"pause": pause, "resume": resume, "promote": promote}[verb]
+
+        async def run() -> None:
+            async with open_pool(target, output, endpoints, context, cluster) as pool:
+                question = f"{verb.title()} the rollout of {pool.address}?"
+                await pool.change(decide(pool.snapshot, pool.name), question, ConfirmFlags(reason, yes))
+
+        run_async(run())
+
+    return control
+
+
+def undo(
+    target: Pool,
+    revision: Annotated[
+        int | None, typer.Option("--to-revision", metavar="N", min=1, help="Revision from `infctl rollout history`.")
+    ] = None,
+    wait: Wait = True,
+    timeout: Timeout = "1h",
+    dry_run: DryRun = False,
+    reason: Reason = "",
+    yes: Yes = False,
+    confirm: Confirm = "",
+    output: TextFormat = "text",
+    endpoints: Endpoints = "",
+    context: ContextName = "",
+    cluster: Cluster = "",
+) -> None:
+    from infctl.cli import io
+    from infctl.cli.confirmation import ConfirmFlags
+    from infctl.cli.pool_session import open_pool
+    from infctl.cli.progress import seconds_of
+    from infctl.cli.runner import run_async
+    from infctl.client.ops import pool_changes
+    from infctl.client.ops.diff import changes
+
+    seconds = seconds_of(timeout, "--timeout")
+
+    async def run() -> None:
+        async with open_pool(target, output, endpoints, context, cluster) as pool:
+            change = pool_changes.undo(pool.snapshot, pool.name, revision or 0)
+            for one in changes(pool.pool, change.spec) if change.spec else ():
+                io.err(io.printable(f"{one.field}: {one.before} -> {one.after}"))
+            question = f"{pool.address} will be {change.outcome}. Continue?"
+            await pool.change(change, question, ConfirmFlags(reason, yes, confirm), dry_run=dry_run)
+            if wait and not dry_run:
+                await pool.follow(seconds)
+
+    run_async(run())
+
+
+def restart(
+    target: Pool,
+    outdated: Annotated[bool, typer.Option("--outdated", help="Restart only groups that run an older spec.")] = False,
+    below_min: Annotated[
+        bool, typer.Option("--allow-below-min", help="Restart hand-written groups even below minReady.")
+    ] = False,
+    wait: Wait = True,
+    timeout: Annotated[str, typer.Option("--timeout", metavar="TIME", help="Time to wait for the replicas.")] = "1h",
+    dry_run: DryRun = False,
+    reason: Reason = "",
+    yes: Yes = False,
+    confirm: Confirm = "",
+    output: TextFormat = "text",
+    endpoints: Endpoints = "",
+    context: ContextName = "",
+    cluster: Cluster = "",
+) -> None:
+    from infctl.cli import io
+    from infctl.cli.commands.restart import plan_restarts, run_restarts
+    from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
+    from infctl.cli.pool_session import open_pool
+    from infctl.cli.progress import seconds_of
+    from infctl.cli.runner import run_async
+    from infctl.client.ops import pool_changes
+
+    seconds = seconds_of(timeout, "--timeout")
+
+    async def run() -> None:
+        async with open_pool(target, output, endpoints, context, cluster) as pool:
+            s, store, keys, why = pool.snapshot, pool.store, pool.keys, ""
+            change = pool_changes.restart(s, pool.name) if pool.pool.roles and not outdated else None
+            groups = pool_changes.restarted_in_place(s, pool.name, outdated=outdated)
+            plans = await plan_restarts(store, keys, groups, below_min=below_min, wait=wait)
+            if not (change or plans):
+                return io.out(f"{pool.address} has no {'outdated ' if outdated else ''}groups to restart")
+            if not dry_run:
+                question = f"Restart {'these' if outdated else 'all'} groups of {pool.address}?"
+                why = confirm_change(
+                    question, Risk.MEDIUM, pool.address, ConfirmFlags(reason, yes, confirm), pool.place
+                )
+            if change:
+                await pool.write(change, why, dry_run=dry_run)
+                if wait and not dry_run:
+                    if plans:
+                        io.err("Keep this command running: it restarts the hand-written groups after the replicas.")
+                    await pool.follow(seconds)
+            if not dry_run:
+                await run_restarts(store, keys, plans, why, below_min=below_min, wait=wait)
+
+    run_async(run())

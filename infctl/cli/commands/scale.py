@@ -1,0 +1,81 @@
+"""`infctl scale`: change the number of a pool's replicas."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import typer
+
+from infctl.cli.options import (
+    BelowMin,
+    Cluster,
+    Confirm,
+    ContextName,
+    DryRun,
+    Endpoints,
+    Pool,
+    Reason,
+    TextFormat,
+    Timeout,
+    Wait,
+    Yes,
+)
+from infctl.cli.tree import leaf
+from infctl.domain.errors import UsageError
+
+HELP = """Change the number of a pool's replicas, and wait until they are ready. Surplus groups are drained first.
+
+For a pool that autoscales, change its limits with --min and --max. The next `infctl apply` sets the numbers to those in
+its file. Exit code 4: timed out, and the controller continues.
+
+\b
+Examples:
+  infctl scale pool/llama --replicas 6
+  infctl scale pool/llama --role decode --replicas 4 --yes --detach
+  infctl scale pool/llama --min 2 --max 12
+"""
+
+
+def command() -> Any:
+    return leaf("scale", scale, HELP)
+
+
+def scale(
+    target: Pool,
+    replicas: Annotated[int | None, typer.Option("--replicas", metavar="N", min=0, help="Number of groups.")] = None,
+    least: Annotated[int | None, typer.Option("--min", metavar="N", min=1, help="Autoscaling's minimum.")] = None,
+    most: Annotated[int | None, typer.Option("--max", metavar="N", min=1, help="Autoscaling's maximum.")] = None,
+    role: Annotated[
+        str, typer.Option("--role", metavar="unified|prefill|decode", help="Role to scale. Default: unified.")
+    ] = "",
+    below_min: BelowMin = False,
+    wait: Wait = True,
+    timeout: Timeout = "1h",
+    dry_run: DryRun = False,
+    reason: Reason = "",
+    yes: Yes = False,
+    confirm: Confirm = "",
+    output: TextFormat = "text",
+    endpoints: Endpoints = "",
+    context: ContextName = "",
+    cluster: Cluster = "",
+) -> None:
+    if (replicas is None) == (least is None and most is None):
+        raise UsageError("pass either --replicas, or --min and --max")
+    from infctl.cli.confirmation import ConfirmFlags
+    from infctl.cli.pool_session import open_pool
+    from infctl.cli.progress import seconds_of
+    from infctl.cli.runner import run_async
+    from infctl.client.ops import pool_changes
+
+    seconds = seconds_of(timeout, "--timeout")
+
+    async def run() -> None:
+        async with open_pool(target, output, endpoints, context, cluster) as pool:
+            change = pool_changes.scale(pool.snapshot, pool.name, role, replicas, least, most, below_min=below_min)
+            question = f"{pool.address} will be {change.outcome}. Continue?"
+            await pool.change(change, question, ConfirmFlags(reason, yes, confirm), dry_run=dry_run)
+            if wait and not dry_run:
+                await pool.follow(seconds, scaling=True)
+
+    run_async(run())

@@ -1,0 +1,104 @@
+"""What `scale` and the `rollout` commands share: read a pool, confirm and write a change, follow it, print the result.
+
+With `-o json` or `-o yaml`, stdout carries only the pool's document as `infctl get` prints it, also after a failure.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sys
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+
+from infctl.cli import io
+from infctl.cli.confirmation import ConfirmFlags, Risk, confirm_change
+from infctl.cli.options import check_output
+from infctl.cli.output.data import print_json, print_yaml
+from infctl.cli.progress import print_progress, target_of
+from infctl.client.connect import ClusterTarget, find_cluster, open_cluster
+from infctl.client.ops.pool_changes import PoolChange, write_change
+from infctl.client.query.rollout import follow_pool
+from infctl.client.state.read import read_prefixes, read_snapshot
+from infctl.domain.errors import InfctlError, StoreError
+from infctl.ports.store import Store
+from infctl.store.keys import Keys
+from infctl.store.records import PoolSpec
+from infctl.view.documents.build import as_list, documents
+from infctl.view.kinds import Kind
+from infctl.view.state.pool_problems import controller_problems
+from infctl.view.state.rollout import pool_named
+from infctl.view.state.snapshot import Snapshot
+
+
+@dataclass(slots=True)
+class PoolSession:
+    """`snapshot` is the state when the command began; `pool` includes the command's own change."""
+
+    store: Store
+    keys: Keys
+    place: ClusterTarget
+    snapshot: Snapshot
+    pool: PoolSpec
+    reported: bool = False
+
+    @property
+    def name(self) -> str:
+        return self.pool.name
+
+    @property
+    def address(self) -> str:
+        return f"pool/{self.name}"
+
+    async def change(self, change: PoolChange, question: str, given: ConfirmFlags, *, dry_run: bool = False) -> None:
+        """Confirm the change and write it."""
+        reason = ""
+        if change.event and not dry_run:
+            risk = Risk.MEDIUM if change.stops else Risk.LOW
+            reason = confirm_change(question, risk, self.address, given, self.place)
+        await self.write(change, reason, dry_run=dry_run)
+
+    async def write(self, change: PoolChange, reason: str, *, dry_run: bool = False) -> None:
+        if change.event and not dry_run:
+            await write_change(self.store, self.keys, self.snapshot, self.name, change, reason)
+            self.pool = change.spec or self.pool
+        io.out(f"{self.address} {change.outcome}{' (dry run)' if dry_run else ''}")
+        io.flush()
+
+    async def follow(self, timeout: float, *, scaling: bool = False) -> None:
+        """Print progress until the rollout or the scaling ends. Raises the error that matches the exit code."""
+        self.reported = True
+        try:
+            done = await follow_pool(self.store, self.keys, self.pool, timeout, print_progress, scaling=scaling)
+        except asyncio.CancelledError:
+            io.err(f"detached; the controller continues. Follow: infctl rollout status {self.address}")
+            raise
+        io.out(io.printable(f"{self.address} {'ready: ' if scaling else ''}{done.text}"))
+        io.flush()
+
+
+@contextlib.asynccontextmanager
+async def open_pool(target: str, output: str, *where: str) -> AsyncIterator[PoolSession]:
+    """`where` are the flags that select the cluster. Raises UsageError, NotFound or StoreError."""
+    check_output(output, "text", "json", "yaml")
+    name, place = target_of(target, "pool").partition("/")[2], find_cluster(*where)
+    async with open_cluster(place) as (store, keys):
+        s = await read_prefixes(store, keys, ("pools", "nodes", "groups"))
+        session = PoolSession(store, keys, place, s, pool_named(s, name))
+        try:
+            with contextlib.redirect_stdout(sys.stdout if output == "text" else sys.stderr):
+                yield session
+        except InfctlError as error:
+            if session.reported and not isinstance(error, StoreError):
+                await _print_pool(session, output)
+            raise
+        for problem in controller_problems(s) if session.pool.roles and not session.reported else ():
+            io.err(io.printable(f"warning: controller: {problem.text} ({problem.command})"))
+        await _print_pool(session, output)
+
+
+async def _print_pool(session: PoolSession, output: str) -> None:
+    if output != "text":
+        s = await read_snapshot(session.store, session.keys, [Kind.POOL])
+        items = [one for one in documents(s, Kind.POOL) if one["metadata"]["name"] == session.name]
+        (print_json if output == "json" else print_yaml)(as_list(Kind.POOL, items, s.revision))

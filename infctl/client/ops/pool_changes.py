@@ -1,0 +1,206 @@
+"""`infctl scale` and `infctl rollout`: decides what to change in a pool's spec or rollout record, and writes it.
+
+Invariants: a change is decided on one snapshot and written only if the spec is still the one in it. The CLI never
+touches the pool's groups; the controller does, so interrupting a command stops nothing.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, field
+from typing import Any
+
+from msgspec.structs import replace
+
+from infctl.client.ops.audited_write import audited_write, operator_event
+from infctl.client.ops.diff import canonical, changes
+from infctl.client.ops.uncertain_write import uncertain_write
+from infctl.config.documents.load import load_documents
+from infctl.domain.errors import Conflict, NotFound, UsageError
+from infctl.ports.store import Compare, Op, Put, Store
+from infctl.store.codec import BadRecord, Stored, decode_stored
+from infctl.store.controller_records import PoolRevision, RolloutControl
+from infctl.store.keys import Keys
+from infctl.store.records import PoolSpec, RoleSpec
+from infctl.store.spec_hash import template_hash
+from infctl.store.stamp import now_text
+from infctl.view.state.replicas import REVERTED, awaits_controller, runs_old_spec
+from infctl.view.state.rollout import FAILED, templated
+from infctl.view.state.snapshot import Snapshot
+
+
+@dataclass(frozen=True, slots=True)
+class PoolChange:
+    """A new `spec` and new fields of the rollout record; with neither, `outcome` says why nothing changes.
+
+    `event` is the event's kind. `stops`: running groups will be drained.
+    """
+
+    outcome: str
+    event: str = ""
+    spec: PoolSpec | None = None
+    control: dict[str, Any] = field(default_factory=dict)
+    stops: bool = False
+
+
+def scale(
+    s: Snapshot, name: str, role: str, replicas: int | None, least: int | None, most: int | None, *, below_min: bool
+) -> PoolChange:
+    """Set a role's replicas, or the limits of its autoscaling. Raises UsageError, or Conflict below minReady."""
+    pool = templated(s, name)
+    role = role or "unified"
+    if role not in pool.roles:
+        raise UsageError(f"pool/{name} has no {role} template", hint=f"pass --role {' or --role '.join(pool.roles)}")
+    old = pool.roles[role]
+    new = _scaled(name, old, replicas, least, most)
+    if new == old:
+        return PoolChange(f"unchanged ({_size(role, old)})")
+    low = new.autoscale.min if new.autoscale else new.replicas
+    lower = low < (old.autoscale.min if old.autoscale else old.replicas)
+    written = sum((g.pool, g.role, g.template_hash) == (name, role, "") for g in s.groups.values())
+    if lower and low + new.spares + written < pool.min_ready and not below_min:
+        raise Conflict(
+            f"pool/{name} would have fewer groups than its minReady of {pool.min_ready}",
+            reason="Guarded",
+            hint="lower minReady, or pass --allow-below-min",
+        )
+    stops = new.autoscale.max < old.autoscale.max if new.autoscale and old.autoscale else lower
+    spec = _checked(replace(pool, roles=pool.roles | {role: new}))
+    return PoolChange(f"scaled to {_size(role, new)}", "pool.scaled", spec, stops=stops)
+
+
+def _scaled(name: str, role: RoleSpec, replicas: int | None, least: int | None, most: int | None) -> RoleSpec:
+    if (auto := role.autoscale) is None:
+        if replicas is None:
+            raise UsageError(f"pool/{name} does not autoscale", hint="pass --replicas N, or apply spec.autoscale")
+        return replace(role, replicas=replicas)
+    if replicas is not None:
+        raise UsageError(
+            f"pool/{name} autoscales between {auto.min} and {auto.max} replicas",
+            hint=f"change the limits instead; --min {replicas} --max {replicas} fixes the count",
+        )
+    auto = replace(auto, min=least or auto.min, max=most or auto.max)
+    if auto.min > auto.max:
+        raise UsageError(f"the minimum ({auto.min}) would exceed the maximum ({auto.max})", hint="pass --min and --max")
+    return replace(role, autoscale=auto, replicas=min(max(role.replicas, auto.min), auto.max))
+
+
+def _size(name: str, role: RoleSpec) -> str:
+    count = f"between {role.autoscale.min} and {role.autoscale.max}" if role.autoscale else str(role.replicas)
+    return f"{count} {'' if name == 'unified' else f'{name} '}replica{'' if count == '1' else 's'}"
+
+
+def pause(s: Snapshot, name: str) -> PoolChange:
+    templated(s, name)
+    if s.rollouts.get(name, RolloutControl()).paused:
+        return PoolChange("rollout is already paused")
+    return PoolChange("rollout paused", "rollout.paused", control={"paused": True})
+
+
+def resume(s: Snapshot, name: str) -> PoolChange:
+    """End a pause, or else retry a failed rollout: ending a pause alone never brings a bad template back."""
+    templated(s, name)
+    control, status = s.rollouts.get(name, RolloutControl()), s.pool_status.get(name)
+    if control.paused:
+        return PoolChange("rollout resumed", "rollout.resumed", control={"paused": False})
+    if status is not None and status.state in FAILED:
+        return PoolChange("rollout retried", "rollout.retried", control={"retries": control.retries + 1})
+    return PoolChange("rollout is not paused")
+
+
+def promote(s: Snapshot, name: str) -> PoolChange:
+    """Accept the canaries of the current template, even before they are ready. Raises Conflict if they failed."""
+    pool, status = templated(s, name), s.pool_status.get(name)
+    wanted = template_hash(pool)
+    if not pool.rollout.canary or status is None or status.stable == wanted:
+        return PoolChange("has no canaries to promote")
+    _refuse_failed(s, name, FAILED)
+    if s.rollouts.get(name, RolloutControl()).promoted == wanted:
+        return PoolChange("rollout is already promoted")
+    return PoolChange("rollout promoted", "rollout.promoted", control={"promoted": wanted})
+
+
+def restart(s: Snapshot, name: str) -> PoolChange:
+    """Replace every replica by a rollout. Raises Conflict if that would bring a reverted template back."""
+    pool = templated(s, name)
+    _refuse_failed(s, name, REVERTED)
+    return PoolChange("restart requested", "rollout.restarted", replace(pool, restarted_at=now_text()), stops=True)
+
+
+def restarted_in_place(s: Snapshot, name: str, *, outdated: bool) -> list[str]:
+    """Return the pool's hand-written groups, or all that run an older spec; never one that is drained."""
+    groups = [group for group, spec in sorted(s.groups.items()) if spec.pool == name and group not in s.holds]
+    return [f"group/{g}" for g in groups if (runs_old_spec(s, g) if outdated else not s.groups[g].template_hash)]
+
+
+def _refuse_failed(s: Snapshot, name: str, states: tuple[str, ...]) -> None:
+    status = s.pool_status.get(name)
+    if status and status.state in states and not awaits_controller(s, name):
+        raise Conflict(
+            f"the template of pool/{name} has failed: {status.message}",
+            reason="Refused",
+            hint=f"go back with infctl rollout undo pool/{name}, or retry with infctl rollout resume pool/{name}",
+        )
+
+
+def undo(s: Snapshot, name: str, number: int) -> PoolChange:
+    """Put an earlier revision's templates back, without a pause or a manual promotion. Counts stay as they are.
+
+    Raises NotFound, or ConfigError if the templates do not fit the pool's current placement.
+    """
+    pool, status = templated(s, name), s.pool_status.get(name)
+    history = status.history if status else []
+    if number:
+        found = [one for one in history if one.number == number]
+    elif status and status.stable != template_hash(pool):
+        found = [one for one in history if one.template_hash == status.stable]
+    else:
+        found = [one for one in history if one.state == "complete" and _restored(pool, one).roles != pool.roles]
+    if not found:
+        which = f"revision {number}" if number else "earlier revision that completed"
+        raise NotFound(f"pool/{name} has no {which}", hint=f"infctl rollout history pool/{name}")
+    revision = found[0]
+    spec = _restored(pool, revision)
+    if spec == pool:
+        return PoolChange(f"already has the template of revision {revision.number}")
+    control = {"paused": False, "promoted": template_hash(spec)}
+    return PoolChange(f"set back to revision {revision.number}", "rollout.undone", _checked(spec), control, stops=True)
+
+
+def _restored(pool: PoolSpec, revision: PoolRevision) -> PoolSpec:
+    roles = dict(revision.roles)
+    for name in roles.keys() & pool.roles.keys():
+        then, now = roles[name], pool.roles[name]
+        roles[name] = replace(now, template=then.template, placement=replace(now.placement, hosts=then.placement.hosts))
+    return replace(pool, roles=roles, restarted_at=revision.restarted_at)
+
+
+def _checked(pool: PoolSpec) -> PoolSpec:
+    """Raise ConfigError if `infctl apply` would refuse this spec."""
+    load_documents([(f"pool/{pool.name}", json.dumps(canonical(pool), ensure_ascii=False))])
+    return pool
+
+
+async def write_change(store: Store, keys: Keys, s: Snapshot, name: str, change: PoolChange, reason: str) -> None:
+    """Write a change that was decided on `s`. Raises Conflict if the pool has changed since, or StoreError."""
+    fields = ", ".join(one.field for one in changes(s.pools[name], change.spec)) if change.spec else ""
+    message = f"{change.outcome}; changed: {fields}" if fields else change.outcome
+    event = operator_event(change.event, f"pool/{name}", reason, message)
+    compares = [Compare.unchanged(keys.pool_spec(name), s.pool_revisions[name])]
+    ops: list[Op] = []
+    if change.spec and (kv := await store.get(keys.pool_spec(name))):
+        ops.append(Put(kv.key, decode_stored(PoolSpec, kv.value).encode(change.spec)))
+    if change.control:
+        key = keys.pool_rollout(name)
+        kv = await store.get(key)
+        try:
+            stored = decode_stored(RolloutControl, kv.value if kv else b"{}")
+        except BadRecord:
+            stored = Stored(RolloutControl(), {})
+        compares.append(Compare.unchanged(key, kv.mod_revision if kv else 0))
+        ops.append(Put(key, stored.encode(replace(stored.record, **change.control, actor=event.actor, at=event.at))))
+    with uncertain_write(f"pool/{name} may have been changed", f"infctl describe pool/{name}"):
+        written = await audited_write(store, keys, compares, ops, event)
+    if not written:
+        hint = "check its current state, then try again"
+        raise Conflict(f"pool/{name} was modified concurrently: nothing was written", reason="LostRace", hint=hint)

@@ -1,0 +1,69 @@
+"""Follows a pool until it has rolled out or reached its size, using watches."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from infctl.client.state.watch import following
+from infctl.domain.errors import DeadlineExceeded, InfctlError
+from infctl.ports.store import Store
+from infctl.store.keys import Keys
+from infctl.store.records import PoolSpec
+from infctl.store.spec_hash import template_hash
+from infctl.view.humanize import duration
+from infctl.view.state.pool_problems import controller_problems
+from infctl.view.state.rollout import Progress, rollout_progress, scale_progress
+from infctl.view.state.snapshot import Snapshot
+
+
+async def follow_pool(
+    store: Store, keys: Keys, pool: PoolSpec, timeout: float, say: Callable[[str], None], *, scaling: bool = False
+) -> Progress:
+    """Wait until the templates of `pool` run, or with `scaling` its counts; `say` receives each new line of progress.
+
+    Raises DeadlineExceeded after `timeout` seconds, or InfctlError if that failed or someone has changed the goal.
+    """
+    address, judge = f"pool/{pool.name}", scale_progress if scaling else rollout_progress
+    until = asyncio.get_running_loop().time() + timeout
+    said: list[str] = []
+    async with following(store, keys, ("pools", "nodes")) as live:
+        while True:
+            _check_goal(live.snapshot, pool, scaling)
+            now = judge(live.snapshot, pool.name)
+            lines = [f"controller: {one.text} ({one.command})" for one in controller_problems(live.snapshot)]
+            lines += [f"etcd is unreachable: {live.away}"] if live.away else []
+            lines += [] if now.over else [f"{address} {now.text}{f' ({now.hint})' if now.hint else ''}"]
+            for line in lines:
+                if line not in said:
+                    say(line)
+            said = lines
+            if now.over:
+                break
+            try:
+                async with asyncio.timeout_at(until):
+                    await live.news()
+            except TimeoutError:
+                break
+    hint = now.hint or f"infctl describe {address}"
+    if now.failed:
+        raise InfctlError(f"{address} {now.text}", reason="RolloutFailed", hint=hint)
+    if not now.over:
+        after = f" after {duration(timeout)}" if timeout else ""
+        raise DeadlineExceeded(f"{address} has not finished{after}: {now.text}", hint=hint)
+    return now
+
+
+def _check_goal(s: Snapshot, wanted: PoolSpec, scaling: bool) -> None:
+    def goal(pool: PoolSpec) -> object:
+        return {name: (r.replicas, r.autoscale) for name, r in pool.roles.items()} if scaling else template_hash(pool)
+
+    address = f"pool/{wanted.name}"
+    if wanted.name not in s.pools:
+        raise InfctlError(f"{address} was deleted", reason="Gone")
+    if goal(s.pools[wanted.name]) != goal(wanted):
+        raise InfctlError(
+            f"someone has changed the {'replicas' if scaling else 'template'} of {address} meanwhile",
+            reason="Superseded",
+            hint=f"infctl events --audit --for {address}",
+        )

@@ -1,0 +1,42 @@
+"""The documents and table of `infctl rollout history`."""
+
+from __future__ import annotations
+
+from datetime import datetime
+
+from infctl.view.humanize import age, some_of
+from infctl.view.models.base import View
+from infctl.view.models.resources import ApiVersion
+from infctl.view.models.specs import RoleSpecView
+
+HEADS = ("REVISION", "STATE", "TEMPLATE", "AGE", "CHANGED")
+
+
+class RevisionView(View, frozen=True, kw_only=True, tag_field="kind", tag="Revision"):
+    """One version of a pool's templates, and how its rollout ended.
+
+    `current`: the controller runs or rolls out this one. `changed` lists the keys that differ from the revision before.
+    """
+
+    api_version: ApiVersion
+    number: int
+    template_hash: str
+    state: str
+    message: str | None
+    at: str | None
+    current: bool
+    changed: list[str]
+    roles: dict[str, RoleSpecView]
+
+
+def row(revision: RevisionView, now: datetime) -> tuple[str, ...]:
+    """Return the cells for `HEADS`."""
+    why = f" ({revision.message})" if revision.message and revision.state != "complete" else ""
+    number = f"{revision.number}{' (current)' if revision.current else ''}"
+    return (
+        number,
+        revision.state,
+        revision.template_hash,
+        age(revision.at, now),
+        f"{some_of(revision.changed) or '-'}{why}",
+    )
