@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from infctl.store.codec import decode, encode
 from infctl.store.controller_records import Leader, PoolStatus
-from infctl.store.records import Drain, GroupSpec, Health, PoolSpec, Restart, RoleSpec
+from infctl.store.records import Drain, EndpointRecord, GroupSpec, Health, PoolSpec, Restart, RoleSpec
 from infctl.store.replica_records import Placement, RolloutPolicy
 from infctl_daemon.engine.sim.model import write_model
 from tests.support.cluster import BIN, Cluster
@@ -87,6 +87,18 @@ class TemplatedCluster(Cluster):
             return found.node if isinstance(found, Leader) and found.node != other_than else ""
 
         return await until(elected, SETTLE_S, "a leader", every=0.1)
+
+
+@contextlib.asynccontextmanager
+async def ready_counts(cluster: Cluster) -> AsyncIterator[list[int]]:
+    """Afterwards, the list holds the number of ready endpoints at every revision during the block."""
+    counts: list[int] = []
+    store, prefix = cluster.store, cluster.keys.endpoints
+    first = (await store.range(prefix)).revision
+    yield counts
+    for revision in range(first, (await store.range(prefix)).revision + 1):
+        kvs = (await store.range(prefix, revision=revision)).kvs
+        counts.append(sum(decode(EndpointRecord, kv.value).state == "ready" for kv in kvs))
 
 
 @contextlib.asynccontextmanager
