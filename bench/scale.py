@@ -1,11 +1,12 @@
 """Measures the load on etcd and its watchers with 1,000 nodes, 20,000 running streams and ten gateways.
 
-`python -m bench.run scale [--quick] [--json] [--nodes N] [--life SECONDS] [--only sizes|late|hour]`
+`python -m bench.run scale [--quick] [--json] [--nodes N] [--life SECONDS] [--only sizes|traffic|late|hour]`
 
 `sizes` runs at a quarter, half and full size. `cpu_s` is the CPU time that one minute of cluster activity costs etcd,
 the dashboard's snapshot (`view`), a gateway's routing table (`gateway`) and a node daemon (`daemon`). `late` runs in
 real time and measures each watcher's latency in milliseconds; it needs a spare core. `hour` tracks the database size
-over a simulated hour. `--life` is the duration of a stream.
+over a simulated hour. `traffic` counts what all daemons' watches receive, at the same three sizes. `--life`
+is the duration of a stream.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from typing import Any
 
 import psutil
 
-from bench import big_cluster, scale_hour
+from bench import big_cluster, scale_hour, scale_traffic
 from bench.big_cluster import Size
 from bench.report import make_report, plain, spread
 from bench.scale_watch import KINDS
@@ -50,6 +51,15 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
                 size = _size(nodes // part)
                 results[f"nodes.{size.nodes}"], version = await _cost(Path(folder), size, life)
                 _tell(results, f"nodes.{size.nodes}")
+        if only in ("", "traffic"):
+            first: dict[str, Any] = {}
+            for part in (1,) if quick else (4, 2, 1):
+                async with _etcd(Path(folder) / f"etcd-traffic-{part}") as (running, store):
+                    found, version = await scale_traffic.run(running.endpoint, store, nodes // part), running.version
+                first = first or found
+                growth = {f"{name}_ratio": round(found[name] / first[name], 2) for name in ("events", "bytes")}
+                results[f"traffic.{nodes // part}"] = found | growth
+                _tell(results, f"traffic.{nodes // part}")
         if only in ("", "late"):
             results[f"late.{nodes}"], version = await _late(Path(folder), _size(nodes), life, 3.0 if quick else 20.0)
             _tell(results, f"late.{nodes}")

@@ -28,7 +28,7 @@ from infctl.store.keys import Keys
 from infctl.store.records import EventRecord, FaultNotice
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
-from infctl_daemon.node.cluster.watcher import StoreWatcher
+from infctl_daemon.node.cluster.node_watcher import NodeWatcher
 
 KINDS = ("view", "gateway", "daemon")
 
@@ -72,10 +72,8 @@ async def gateway(store: Store, keys: Keys, heard: Heard, stack: AsyncExitStack)
 
 
 async def daemon(store: Store, keys: Keys, heard: Heard, stack: AsyncExitStack) -> None:
-    """Watch the same prefixes as `node.agent`."""
-    prefixes = (keys.nodes, keys.pools, keys.groups, keys.faults, keys.suspicions, keys.intents, keys.policy)
-    observer = StoreWatcher(
-        store, prefixes, structlog.get_logger(), lambda key, value, _: heard.key(keys.parts(key), value)
+    observer = NodeWatcher(
+        store, keys, "n0000", structlog.get_logger(), lambda key, value, _: heard.key(keys.parts(key), value)
     )
     _beside(observer.follow(await observer.list()), stack)
 

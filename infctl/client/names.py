@@ -62,7 +62,8 @@ def read_names(endpoint: str, prefix: str, until: float, tls: TlsFiles | None = 
     """Return the valid names directly under a prefix. Raises OSError, or ValueError for a bad response."""
     keys = [a2b_base64(kv["key"])[len(prefix) :].decode(errors="replace")
             for kv in _range(endpoint, prefix, until, tls, keys_only=True)]  # fmt: skip
-    return _legal(key.partition("/")[0] for key in keys)
+    # a spec may name a node that does not exist
+    return _legal(key.partition("/")[0] for key in keys if not key.endswith("/notification"))
 
 
 def read_gpu_names(endpoint: str, prefix: str, until: float, tls: TlsFiles | None = None) -> list[str]:

@@ -25,6 +25,12 @@ class Keys:
     def nodes(self) -> str:
         return f"{self.root}nodes/"
 
+    def node(self, node: str) -> str:
+        return f"{self.nodes}{node}/"
+
+    def node_notification(self, node: str) -> str:
+        return f"{self.nodes}{node}/notification"
+
     def node_spec(self, node: str) -> str:
         return f"{self.nodes}{node}/spec"
 
@@ -115,12 +121,18 @@ class Keys:
     def faults(self) -> str:
         return f"{self.root}faults/"
 
+    def group_faults(self, group: str) -> str:
+        return f"{self.faults}{group}/"
+
     def fault(self, group: str, launch: str) -> str:
         return f"{self.faults}{group}/{launch}"
 
     @property
     def suspicions(self) -> str:
         return f"{self.root}suspicions/"
+
+    def group_suspicions(self, group: str) -> str:
+        return f"{self.suspicions}{group}/"
 
     def suspicion(self, group: str, launch: str, gateway: str) -> str:
         return f"{self.suspicions}{group}/{launch}/{gateway}"

@@ -20,6 +20,7 @@ from infctl.adapters.etcd import EtcdStore
 from infctl.ports.store import Delete, Put
 from infctl.store.codec import decode, encode
 from infctl.store.keys import Keys
+from infctl.store.notifications import notify_hosts
 from infctl.store.records import EndpointRecord, FaultNotice, GroupSpec, GroupStatus, Health, PoolSpec, Restart
 from infctl_daemon.proc import procfs
 from infctl_daemon.proc.state_file import GroupState, RecordedProcess, StateFile
@@ -189,7 +190,7 @@ class Cluster:
     async def apply(self, spec: GroupSpec) -> None:
         pool = PoolSpec(name="p", model="tiny")
         await self.store.put(self.keys.pool_spec("p"), encode(pool))
-        await self.store.put(self.keys.group_spec(spec.name), encode(spec))
+        await self.store.txn([], [Put(self.keys.group_spec(spec.name), encode(spec)), *notify_hosts(self.keys, spec)])
 
     async def delete(self, group: str) -> None:
         await self.store.txn([], [Delete(self.keys.group_spec(group))])

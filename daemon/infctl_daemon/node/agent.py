@@ -42,10 +42,11 @@ from infctl_daemon.node.cluster.events import EventWriter
 from infctl_daemon.node.cluster.gateways import GatewayPoller, every
 from infctl_daemon.node.cluster.leases import SpareLease
 from infctl_daemon.node.cluster.membership import Membership
+from infctl_daemon.node.cluster.node_watcher import NodeWatcher
 from infctl_daemon.node.cluster.rank_keys import RankKeys
+from infctl_daemon.node.cluster.relay import NotificationRelay
 from infctl_daemon.node.cluster.status import StatusWriter
 from infctl_daemon.node.cluster.transactions import GroupTransactions
-from infctl_daemon.node.cluster.watcher import StoreWatcher
 from infctl_daemon.node.context import HubSettings, NodeContext
 from infctl_daemon.node.gpu import setup
 from infctl_daemon.node.gpu.setup import GpuSettings
@@ -181,11 +182,12 @@ class Agent:
             if (earlier := context.state.read(group)).unfinished:
                 self._loop(group, recorded_policy(earlier.spec))  # adopt or kill it, even without the store
         self._members.remember()
-        keys = self._keys
-        prefixes = (keys.nodes, keys.pools, keys.groups, keys.faults, keys.suspicions, keys.intents, keys.policy)
-        observer = StoreWatcher(self._store, prefixes, self._log, self._intake.changed)
+        store, keys = self._store, self._keys
+        observer = NodeWatcher(store, keys, context.node, self._log, self._intake.changed, self._running)
+        context.world.watched = observer.groups
+        self._start(NotificationRelay(store, keys, self._log).run())
         self._start(spare.keep(), context.events.run(), context.status.run(), self._membership.run())
-        self._start(context.rank_keys.run(), self._settings.cleanup.run(context.state_dir, self.synced, self._exists))
+        self._start(context.rank_keys.run(), self._settings.cleanup.run(context.state_dir, self.synced, store, keys))
         if context.engine_tls is not None:
             self._start(context.engine_tls.run())
         if self._gpus is not None:
@@ -239,7 +241,7 @@ class Agent:
         s = self._settings
         return ReadApiServer(s.read_api, facts, self._log, reached, s.address, s.engine_tls)
 
-    async def _observe(self, observer: StoreWatcher) -> None:
+    async def _observe(self, observer: NodeWatcher) -> None:
         revision = await observer.list()
         self._context.world.listed = True
         self.synced.set()
@@ -254,8 +256,9 @@ class Agent:
         gateways = GatewayPoller(self._store, self._keys.gateways, self._log, self._intake.changed, pause)
         await asyncio.gather(observer.follow(revision), gateways.run(self._intake.orphans.begin))
 
-    def _exists(self, group: str) -> bool:
-        return group in self._context.world.owners or self._keys.group_spec(group) in self._intake.unreadable
+    def _running(self) -> set[str]:
+        """Return the groups that have a launch or a member on this node."""
+        return {name for name, loop in self._loops.items() if loop.begun or loop.processes_left} | self._members.running
 
     def _end_unwanted(self) -> None:
         """Stop adopted groups that the store no longer assigns to this node."""

@@ -20,10 +20,11 @@ from infctl.domain.drill.plan import Hit, Process
 from infctl.domain.errors import Conflict, DeadlineExceeded, InfctlError
 from infctl.domain.operations.intents import IntentKind, State
 from infctl.ports.store import Store
-from infctl.store.codec import decode, encode
+from infctl.store.codec import decode
 from infctl.store.intent_records import Intent
 from infctl.store.intent_timer import with_timer
 from infctl.store.keys import Keys
+from infctl.store.notifications import put_intent
 from infctl.store.records import Generation
 from infctl.store.stamp import intent_id, now_text
 
@@ -130,7 +131,7 @@ async def by_daemon(store: Store, keys: Keys, order: DaemonFault, reason: str) -
         parameters=order.parameters(),
     )
     intent = await with_timer(store, intent, BEGIN_S)
-    revision = await store.put(keys.intent(intent.intent), encode(intent))
+    revision = await put_intent(store, keys, intent, [order.node])
     over = asyncio.ensure_future(_over(store, keys, WrittenIntent(intent, (order.node,), revision), order.seconds))
     try:
         return await asyncio.shield(over)

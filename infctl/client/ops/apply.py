@@ -21,6 +21,7 @@ from infctl.domain.errors import Conflict, NotFound, StoreError
 from infctl.ports.store import Compare, KeyValue, Put, Store
 from infctl.store.codec import BadRecord, Stored, decode_stored, encode
 from infctl.store.keys import Keys
+from infctl.store.notifications import notify_hosts
 from infctl.store.records import EventRecord, GroupSpec, PoolSpec
 from infctl.store.stamp import event_id, now_text
 
@@ -91,8 +92,9 @@ async def _apply(store: Store, keys: Keys, spec: Spec, reason: str, dry_run: boo
             return applied
         value = stored.encode(spec) if stored is not None else encode(spec)
         compare = Compare.unchanged(key, have.mod_revision if have else 0)
+        hosts = notify_hosts(keys, spec) if isinstance(spec, GroupSpec) else []
         with uncertain_write(f"{address(spec)} may have been {applied.outcome}", f"infctl get {address(spec)}"):
-            done = await store.txn([compare], [Put(key, value)])
+            done = await store.txn([compare], [Put(key, value), *hosts])
         if done.succeeded:
             await _announce(store, keys, applied, reason)
             return applied

@@ -27,6 +27,7 @@ from infctl.store.fence import BY_INFCTL
 from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.intent_timer import with_timer
 from infctl.store.keys import Keys
+from infctl.store.notifications import put_intent
 from infctl.store.records import EventRecord, Generation, GroupSpec, NodeSpec
 from infctl.store.stamp import event_id, intent_id, now_text
 from infctl.view.state.drains import executors, is_over, open_intents
@@ -73,7 +74,7 @@ async def write_intent(
     )
     intent = await with_timer(store, intent)
     with uncertain_write(f"the {kind} of {target} may have started", f"infctl describe {target}"):
-        revision = await store.put(keys.intent(intent.intent), encode(intent))
+        revision = await put_intent(store, keys, intent, nodes)
     return WrittenIntent(intent, tuple(nodes), revision)
 
 

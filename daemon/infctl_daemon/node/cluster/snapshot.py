@@ -1,7 +1,8 @@
-"""This node's latest snapshot of the cluster state in the store."""
+"""This node's latest snapshot of the part of the store that concerns it."""
 
 from __future__ import annotations
 
+from collections.abc import Container
 from dataclasses import dataclass, field
 
 from infctl.store.gpu_records import GpuRecord, Policy
@@ -11,10 +12,10 @@ from infctl.store.records import GroupSpec, NodeLease, PoolSpec, RankPart, Suspi
 
 @dataclass(slots=True)
 class ClusterSnapshot:
-    """`specs` holds this node's groups with their revisions; `holds` and `owners` cover all groups.
+    """`specs` holds the groups that this node owns, with their revisions; `holds` and `owners` cover `watched` ones.
 
     `nodes` are the hosts with a lease, `gpus` the other hosts' GPUs, and `parts` the rank keys by launch and host. A
-    missing entry means nothing until `listed` is set (R5).
+    missing entry means nothing until `listed` is set, nor for a group, pool or node that is not watched (R5).
     """
 
     specs: dict[str, tuple[GroupSpec, int]] = field(default_factory=dict)
@@ -27,6 +28,7 @@ class ClusterSnapshot:
     gpus: dict[str, list[GpuRecord]] = field(default_factory=dict)
     policy: Policy = field(default_factory=Policy)
     parts: dict[str, dict[str, RankPart]] = field(default_factory=dict)
+    watched: Container[str] = frozenset()
     listed: bool = False
 
     def set_part(self, launch: str, node: str, part: RankPart | None) -> None:

@@ -25,6 +25,7 @@ from infctl.ports.store import Compare, Delete, Get, KeyValue, Op, Put, Relation
 from infctl.store.codec import Record, decode, decode_stored, encode
 from infctl.store.fault_notice import ended, event_of, withdrawn
 from infctl.store.keys import Keys
+from infctl.store.notifications import notify_hosts
 from infctl.store.records import (
     EndpointRecord,
     EventRecord,
@@ -350,7 +351,7 @@ async def write_plan(store: Store, keys: Keys, plan: LaunchPlan) -> ClaimRejecte
             return ClaimRejected(f"the registered launch is {registered.launch if registered else 'none'}")
         done = await store.txn(
             [Compare.unchanged(generation, kv.mod_revision), unended, Compare.absent(fault), Compare.absent(key)],
-            [Put(key, encode(plan))],
+            [Put(key, encode(plan)), *notify_hosts(keys, plan.spec)],
             [Get(key), Get(fault), Get(record)],
             timeout=TXN_TIMEOUT,
         )

@@ -7,15 +7,34 @@ effect (R5); the outage and the recovery are logged once each.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TypeVar
 
 from infctl.domain.errors import StoreError
-from infctl.ports.store import Interrupted, Relist, Store
+from infctl.ports.store import Events, Interrupted, KeyValue, Relist, Store, WatchItem
 from infctl_daemon.runtime.log import Logger, error_fields
 
 RETRY = 0.5
 
 Put = Callable[[str, bytes | None, int], None]
+Change = tuple[str, bytes | None, int]
+T = TypeVar("T")
+
+
+class Listing:
+    """The keys of several prefixes at the revision of the first read."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self.revision = 0
+        self.kvs: dict[str, tuple[KeyValue, ...]] = {}
+
+    async def read(self, prefix: str) -> tuple[KeyValue, ...]:
+        """Raises StoreError."""
+        if prefix not in self.kvs:
+            found = await self._store.range(prefix, revision=self.revision)
+            self.revision, self.kvs[prefix] = self.revision or found.revision, found.kvs
+        return self.kvs[prefix]
 
 
 class StoreWatcher:
@@ -26,20 +45,34 @@ class StoreWatcher:
         self._prefixes = prefixes
         self._log = log
         self._changed = changed
-        self._present: dict[str, set[str]] = {p: set() for p in prefixes}
+        self._present: dict[str, set[str]] = {}  # the keys of each listed prefix
         self._away: set[str] = set()
 
     async def list(self) -> int:
         """List every prefix at one revision, retrying through store outages, and return that revision."""
+
+        async def read() -> Listing:
+            listing = Listing(self._store)
+            for prefix in self._prefixes:
+                await listing.read(prefix)
+            return listing
+
+        listing = await self._retried(read)
+        for prefix in self._prefixes:
+            self._tell_listed(prefix, listing)
+        return listing.revision
+
+    async def follow(self, revision: int) -> None:
+        """Watch every prefix from after `revision` until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            for prefix in self._prefixes:
+                tasks.create_task(self._follow(prefix, revision + 1), name=f"watch {prefix}")
+
+    async def _retried(self, read: Callable[[], Awaitable[T]]) -> T:
         said = ""
         while True:
             try:
-                revision = 0
-                lists = []
-                for prefix in self._prefixes:
-                    found = await self._store.range(prefix, revision=revision)
-                    revision = revision or found.revision
-                    lists.append((prefix, found.kvs))
+                result = await read()
                 break
             except StoreError as error:
                 if error.reason != said:
@@ -48,38 +81,42 @@ class StoreWatcher:
                 await asyncio.sleep(RETRY)
         if said:
             self._log.info("connected to etcd")
-        for prefix, kvs in lists:
-            for kv in kvs:
-                self._tell(prefix, kv.key, kv.value, kv.mod_revision)
-        return revision
-
-    async def follow(self, revision: int) -> None:
-        """Watch every prefix from after `revision` until cancelled."""
-        async with asyncio.TaskGroup() as tasks:
-            for prefix in self._prefixes:
-                tasks.create_task(self._follow(prefix, revision + 1), name=f"watch {prefix}")
+        return result
 
     async def _follow(self, prefix: str, start: int) -> None:
         watch = self._store.watch(prefix, start_revision=start)
-        async for item in watch:
-            if isinstance(item, Interrupted):
-                if not self._away:
-                    self._log.warning("etcd is unreachable; using the last known state", why=item.reason)
-                self._away.add(prefix)
-                continue
-            if prefix in self._away:
-                self._away.discard(prefix)
-                if not self._away:
-                    self._log.info("reconnected to etcd")
-            if isinstance(item, Relist):
-                listed = {kv.key for kv in item.kvs}
-                for key in self._present[prefix] - listed:
-                    self._tell(prefix, key, None, item.revision)
-                for kv in item.kvs:
-                    self._tell(prefix, kv.key, kv.value, kv.mod_revision)
-            elif (events := getattr(item, "events", None)) is not None:
-                for event in events:
-                    self._tell(prefix, event.key, event.value, event.mod_revision)
+        try:
+            async for item in watch:
+                self._log_outage(prefix, item)
+                if isinstance(item, Relist):
+                    gone = self._present[prefix] - {kv.key for kv in item.kvs}
+                    changes: list[Change] = [(key, None, item.revision) for key in gone]
+                    changes += [(kv.key, kv.value, kv.mod_revision) for kv in item.kvs]
+                    await self._deliver(prefix, changes, gap=True)
+                elif isinstance(item, Events):
+                    await self._deliver(prefix, [(e.key, e.value, e.mod_revision) for e in item.events], gap=False)
+        finally:
+            await watch.aclose()  # type: ignore[attr-defined]
+
+    def _log_outage(self, prefix: str, item: WatchItem) -> None:
+        if isinstance(item, Interrupted):
+            if not self._away:
+                self._log.warning("etcd is unreachable; using the last known state", why=item.reason)
+            self._away.add(prefix)
+        elif prefix in self._away:
+            self._away.discard(prefix)
+            if not self._away:
+                self._log.info("reconnected to etcd")
+
+    async def _deliver(self, prefix: str, changes: Sequence[Change], *, gap: bool) -> None:
+        """Pass on a watch's changes. After a `gap` they lead to the current state, but others may have been missed."""
+        for change in changes:
+            self._tell(prefix, *change)
+
+    def _tell_listed(self, prefix: str, listing: Listing) -> None:
+        self._present[prefix] = set()
+        for kv in listing.kvs[prefix]:
+            self._tell(prefix, kv.key, kv.value, kv.mod_revision)
 
     def _tell(self, prefix: str, key: str, value: bytes | None, revision: int) -> None:
         if value is None:

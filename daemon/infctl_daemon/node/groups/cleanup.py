@@ -1,7 +1,7 @@
 """Removes what a deleted group left in the state directory, some time after this daemon saw it gone.
 
 A file in `deleted/` marks that moment, so the wait continues across restarts. Nothing is removed while the group exists
-anywhere in the cluster, before etcd has been listed (R5), or while one of its launches may have processes.
+anywhere in the cluster, while etcd is unreachable (R5), or while one of its launches may have processes.
 """
 
 from __future__ import annotations
@@ -9,11 +9,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable
+from collections.abc import Container
 from dataclasses import dataclass
 from pathlib import Path
 
-from infctl.domain.errors import InfctlError
+from infctl.domain.errors import InfctlError, StoreError
+from infctl.ports.store import Store
+from infctl.store.keys import Keys
 from infctl_daemon.proc import exit_records
 from infctl_daemon.proc.state_file import StateFile
 
@@ -27,18 +29,20 @@ class Cleanup:
     after: float = 86_400.0
     logs: bool = True
 
-    async def run(self, folder: Path, listed: asyncio.Event, exists: Callable[[str], bool]) -> None:
+    async def run(self, folder: Path, listed: asyncio.Event, store: Store, keys: Keys) -> None:
         await listed.wait()
         while True:
-            self.sweep(folder, exists, time.time())  # in the event loop, so that no launch starts meanwhile
+            with contextlib.suppress(StoreError):
+                gone = {group for group in _groups(folder) if await store.get(keys.group_spec(group)) is None}
+                self.sweep(folder, gone, time.time())  # in the event loop, so that no launch starts meanwhile
             await asyncio.sleep(min(INTERVAL, self.after))
 
-    def sweep(self, folder: Path, exists: Callable[[str], bool], now: float) -> None:
-        states, marks = (StateFile(folder), StateFile(folder / "parts")), folder / "deleted"
-        for group in exit_records.groups(folder).union(*(state.groups() for state in states)):
+    def sweep(self, folder: Path, gone: Container[str], now: float) -> None:
+        states, marks = _states(folder), folder / "deleted"
+        for group in _groups(folder):
             with contextlib.suppress(OSError, InfctlError):  # tried again next time
                 mark = marks / group
-                if exists(group):
+                if group not in gone:
                     mark.unlink(missing_ok=True)
                 elif not mark.exists():
                     marks.mkdir(mode=0o700, exist_ok=True)
@@ -48,3 +52,11 @@ class Cleanup:
                     for state in states:
                         state.remove(group)
                     mark.unlink()
+
+
+def _states(folder: Path) -> tuple[StateFile, StateFile]:
+    return StateFile(folder), StateFile(folder / "parts")
+
+
+def _groups(folder: Path) -> set[str]:
+    return exit_records.groups(folder).union(*(state.groups() for state in _states(folder)))

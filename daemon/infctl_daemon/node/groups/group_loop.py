@@ -169,7 +169,7 @@ class GroupLoop:
         """Write the group's status if it changed. Once a new owner's daemon is up, leave that to it."""
         world = self._context.world
         owner = world.owners.get(self.name, self._context.node)
-        if not world.listed or (owner != self._context.node and owner in world.nodes):
+        if not world.listed or self.name not in world.watched or (owner != self._context.node and owner in world.nodes):
             return
         state, launch = self.state, self.executor.launch
         launch = launch if launch and launch.name == state.launch else None

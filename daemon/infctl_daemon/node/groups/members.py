@@ -47,6 +47,11 @@ class MemberRegistry:
         for plan in list(self._plans.values()):
             self._post_plan(plan)
 
+    @property
+    def running(self) -> set[str]:
+        """The groups that have a member here."""
+        return {g for g, loop in self.loops.items() if loop.processes_left or self._context.state.read(g).unfinished}
+
     def _recorded(self, group: str) -> str:
         return self._context.state.read(group).launch
 

@@ -27,17 +27,17 @@ def test_only_the_files_of_a_long_deleted_group_are_removed(tmp_path, logs):
     leave(tmp_path, "running", stage="started")
     others = files(tmp_path) | {"deleted/running"}
     leave(tmp_path, "a")
-    cleanup, exists = Cleanup(3600, logs), {"a-b"}.__contains__
+    cleanup, gone = Cleanup(3600, logs), {"a", "running"}
     for later in (0, 3000):
-        cleanup.sweep(tmp_path, exists, time.time() + later)
+        cleanup.sweep(tmp_path, gone, time.time() + later)
         assert "groups/a.json" in files(tmp_path)
-    cleanup.sweep(tmp_path, exists, time.time() + 3601)
+    cleanup.sweep(tmp_path, gone, time.time() + 3601)
     assert files(tmp_path) == others | (set() if logs else {"logs/a-aaaaaaaa.log"})
 
 
 def test_a_group_that_is_created_again_keeps_its_files(tmp_path):
     leave(tmp_path, "a")
     before = files(tmp_path)
-    Cleanup(60).sweep(tmp_path, lambda group: False, time.time())
-    Cleanup(60).sweep(tmp_path, lambda group: True, time.time() + 61)
+    Cleanup(60).sweep(tmp_path, {"a"}, time.time())
+    Cleanup(60).sweep(tmp_path, set(), time.time() + 61)
     assert files(tmp_path) == before

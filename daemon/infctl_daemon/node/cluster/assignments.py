@@ -1,0 +1,94 @@
+"""Works out from the keys under `groups/` and `intents/` which nodes each group and intent concerns."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+from infctl.domain.operations.intents import CLOSED, FOR_DAEMONS
+from infctl.store.codec import BadRecord, Record, decode
+from infctl.store.intent_records import Hold, Intent, IntentStatus
+from infctl.store.records import GroupSpec, LaunchPlan, LaunchRecord
+
+Parts = tuple[str, ...]
+R = TypeVar("R", bound=Record)
+
+
+def spec_in(parts: Parts, value: bytes | None) -> GroupSpec | None:
+    """Return the specification in a group's spec key or launch plan; None for any other or unreadable key."""
+    try:
+        match parts:
+            case ("groups", _, "spec") if value is not None:
+                return decode(GroupSpec, value)
+            case ("groups", _, "launches", _, "plan") if value is not None:
+                return decode(LaunchPlan, value).spec
+    except BadRecord:
+        pass
+    return None
+
+
+class Assignments:
+    """Give `changed` every written and deleted key. `intents` holds those that daemons execute."""
+
+    def __init__(self) -> None:
+        self.groups: dict[str, dict[Parts, bytes]] = {}
+        self.intents: dict[str, Intent] = {}
+        self._closed_by: dict[str, set[str]] = {}
+
+    def changed(self, parts: Parts, value: bytes | None) -> None:
+        match parts:
+            case ("groups", group, "spec" | "hold" | "launches", *_) if value is not None:
+                self.groups.setdefault(group, {})[parts] = value
+            case ("groups", group, *_) if value is None and group in self.groups:
+                self.groups[group].pop(parts, None)
+                if not self.groups[group]:
+                    del self.groups[group]
+            case ("intents", name) if value is None:
+                self.intents.pop(name, None)
+                self._closed_by.pop(name, None)
+            case ("intents", name) if (intent := _read(Intent, value)) and intent.kind in FOR_DAEMONS:
+                self.intents[name] = intent
+            case ("intents", name, "status", node) if (status := _read(IntentStatus, value)) and status.state in CLOSED:
+                if name in self.intents:
+                    self._closed_by.setdefault(name, set()).add(node)
+
+    def hosts(self, group: str) -> set[str]:
+        """Return the nodes in the group's specification or in a launch that has not ended, and one that holds it."""
+        values, nodes = self.groups.get(group, {}), set[str]()
+        for parts, value in values.items():
+            launch = _read(LaunchRecord, values.get(parts[:-1]))
+            if (spec := spec_in(parts, value)) is not None and not (launch and launch.ended_at):
+                nodes.update(host.node for host in spec.placement)
+        if (hold := _read(Hold, values.get(("groups", group, "hold")))) and hold.by.startswith("node/"):
+            nodes.add(hold.by.removeprefix("node/"))
+        return nodes
+
+    def concerns(self, group: str, node: str) -> bool:
+        """Check that the node is one of the group's hosts, or that it is unknown whose group or hold this is (R5)."""
+        values = self.groups.get(group, {})
+        spec, hold = (("groups", group, name) for name in ("spec", "hold"))
+        unknown = self._spec(group) is None and (spec in values or hold in values)
+        return unknown or node in self.hosts(group)
+
+    def executors(self, name: str) -> set[str]:
+        """Return the nodes that have yet to finish the intent."""
+        if (intent := self.intents.get(name)) is None:
+            return set()
+        kind, _, target = intent.target.partition("/")
+        owner = spec.node if kind == "group" and (spec := self._spec(target)) else ""
+        nodes = {*intent.executors, target if kind == "node" else owner} - {""}
+        return {node for node in nodes if self.is_open(name, node)}
+
+    def is_open(self, name: str, node: str) -> bool:
+        """Check that the intent exists and is not over for this node. One without `executors` is run only once."""
+        closed = self._closed_by.get(name, set())
+        return name in self.intents and (node not in closed if self.intents[name].executors else not closed)
+
+    def _spec(self, group: str) -> GroupSpec | None:
+        return _read(GroupSpec, self.groups.get(group, {}).get(("groups", group, "spec")))
+
+
+def _read(kind: type[R], value: bytes | None) -> R | None:
+    try:
+        return decode(kind, value) if value is not None else None
+    except BadRecord:
+        return None

@@ -1,0 +1,44 @@
+"""Tells a daemon which groups and intents to start watching, since their keys do not name a node.
+
+Whoever writes a group's spec, a launch plan or an intent for daemons adds `notify` to the same transaction. The
+controller's leader repeats it for writers that do not, such as release 0.1.0. A notification carries no state, so one
+too many does no harm.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+
+from infctl.ports.store import Put, Store
+from infctl.store.codec import Record, encode
+from infctl.store.intent_records import Intent
+from infctl.store.keys import Keys
+from infctl.store.records import GroupSpec
+
+MAX_NODES = 100  # etcd allows 128 operations in a transaction; the leader notifies any further nodes
+
+
+class Notification(Record, frozen=True, kw_only=True):
+    """`nodes/<node>/notification`. Each write replaces the last; a daemon that may have missed one lists everything."""
+
+    groups: list[str] = msgspec.field(default_factory=list)
+    intents: list[str] = msgspec.field(default_factory=list)
+
+
+def notify(keys: Keys, nodes: Iterable[str], *, groups: Iterable[str] = (), intents: Iterable[str] = ()) -> list[Put]:
+    """Return the puts that notify the nodes. A transaction can notify each node only once."""
+    value = encode(Notification(groups=sorted(groups), intents=sorted(intents)))
+    return [Put(keys.node_notification(node), value) for node in list(dict.fromkeys(nodes))[:MAX_NODES]]
+
+
+def notify_hosts(keys: Keys, spec: GroupSpec) -> list[Put]:
+    """Return the puts that notify every host of a group."""
+    return notify(keys, (host.node for host in spec.placement), groups=[spec.name])
+
+
+async def put_intent(store: Store, keys: Keys, intent: Intent, executors: Iterable[str]) -> int:
+    """Write an intent and notify the nodes that execute it. Return the revision. Raises StoreError."""
+    ops = [Put(keys.intent(intent.intent), encode(intent)), *notify(keys, executors, intents=[intent.intent])]
+    return (await store.txn([], ops)).revision
