@@ -19,7 +19,7 @@ from infctl.store.controller_records import PoolStatus
 from infctl.store.keys import Keys
 from infctl.store.stamp import now_text
 from infctl_daemon.controller import metrics
-from infctl_daemon.controller.election import Leadership
+from infctl_daemon.controller.election import Leadership, first_of
 from infctl_daemon.controller.inputs import cluster_of, needs_load
 from infctl_daemon.controller.snapshot import ClusterReader, Snapshot
 from infctl_daemon.controller.status import changes, statuses
@@ -66,26 +66,26 @@ class Driver:
         self._pools: set[str] = set()  # that may need cleaning up
 
     async def run(self, revision: int) -> None:
-        """Drive the pools until none has templates or replicas. Raises a group of Gap, Deposed or StoreError."""
-        async with asyncio.TaskGroup() as tasks:
-            watches = self._reader.follow(tasks, revision)
-            while True:
-                began = time.monotonic()
-                s = await self._read()
-                if s.paused:
-                    self._memory = Memory()
-                    took = time.monotonic() - began
-                else:
-                    decision = await asyncio.to_thread(self._decide, s)
-                    self._counts.add(metrics.PLANS, took := time.monotonic() - began)
-                    await self._apply(s, decision)
-                    if not self._pools and not any(pool.roles for pool in s.pools.values()):
-                        break
-                await asyncio.sleep(min(max(REST[0], 3 * took), REST[1]))
-                with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._reader.changed.wait(), TICK)
-            for watch in watches:
-                watch.cancel()
+        """Drive the pools until none has templates or replicas. Raises Gap, Deposed or StoreError."""
+        await first_of(self._reader.follow(revision), self._loop())
+
+    async def _loop(self) -> None:
+        while True:
+            began = time.monotonic()
+            s = await self._read()
+            if s.paused:
+                self._memory = Memory()
+                took = time.monotonic() - began
+            else:
+                decision = await asyncio.to_thread(self._decide, s)
+                self._counts.add(metrics.PLANS, took := time.monotonic() - began)
+                await self._apply(s, decision)
+                if not self._pools and not any(pool.roles for pool in s.pools.values()):
+                    return
+            await asyncio.sleep(min(max(REST[0], 3 * took), REST[1]))
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(TICK):
+                    await self._reader.changed.wait()
 
     async def _read(self) -> Snapshot:
         while True:

@@ -9,7 +9,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Coroutine, Sequence
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -79,6 +80,18 @@ class Leadership:
                 if _leases(item) - {self._keeper.lease_id}:
                     break
         raise Deposed
+
+
+async def first_of(*works: Coroutine[Any, Any, None]) -> None:
+    """Run until one returns or raises, and cancel the rest. Unlike a task group, this never loses a cancellation."""
+    tasks = [asyncio.create_task(work) for work in works]
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        done.pop().result()
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
 
 
 @contextlib.asynccontextmanager

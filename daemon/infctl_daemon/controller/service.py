@@ -16,7 +16,7 @@ from infctl.store.controller_records import PoolStatus
 from infctl.store.keys import Keys
 from infctl.store.records import GroupSpec, PoolSpec
 from infctl_daemon.controller import metrics
-from infctl_daemon.controller.election import Deposed, Gap, Leadership, elected, watching
+from infctl_daemon.controller.election import Deposed, Gap, Leadership, elected, first_of, watching
 from infctl_daemon.runtime.log import Logger, error_fields
 from infctl_daemon.runtime.metrics import Family, Metric, MetricStore, Rows
 
@@ -47,11 +47,11 @@ class Controller:
             try:
                 async with elected(self._store, self._keys, self._node, self._ttl) as leadership:
                     await self._lead(leadership)
-            except* Deposed:
+            except Deposed:
                 pass
-            except* StoreError as errors:
-                self._log.debug("the controller's election is delayed", why=str(errors.exceptions[0]))
-            except* Exception:
+            except StoreError as error:
+                self._log.debug("the controller's election is delayed", **error_fields(error))
+            except Exception:
                 self._log.exception("the controller failed; running groups are not affected")
                 self._counts.count(metrics.ERRORS)
                 pause = AFTER_ERROR
@@ -66,13 +66,15 @@ class Controller:
         self._log.info("this daemon runs the controller")
         self._leads = True
         try:
-            async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(leadership.until_deposed())
-                while True:
-                    await self._drive(leadership)
+            await first_of(leadership.until_deposed(), self._work(leadership))
         finally:
             self._leads = False
             self._log.info("this daemon no longer runs the controller")
+
+    async def _work(self, leadership: Leadership) -> None:
+        while True:
+            await self._drive(leadership)
+            await asyncio.sleep(RETRY)
 
     async def _drive(self, leadership: Leadership) -> None:
         """Wait for work, and do it until there is none or the view of the store breaks."""
@@ -83,16 +85,14 @@ class Controller:
 
             driver = Driver(self._store, self._keys, leadership, self._log, self._counts, self._gauges)
             await driver.run(revision)
-        except* Gap:
+        except Gap:
             pass
-        except* StoreError as errors:
-            error = errors.exceptions[0]
-            if isinstance(error, StoreError) and error.reason != self._last_problem:
+        except StoreError as error:
+            if error.reason != self._last_problem:
                 self._last_problem = error.reason
                 self._log.warning("the controller waits for etcd", **error_fields(error))
         finally:
             self._gauges.clear()
-        await asyncio.sleep(RETRY)
 
     async def _until_needed(self) -> int:
         """Wait until a pool has a template or something is left of one that had; return a revision of that time."""

@@ -32,7 +32,7 @@ from infctl.store.records import (
     PoolSpec,
     RankPart,
 )
-from infctl_daemon.controller.election import Gap, watching
+from infctl_daemon.controller.election import Gap, first_of, watching
 
 
 @dataclass(slots=True)
@@ -171,9 +171,9 @@ class ClusterReader:
             found += (await self._store.range(self._keys.gateways, revision=revision)).kvs
         return found
 
-    def follow(self, tasks: asyncio.TaskGroup, revision: int) -> list[asyncio.Task[None]]:
-        """Watch for changes after `revision`. The tasks raise Gap."""
-        return [tasks.create_task(self._follow(prefix, revision)) for prefix in self._known]
+    async def follow(self, revision: int) -> None:
+        """Watch for changes after `revision`. Raises Gap."""
+        await first_of(*(self._follow(prefix, revision) for prefix in self._known))
 
     async def _follow(self, prefix: str, revision: int) -> None:
         async with watching(self._store, prefix, revision) as items:

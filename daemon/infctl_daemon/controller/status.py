@@ -50,7 +50,7 @@ def changes(before: PoolStatus | None, status: PoolStatus) -> Iterator[EventReco
 
 
 def _goal(status: PoolStatus) -> object:
-    return status.target, status.stable, {role: one.desired for role, one in status.roles.items()}
+    return status.target, status.promoted, status.retries, {role: one.desired for role, one in status.roles.items()}
 
 
 def _explained(s: Snapshot, role: RoleStatus) -> RoleStatus:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 from dataclasses import dataclass, field, replace
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +34,7 @@ from infctl.store.records import (
     NodeStatus,
 )
 from infctl.store.stamp import now_text
+from infctl_daemon.controller.service import Controller
 from infctl_daemon.engine.http_pool import HttpPool
 from infctl_daemon.engine.tls import EngineTls
 from infctl_daemon.node.api.metrics_collector import node_metrics
@@ -104,6 +106,7 @@ class Agent:
         self._loops: dict[str, GroupLoop] = {}
         self._tasks: list[asyncio.Task[Any]] = []
         self._limits = settings.limits
+        self._controller = Controller(self._store, self._keys, settings.node, settings.limits.lease_ttl, log)
         self.stop = asyncio.Event()
         self.hurry = asyncio.Event()
         self.synced = asyncio.Event()
@@ -193,6 +196,8 @@ class Agent:
         if self._gpus is not None:
             self._start(self._gpus.run())
         self._start(self._observe(observer), self._api.run())
+        self._start(self._controller.run())
+        controlling = self._tasks[-1]
         stopping = asyncio.ensure_future(self.stop.wait())
         try:
             await asyncio.wait([stopping, *self._tasks], return_when=asyncio.FIRST_COMPLETED)
@@ -201,7 +206,9 @@ class Agent:
         for task in self._tasks:
             if task.done() and not task.cancelled() and (error := task.exception()) is not None:
                 self._log.error("a daemon task failed; shutting down", part=task.get_name(), exc_info=error)
+        controlling.cancel()  # first, so that another daemon leads while this one stops
         await self._leave()
+        await asyncio.wait([controlling])
 
     @property
     def stop_groups(self) -> bool:
@@ -237,7 +244,7 @@ class Agent:
             lambda: member.record, lambda: member.holding, lambda: self.synced.is_set(),
         )  # fmt: skip
         facts.gpus = self._gpus
-        facts.numbers = lambda: node_metrics(self._context, self._loops, member)
+        facts.numbers = lambda: chain(node_metrics(self._context, self._loops, member), self._controller.metrics())
         s = self._settings
         return ReadApiServer(s.read_api, facts, self._log, reached, s.address, s.engine_tls)
 
@@ -278,11 +285,13 @@ class Agent:
         return self._loops[group]
 
     def _lease_held(self, lease: int) -> None:
+        self._controller.registered.set()
         self._context.rank_keys.leased()
         for loop in self._loops.values():
             loop.post(ev.LeaseHeld(lease))
 
     def _lease_ended(self) -> None:
+        self._controller.registered.clear()
         for loop in self._loops.values():
             loop.post(ev.LeaseEnded())
 
