@@ -1,13 +1,13 @@
 """Runs the controller in a node daemon: stands for election, and drives the pools while it leads.
 
-Invariants: no error leaves `run`; a cluster without templates costs its leader one lease and two watches, and the
+Invariants: no error leaves `run`; without templates the controller costs one lease and two watches, and the
 planner is not even imported; after an outage or a gap in a watch, everything starts again from a new listing (R5).
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Coroutine, Iterator
 
 from infctl.domain.errors import StoreError
 from infctl.ports.store import Events, KeyValue, Relist, Store, WatchEvent
@@ -25,14 +25,26 @@ AFTER_ERROR = 10.0  # so that another daemon, perhaps of another version, takes 
 
 
 class Controller:
-    """Stands for election only while `registered` is set, which proves that no other daemon has this node's name."""
+    """Stands for election only while `registered` is set, which proves that no other daemon has this node's name.
 
-    def __init__(self, store: Store, keys: Keys, node: str, ttl: float, log: Logger) -> None:
+    `beside` is other work for one daemon of the cluster. It runs while this one leads, even during a pause.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        keys: Keys,
+        node: str,
+        ttl: float,
+        log: Logger,
+        beside: Callable[[], Coroutine[None, None, None]],
+    ) -> None:
         self._store = store
         self._keys = keys
         self._node = node
         self._ttl = ttl
         self._log = log
+        self._beside = beside
         self._leads = False
         self._counts = MetricStore()
         self._gauges: dict[Metric, Rows] = {}
@@ -66,7 +78,7 @@ class Controller:
         self._log.info("this daemon runs the controller")
         self._leads = True
         try:
-            await first_of(leadership.until_deposed(), self._work(leadership))
+            await first_of(leadership.until_deposed(), self._work(leadership), self._beside())
         finally:
             self._leads = False
             self._log.info("this daemon no longer runs the controller")

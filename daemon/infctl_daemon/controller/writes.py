@@ -20,6 +20,7 @@ from infctl.store.controller_records import CONTROLLER, PoolStatus
 from infctl.store.fence import BY_INFCTL, NOTICE_TTL, fence
 from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.intent_timer import with_timer
+from infctl.store.notifications import notify, notify_hosts
 from infctl.store.records import EventRecord, GroupSpec, Host
 from infctl.store.stamp import event_id, intent_id, now_text
 from infctl_daemon.controller.election import Leadership
@@ -58,6 +59,7 @@ class Writes:
                 compares = [Compare.absent(keys.group_spec(name))]
                 compares += s.unchanged(*(keys.node_spec(host.node) for host in spec.placement))
                 ops: list[Op] = [Put(keys.group_spec(name), encode(spec)), Delete(keys.group_hold(name))]
+                ops += notify_hosts(keys, spec)
             case Update():
                 kind, message = "updated", "restart and drain settings from the pool's template"
                 template = cast("GroupSpec", action.template)
@@ -124,7 +126,8 @@ class Writes:
             at=now_text(),
             parameters={"deadline_s": spec.drain.deadline, "below_min": action.below_min},
         )
-        return [Put(self._keys.intent(intent.intent), encode(await with_timer(self._store, intent)))]
+        put = Put(self._keys.intent(intent.intent), encode(await with_timer(self._store, intent)))
+        return [put, *notify(self._keys, [spec.node], intents=[intent.intent])]
 
     async def _fence(self, group: str, why: str, *, end: bool) -> Change:
         if (target := self._s.fence_target(group)) is None:

@@ -106,7 +106,9 @@ class Agent:
         self._loops: dict[str, GroupLoop] = {}
         self._tasks: list[asyncio.Task[Any]] = []
         self._limits = settings.limits
-        self._controller = Controller(self._store, self._keys, settings.node, settings.limits.lease_ttl, log)
+        self._controller = Controller(
+            self._store, self._keys, settings.node, settings.limits.lease_ttl, log, self._relay
+        )
         self.stop = asyncio.Event()
         self.hurry = asyncio.Event()
         self.synced = asyncio.Event()
@@ -188,7 +190,6 @@ class Agent:
         store, keys = self._store, self._keys
         observer = NodeWatcher(store, keys, context.node, self._log, self._intake.changed, self._running)
         context.world.watched = observer.groups
-        self._start(NotificationRelay(store, keys, self._log).run())
         self._start(spare.keep(), context.events.run(), context.status.run(), self._membership.run())
         self._start(context.rank_keys.run(), self._settings.cleanup.run(context.state_dir, self.synced, store, keys))
         if context.engine_tls is not None:
@@ -262,6 +263,9 @@ class Agent:
         pause = every(self._settings.limits)
         gateways = GatewayPoller(self._store, self._keys.gateways, self._log, self._intake.changed, pause)
         await asyncio.gather(observer.follow(revision), gateways.run(self._intake.orphans.begin))
+
+    async def _relay(self) -> None:
+        await NotificationRelay(self._store, self._keys, self._log).run()
 
     def _running(self) -> set[str]:
         """Return the groups that have a launch or a member on this node."""

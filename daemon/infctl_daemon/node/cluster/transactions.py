@@ -37,6 +37,7 @@ from infctl.store.records import (
     Secret,
 )
 from infctl.store.stamp import now_text
+from infctl_daemon.node.cluster.assignments import spec_in
 from infctl_daemon.node.cluster.leases import SpareLease
 
 TXN_TIMEOUT = 5.0
@@ -111,7 +112,12 @@ class GroupTransactions:
         """Register a new launch under the next generation and delete older launch records. Raises StoreError."""
         group, keys = spec.name, self._keys
         key = keys.group_generation(group)
-        before = await self._store.txn([], [Get(key), Get(f"{keys.group(group)}launches/", prefix=True)])
+        reads = [Get(key), Get(f"{keys.group(group)}launches/", prefix=True), Get(keys.group_spec(group))]
+        before = await self._store.txn([], reads)
+        # the watch may lag, and a claim deletes the endpoint of whoever owns the group now
+        stored = _first(before, 2)
+        if stored and (latest := spec_in(keys.parts(stored.key), stored.value)) and latest.node != self._node:
+            return ClaimRejected(f"the group now belongs to node/{latest.node}")
         kv = _first(before, 0)
         last = decode(Generation, kv.value) if kv else None
         current = last.generation if last else 0

@@ -78,6 +78,7 @@ class GroupLoop:
         self._conditions = ConditionTracker()
         self.executor.on_stuck = self.publish_status
         self._queue: asyncio.Queue[GroupEvent] = asyncio.Queue()
+        self._resting_replica = False
         self.restarts = 0  # since this daemon started
         self._notice: FaultNotice | None = None  # the latest one, if someone else wrote it
         self._remembered = asyncio.Event()
@@ -181,6 +182,9 @@ class GroupLoop:
         if stuck := self.executor.stuck:
             reason = STUCK
         known = world.specs.get(self.name)
+        if known is None and self._resting_replica:
+            return  # the controller has deleted the status with the group
+        self._resting_replica = bool(known and known[0].template_hash) and state.phase in _NO_LAUNCH and not processes
         status = GroupStatus(
             group=self.name,
             node=self._context.node,

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from infctl.adapters.memory_store import MemoryStore
 from infctl.domain.errors import StoreFull, StoreUnavailable
@@ -188,6 +189,13 @@ async def test_without_space_the_dead_endpoint_still_leaves(owner: Owner) -> Non
     assert await owner.present(KEYS.endpoint("a"), KEYS.secret("a")) == [False, False]
     kv = await owner.store.get(KEYS.group_generation("a"))
     assert kv is not None and decode(Generation, kv.value).launch == at.launch
+
+
+async def test_a_former_owner_claims_nothing(owner: Owner) -> None:
+    await owner.store.put(KEYS.group_spec("a"), encode(replace(SPEC, node="n2")))
+    await owner.store.put(KEYS.endpoint("a"), b"the new owner's")
+    assert isinstance(await owner.claims.claim_launch(SPEC, 0, owner.lease), ClaimRejected)
+    assert await owner.present(KEYS.endpoint("a"), KEYS.group_generation("a")) == [True, False]
 
 
 async def test_another_writer_of_the_generation_is_a_refusal(owner: Owner) -> None:

@@ -1,0 +1,35 @@
+"""A daemon learns of its groups and intents without the controller, and through it from writers that do not notify."""
+
+from __future__ import annotations
+
+import signal
+from pathlib import Path
+
+import pytest
+
+from infctl.store.codec import encode
+from infctl.store.controller_records import ControllerPause
+from tests.support.stream_client import until
+from tests.support.templated import templated
+
+pytestmark = pytest.mark.faults
+
+
+async def test_a_paused_or_frozen_controller_delays_no_hand_written_group(tmp_path: Path) -> None:
+    async with templated(tmp_path, limits={"stallSeconds": 20, "leaseTtlSeconds": 300}) as cluster:
+        keys, store, leader = cluster.keys, cluster.store, await cluster.leader()
+        (other,) = cluster.daemons.keys() - {leader}
+        await store.put(keys.controller_pause, encode(ControllerPause()))
+        await store.put(keys.group_spec("old"), encode(cluster.template(name="old", pool="tiny", node=other)))
+        await until(lambda: store.get(keys.group_status("old")), 60, "a group written as 0.1.0 does is noticed")
+
+        cluster.daemons[leader].signal(signal.SIGSTOP)
+        try:
+            await cluster.apply_groups(["new"], tp=1, sim=[], node=other)
+            await cluster.ready("old", "new", timeout=120)
+            code, out, err = await cluster.cli("drain", "group/new", "--yes")
+            assert code == 0, out + err
+            assert await cluster.endpoint("new") is None
+            assert await cluster.leader() == leader
+        finally:
+            cluster.daemons[leader].signal(signal.SIGCONT)
