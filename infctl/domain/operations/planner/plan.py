@@ -1,14 +1,22 @@
-"""Plans the next step for every pool."""
+"""Plans the next step for every pool (R10). A plan depends only on the snapshot and on timers that may be lost."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 
-from infctl.domain.operations.planner.actions import Action, Create
-from infctl.domain.operations.planner.cluster import Cluster, Host
-from infctl.domain.operations.planner.spec import PoolStatus, RoleStatus, State
-from infctl.domain.operations.planner.timers import Memory
+from infctl.domain.ids import NAME
+from infctl.domain.operations.planner.actions import Action
+from infctl.domain.operations.planner.availability import Availability
+from infctl.domain.operations.planner.cluster import Cluster, Group, Pool
+from infctl.domain.operations.planner.inventory import Inventory
+from infctl.domain.operations.planner.nodes import assess_nodes
+from infctl.domain.operations.planner.replicas import Context, sort_replicas
+from infctl.domain.operations.planner.rollout import plan_pool
+from infctl.domain.operations.planner.spec import PoolSpec, PoolStatus, State
+from infctl.domain.operations.planner.steps import Stage, Steps
+from infctl.domain.operations.planner.timers import Memory, Timers
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,19 +31,68 @@ class Plan:
 
 def plan(cluster: Cluster, memory: Memory, now: float, stamp: str = "") -> Plan:
     """Decide what to do now. `now` is monotonic; `stamp` is the time of day, for the history."""
+    timers = Timers(memory, now)
+    nodes = assess_nodes(cluster, timers)
+    context = Context(nodes, Inventory(cluster, nodes.by_name), timers)
+    groups: dict[str, list[Group]] = defaultdict(list)
+    for group in cluster.groups:
+        groups[group.pool].append(group)
     actions: list[Action] = []
     statuses = {}
-    nodes = [node.name for node in cluster.nodes if node.alive]
-    groups = {group.name: group for group in cluster.groups}
-    for pool in cluster.pools:
-        for role, spec in pool.spec.roles.items():
-            names = [f"{pool.spec.name}-{n}" for n in range(spec.replicas)]
-            for n, name in enumerate(names):
-                if name not in groups and nodes:
-                    hosts = (Host(nodes[n % len(nodes)]),)
-                    actions.append(Create(name, pool.spec.name, role, pool.template_hash, spec.template, hosts, stamp))
-            ready = sum(name in groups and groups[name].ready for name in names)
-            state = State.COMPLETE if ready == spec.replicas else State.PROGRESSING
-            roles = {role: RoleStatus(spec.replicas, spec.replicas, ready, spec.replicas)}
-            statuses[pool.spec.name] = PoolStatus(pool.spec.name, state, target=pool.template_hash, roles=roles)
-    return Plan(tuple(actions), statuses, "", Memory(now, memory.values))
+    for pool in sorted(cluster.pools, key=lambda one: _priority(one, groups[one.spec.name])):
+        name = pool.spec.name
+        own = groups.pop(name, [])
+        if not pool.spec.roles:
+            actions += _remove_all(pool.spec, own, context)
+        elif problem := _problem(pool.spec):
+            status = pool.status or PoolStatus(name, State.FAILED)
+            hint = "fix the pool's spec and apply it; until then, none of its groups is changed"
+            statuses[name] = replace(status, state=State.FAILED, message=f"invalid spec: {problem}", hint=hint)
+        else:
+            steps, statuses[name] = plan_pool(pool, own, context, stamp)
+            actions += steps
+    for name in sorted(groups.keys() - cluster.unreadable_pools):
+        actions += _remove_all(PoolSpec(name, disruptions=len(groups[name])), groups[name], context)
+    return Plan(tuple(actions), statuses, nodes.blocked, timers.memory())
+
+
+def _priority(pool: Pool, groups: Sequence[Group]) -> tuple[bool, bool, str]:
+    """Put first the pools that lack groups in a rollout, which have freed GPUs for them; any surge comes last."""
+    status = pool.status
+    rolling = status and status.stable and (status.stable != status.target or status.state == State.REVERTING)
+    desired = sum(one.desired for one in status.roles.values()) if status else 1
+    size = desired + sum(one.spares for one in pool.spec.roles.values())
+    return sum(bool(group.template_hash) for group in groups) >= size, not rolling, pool.spec.name
+
+
+def _remove_all(spec: PoolSpec, groups: Sequence[Group], context: Context) -> list[Action]:
+    """Drain and remove the controller's groups of a pool that has no templates, or no longer exists."""
+    status = PoolStatus(spec.name, State.PROGRESSING)
+    roles = sort_replicas(groups, {}, status, context)
+    steps = Steps(spec, status, roles, Availability(spec, groups, roles, set(), context.nodes), context)
+    steps.run(Stage.ALL)
+    return steps.actions
+
+
+def _problem(spec: PoolSpec) -> str:
+    """Find what makes a stored spec impossible. `infctl apply` refuses these, but it is not the only writer."""
+    policy = spec.rollout
+    if min(policy.max_surge, policy.max_unavailable, policy.canary) < 0:
+        return "rollout.maxSurge, maxUnavailable and canary must not be negative"
+    if policy.max_surge == policy.max_unavailable == 0:
+        return "rollout.maxSurge and maxUnavailable cannot both be 0"
+    if not 0 <= policy.min_healthy < policy.progress_deadline:
+        return "rollout.minHealthySeconds must be less than progressDeadlineSeconds"
+    if ("prefill" in spec.roles) != ("decode" in spec.roles):
+        return "prefill and decode need each other"
+    for role, one in spec.roles.items():
+        ranks, hosts, scale = one.template.ranks, one.placement.hosts, one.autoscale
+        if min(one.replicas, one.spares, one.placement.max_per_node) < 0:
+            return "replicas, spares and placement.maxPerNode must not be negative"
+        if min(ranks, hosts, one.template.max_running) < 1 or ranks % hosts:
+            return f"{ranks} ranks and maxRunning {one.template.max_running} cannot run on {hosts} hosts"
+        if scale and not (0 <= scale.min <= scale.max and scale.kv_usage > 0):
+            return "autoscale needs 0 <= minReplicas <= maxReplicas, and kvUsage above 0"
+        if not NAME.fullmatch(f"{spec.name}{'' if role == 'unified' else '-' + role}-9999"):
+            return "the pool's name is too long to name its groups after it"
+    return ""

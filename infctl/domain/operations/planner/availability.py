@@ -1,0 +1,78 @@
+"""Decides whether serving groups may be drained, counting the drains of the current plan.
+
+The daemons enforce `minReady` and the disruption budget again. The rules here are stricter, so a drain seldom waits.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence, Set
+
+from infctl.domain.model import Role
+from infctl.domain.operations.planner.cluster import Group
+from infctl.domain.operations.planner.nodes import Nodes
+from infctl.domain.operations.planner.replicas import Replicas
+from infctl.domain.operations.planner.spec import PoolSpec
+
+PARTNER: Mapping[str, str] = {Role.PREFILL: Role.DECODE, Role.DECODE: Role.PREFILL}
+Counts = Counter[tuple[str, str]]  # groups by role and template hash
+
+
+class Availability:
+    """A group is available if it is ready, is not being drained or `unproven`, and has a partner if it needs one."""
+
+    def __init__(
+        self, spec: PoolSpec, groups: Sequence[Group], roles: Mapping[str, Replicas], unproven: Set[str], nodes: Nodes
+    ) -> None:
+        self._spec, self._roles = spec, roles
+        serving = [group for group in groups if group.ready and not group.drained_by]
+        self._ready = Counter(group.role for group in serving)
+        self._by_hand = Counter(group.role for group in serving if not group.template_hash)
+        self._healthy = {group.name for group in serving if group.template_hash} - unproven
+        self._counts: Counts = Counter((g.role, g.template_hash) for g in serving if g.name in self._healthy)
+        self._staying = {(group.role, group.template_hash) for group in groups if not group.drained_by}
+        draining = sum(bool(g.drained_by) and not g.stopped and g.hosts[0].node not in nodes.missing for g in groups)
+        self.budget = max(1, spec.disruptions) - draining
+
+    def __contains__(self, group: Group) -> bool:
+        return group.name in self._healthy and _paired(self._counts, group.role, group.template_hash)
+
+    def refusal(self, groups: Sequence[Group], unavailable: int = 0) -> str:
+        """Say why these groups must keep serving if each role may be `unavailable` groups short, or return ""."""
+        after = self._counts - Counter((g.role, g.template_hash) for g in groups if g.name in self._healthy)
+        # a group whose revision has lost the other role serves nothing
+        lost = Counter(
+            g.role for g in groups if g.ready and (PARTNER.get(g.role, g.role), g.template_hash) in self._staying
+        )
+        min_ready = self._spec.min_ready
+        for role, replicas in self._roles.items():
+            if replicas.spec is None:
+                continue
+            left = self._usable(after, role)
+            shrinks = left < self._usable(self._counts, role)
+            ready = left + self._by_hand[role] if shrinks else self._ready[role] - lost[role]
+            if (shrinks or lost[role]) and ready < min(min_ready, replicas.desired + self._by_hand[role]):
+                return f"minReady is {min_ready}"
+            if shrinks and left < replicas.wanted - unavailable:
+                return f"maxUnavailable is {unavailable}"
+        return ""
+
+    def withdraw(self, group: Group) -> bool:
+        """Count the group as being drained. Return whether that leaves its role below `minReady`."""
+        if not group.ready:
+            return False
+        self.budget -= 1
+        self._ready[group.role] -= 1
+        if group.name in self._healthy:
+            self._healthy.remove(group.name)
+            self._counts[group.role, group.template_hash] -= 1
+        return self._ready[group.role] < self._spec.min_ready
+
+    def _usable(self, counts: Counts, role: str) -> int:
+        """Count the available groups of a role, and those of removed roles that do its work for now."""
+        roles = {role} | {name for name, one in self._roles.items() if one.spec is None and name != Role.PREFILL}
+        return sum(n for (one, revision), n in counts.items() if one in roles and _paired(counts, one, revision))
+
+
+def _paired(counts: Counts, role: str, template_hash: str) -> bool:
+    return role not in PARTNER or counts[PARTNER[role], template_hash] > 0

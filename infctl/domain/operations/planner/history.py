@@ -1,0 +1,52 @@
+"""Keeps a pool's revisions, and which of them its groups converge to.
+
+Invariants: the newest revision is the spec's; the stable one is never dropped; a failed revision stays failed until the
+template changes or the operator retries it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from infctl.domain.operations.planner.cluster import Pool
+from infctl.domain.operations.planner.spec import PoolRevision, PoolStatus, RoleSpec, State
+
+MAX_HISTORY = 10
+
+
+def record_spec(pool: Pool, stamp: str) -> PoolStatus:
+    """Return the stored status, with the pool's spec as its newest revision."""
+    spec, status = pool.spec, pool.status or PoolStatus(pool.spec.name, State.PROGRESSING)
+    history = list(status.history)
+    if history and history[0].template_hash == pool.template_hash:
+        return replace(status, history=(replace(history[0], roles=spec.roles), *history[1:]))
+    if history and history[0].state in (State.PROGRESSING, State.REVERTING):
+        ended = State.SUPERSEDED if history[0].state == State.PROGRESSING else State.REVERTED
+        history[0] = replace(history[0], state=ended)
+    number = history[0].number + 1 if history else 1
+    newest = PoolRevision(number, pool.template_hash, spec.roles, spec.restarted_at, State.PROGRESSING, at=stamp)
+    history = [newest, *(one for one in history if one.template_hash != pool.template_hash)]
+    if len(history) > MAX_HISTORY:
+        history.remove(next(one for one in reversed(history) if one.template_hash != status.stable))
+    return replace(
+        status, target=pool.template_hash, promoted=False, retries=pool.control.retries, history=tuple(history)
+    )
+
+
+def mark(status: PoolStatus, state: State, message: str = "") -> PoolStatus:
+    """Set the state of the newest revision."""
+    return replace(status, history=(replace(status.history[0], state=state, message=message), *status.history[1:]))
+
+
+def revision(status: PoolStatus, template_hash: str) -> PoolRevision | None:
+    return next((one for one in status.history if one.template_hash == template_hash), None)
+
+
+def role_specs(status: PoolStatus, template_hash: str) -> Mapping[str, RoleSpec]:
+    """Return a revision's templates and placement, with the counts that the spec asks for now."""
+    found, current = revision(status, template_hash), status.history[0].roles
+    return {
+        role: replace(current.get(role, spec), template=spec.template, placement=spec.placement)
+        for role, spec in (found.roles.items() if found else ())
+    }

@@ -1,0 +1,84 @@
+"""Which GPUs and group names are taken during one plan.
+
+Invariants: a GPU is taken while any spec names it, would use it by default, or has processes on it; nothing that a plan
+removes becomes free in the same plan.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import count
+
+from infctl.domain.gpu.types import normal_pci
+from infctl.domain.operations.planner.cluster import Cluster, Gpu, Group, Node
+
+
+def gpu_name(gpu: Gpu) -> str:
+    """Prefer the UUID, because indexes shift when a GPU falls off the bus."""
+    return gpu.uuid or str(gpu.index)
+
+
+def is_held(gpu: Gpu) -> bool:
+    """Check for a fault. A compute check that is due runs when a group starts, so it does not count."""
+    return gpu.held and not gpu.check_due
+
+
+class Inventory:
+    def __init__(self, cluster: Cluster, nodes: Mapping[str, Node]) -> None:
+        self.nodes = nodes
+        self.reports_gpus = any(node.gpus for node in nodes.values())
+        self.groups_on: dict[str, list[Group]] = defaultdict(list)
+        self.users: dict[str, dict[str, set[str]]] = {}  # by node and GPU name; free GPUs are absent
+        self._aliases: dict[str, dict[str, Gpu]] = {}
+        self._names = set(cluster.reserved_names)
+        self._numbers: dict[str, Iterator[int]] = defaultdict(count)
+        self.running: set[str] = set()  # groups with processes on a GPU of a live node
+        for node in nodes.values():
+            self.users[node.name] = {gpu_name(gpu): set(gpu.groups) for gpu in node.gpus if gpu.groups}
+            self._aliases[node.name] = {
+                alias: gpu for gpu in node.gpus for alias in (str(gpu.index), gpu.uuid.lower()) if alias
+            }
+            if node.alive:
+                self.running.update(*self.users[node.name].values())
+        self._names |= self.running
+        for group in cluster.groups:
+            self.add(group)
+
+    def add(self, group: Group) -> None:
+        self._names.add(group.name)
+        for host in group.hosts:
+            if (node := self.nodes.get(host.node)) is None:
+                continue
+            self.groups_on[node.name].append(group)
+            gpus = self.named(node, host.gpus) if host.gpus else _default_gpus(node, group.default_gpus)
+            for gpu in gpus:
+                self.users[node.name].setdefault(gpu_name(gpu), set()).add(group.name)
+
+    def named(self, node: Node, names: Sequence[str]) -> list[Gpu]:
+        """Resolve indexes, addresses, UUIDs and their prefixes.
+
+        Nodes report neither MIG instances nor GPUs that NVML does not see, so those names are taken on trust.
+        """
+        found: list[Gpu] = []
+        for name in names:
+            word = name.strip().lower()
+            if not node.gpus or word.startswith("mig-"):
+                found.append(Gpu(-1, name))
+            elif gpu := self._aliases[node.name].get(word):
+                found.append(gpu)
+            elif word.startswith("gpu-"):
+                found += [gpu for gpu in node.gpus if gpu.uuid.lower().startswith(word)]
+            elif pci := normal_pci(word):
+                found += [gpu for gpu in node.gpus if normal_pci(gpu.pci) == pci]
+        return found
+
+    def new_name(self, prefix: str) -> str:
+        """Return `prefix` with the lowest number that is free."""
+        return next(name for n in self._numbers[prefix] if (name := f"{prefix}-{n}") not in self._names)
+
+
+def _default_gpus(node: Node, ranks: int) -> list[Gpu]:
+    if not node.gpus:
+        return [Gpu(index) for index in range(ranks)]
+    return [gpu for gpu in node.gpus if 0 <= (gpu.index if gpu.default_rank is None else gpu.default_rank) < ranks]

@@ -1,0 +1,113 @@
+"""Sorts a pool's groups by what should become of them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+
+from infctl.domain.group.state import Phase
+from infctl.domain.operations.planner.cluster import DrainedBy, Group
+from infctl.domain.operations.planner.inventory import Inventory, is_held
+from infctl.domain.operations.planner.nodes import Nodes
+from infctl.domain.operations.planner.placement import matches
+from infctl.domain.operations.planner.spec import PoolStatus, RoleSpec
+from infctl.domain.operations.planner.timers import Timers
+
+HELD_AFTER = 30.0  # findings settle, and a silent driver may return, before a group leaves its GPUs
+FAILED_AFTER = 300.0  # also bounds how often replacements get around a group's restart limit
+
+
+@dataclass(frozen=True, slots=True)
+class Context:
+    """What all pools share during one plan."""
+
+    nodes: Nodes
+    inventory: Inventory
+    timers: Timers
+
+
+@dataclass(slots=True)
+class Replicas:
+    """The controller's groups of one role. Each is in exactly one list. `spec` is None for a role that was removed."""
+
+    role: str
+    spec: RoleSpec | None = None
+    desired: int = 0
+    new: list[Group] = field(default_factory=list)  # of the target template
+    old: list[Group] = field(default_factory=list)
+    evicted: list[Group] = field(default_factory=list)  # to be replaced elsewhere
+    parked: list[Group] = field(default_factory=list)  # drained by an operator; they keep their place
+    leaving: list[Group] = field(default_factory=list)  # drained by the controller
+    trouble: dict[str, str] = field(default_factory=dict)  # by group: why it is evicted, or soon will be
+
+    @property
+    def size(self) -> int:
+        return self.desired + self.spec.spares if self.spec else 0
+
+    @property
+    def wanted(self) -> int:
+        """How many groups should run."""
+        return max(0, self.size - len(self.parked))
+
+    @property
+    def groups(self) -> list[Group]:
+        return self.new + self.old + self.evicted + self.parked + self.leaving
+
+
+def sort_replicas(
+    groups: Iterable[Group], specs: Mapping[str, RoleSpec], status: PoolStatus, context: Context
+) -> dict[str, Replicas]:
+    """Sort the `groups` of one pool by role. `specs` are those of the target template."""
+    roles = {role: Replicas(role, spec, status.roles[role].desired) for role, spec in specs.items()}
+    revisions = {revision.template_hash: revision.roles for revision in status.history}
+    managed = [group for group in groups if group.template_hash]
+    working = {(group.role, group.template_hash) for group in managed if group.ready}
+    for group in managed:
+        replicas = roles.get(group.role) or roles.setdefault(group.role, Replicas(group.role))
+        if group.drained_by is DrainedBy.CONTROLLER:
+            replicas.leaving.append(group)
+            continue
+        if group.drained_by is DrainedBy.OPERATOR and group.stopped:
+            replicas.parked.append(group)
+            continue
+        why, due = _trouble(group, revisions.get(group.template_hash, {}).get(group.role), context)
+        if not why and group.phase == Phase.FAILED and group.template_hash == status.stable:
+            # another group shows that the template works, so the fault may lie with the host
+            why = "it has failed"
+            due = context.timers.age("failed", group.name) >= FAILED_AFTER and (group.role, status.stable) in working
+        if why:
+            replicas.trouble[group.name] = why
+        (replicas.evicted if due else replicas.new if group.template_hash == status.target else replicas.old).append(
+            group
+        )
+    return roles
+
+
+def _trouble(group: Group, spec: RoleSpec | None, context: Context) -> tuple[str, bool]:
+    """Return why the group cannot stay where it is, and whether it is time to replace it."""
+    hosts = [context.nodes.by_name[host.node] for host in group.hosts]
+    for node in hosts:
+        if node.name in context.nodes.lost:
+            # the owner's launch is fenced first; a live owner withdraws the endpoint itself
+            return f"node/{node.name} is lost", group.fenced or group.stopped or hosts[0].alive
+    for node in hosts:
+        if node.drained:
+            return f"node/{node.name} is drained", True
+    if group.drained_by is DrainedBy.NODE:
+        return "its node is drained", True
+    for node in hosts:
+        if not node.alive:
+            return f"the daemon of node/{node.name} is down", False
+        if spec and not matches(node, spec):
+            return f"node/{node.name} does not match the node selector", True
+    if group.ready:
+        return "", False
+    for node, host in zip(hosts, group.hosts, strict=True):
+        gpus = context.inventory.named(node, host.gpus)
+        if len(gpus) < len(host.gpus) or any(map(is_held, gpus)):
+            due = context.timers.age("held", group.name) >= HELD_AFTER
+            return f"a GPU of node/{node.name} is held or missing", due
+        if node.cordoned and group.phase == Phase.IDLE and not group.drained_by:
+            due = context.timers.age("cordoned", group.name) >= HELD_AFTER
+            return f"node/{node.name} was cordoned before it started", due
+    return "", False

@@ -1,0 +1,95 @@
+"""Describes a pool's groups for its status. The text holds no times, so it changes only when the pool does."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+
+from infctl.domain.group.state import Phase
+from infctl.domain.operations.planner.availability import Availability
+from infctl.domain.operations.planner.replicas import Replicas
+from infctl.domain.operations.planner.spec import RoleStatus
+from infctl.domain.operations.planner.steps import Outcome
+
+RETRY_HINT = (
+    "fix the template and apply it, run `infctl rollout undo {0}`, or try again with `infctl rollout resume {0}`"
+)
+
+
+def role_status(replicas: Replicas, before: RoleStatus, outcome: Outcome, target: str) -> RoleStatus:
+    staying, groups = replicas.new + replicas.old, replicas.groups
+    # new groups must get requests to be judged; a spare that has taken over keeps its warm cache and stays in service
+    spares = sorted(staying, key=lambda g: (g.template_hash != target, not g.ready, g.name in before.spares, g.name))
+    count = min(replicas.size, len(staying)) - replicas.desired
+    return RoleStatus(
+        desired=replicas.desired,
+        groups=len(groups),
+        ready=sum(group.ready and not group.drained_by for group in groups),
+        updated=len(replicas.new),
+        spares=sorted(group.name for group in spares[-count:]) if count > 0 else [],
+        unplaced=outcome.unplaced,
+        why_unplaced=outcome.reasons,
+    )
+
+
+def progress(roles: Mapping[str, Replicas]) -> str:
+    parts = []
+    for one in roles.values():
+        if one.spec:
+            ready = sum(group.ready for group in one.new)
+            parts.append(f"{ready} of {_groups(one, one.size)} {'updated and ' * bool(one.old)}ready")
+            parts += [f"group/{group.name} was drained by an operator" for group in one.parked[:3]]
+    return "; ".join(parts)
+
+
+def describe(
+    pool: str, roles: Mapping[str, Replicas], outcomes: Mapping[str, Outcome], available: Availability
+) -> tuple[str, str]:
+    """Return what the pool most waits for, or "" if its groups are as wanted, and a hint."""
+    for role, one in roles.items():
+        outcome = outcomes[role]
+        if outcome.refusal:
+            return (
+                f"a new group cannot start beside the old ones, and no old one may stop first: {outcome.refusal}",
+                "lower minReady, raise rollout.maxUnavailable, or free GPUs and set rollout.maxSurge above 0",
+            )
+        if outcome.unplaced:
+            common = Counter(outcome.reasons.values()).most_common(1)
+            node = next((name for name, why in outcome.reasons.items() if why == common[0][0]), "")
+            why = f"node/{node}: {outcome.reasons[node]}" if node else "the cluster has no nodes"
+            hint = f"`infctl describe pool/{pool}` gives the reason for each node"
+            return f"no room for {_groups(one, outcome.unplaced)} ({why})", hint
+    for one in roles.values():
+        for group in one.new:
+            if group.phase == Phase.FAILED:
+                hint = f"see `infctl logs group/{group.name}`, then run `infctl restart group/{group.name}`"
+                return f"group/{group.name} failed{group.message and ': '}{group.message}", hint
+    for one in roles.values():
+        if waiting := _waiting(one, available):
+            return f"{progress(roles)}; {waiting}", ""
+    parked = [group.name for one in roles.values() for group in one.parked]
+    return "", f"`infctl undrain group/{parked[0]}` starts it again" if parked else ""
+
+
+def _waiting(replicas: Replicas, available: Availability) -> str:
+    for group in replicas.evicted:
+        return f"replacing group/{group.name}: {replicas.trouble[group.name]}"
+    for group in replicas.leaving:
+        return f"draining group/{group.name}"
+    for group in replicas.new:
+        if not group.ready:
+            why = replicas.trouble.get(group.name) or group.message
+            return f"waiting for group/{group.name}{why and ': '}{why}"
+    for group in replicas.new:
+        if group not in available:
+            return f"waiting for group/{group.name} to prove healthy"
+    if replicas.old:
+        return f"{_groups(replicas, len(replicas.old))} left to replace"
+    if len(replicas.new) + len(replicas.parked) != replicas.size:
+        return f"scaling to {replicas.size}"
+    return ""
+
+
+def _groups(replicas: Replicas, count: int) -> str:
+    role = "" if replicas.role == "unified" else f"{replicas.role} "
+    return f"{count} {role}group{'s' * (count != 1)}"

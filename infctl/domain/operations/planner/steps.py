@@ -1,0 +1,310 @@
+"""Creates, drains and removes the groups of one pool, to bring them one step closer to the target template.
+
+Invariants: a group is removed only once it has stopped or its owner is lost; a serving group is drained only within
+`Availability`; old groups make room only if all new ones would then fit.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import Enum, auto
+
+from infctl.domain.group.state import Phase
+from infctl.domain.operations.planner import history
+from infctl.domain.operations.planner.actions import Action, Create, Drain, Fence, Remove, Update
+from infctl.domain.operations.planner.availability import PARTNER, Availability
+from infctl.domain.operations.planner.cluster import Group
+from infctl.domain.operations.planner.placement import Placer
+from infctl.domain.operations.planner.replicas import Context, Replicas
+from infctl.domain.operations.planner.spec import PoolSpec, PoolStatus, RoleSpec
+
+DOWN_AFTER = 15.0  # until then, a group that is not ready may only be registering again
+RELEASE_TIMEOUT = 30.0  # for a node to report that a stopped group's GPUs are free
+
+
+class Stage(Enum):
+    """How far old groups may be replaced."""
+
+    ALL = auto()
+    CANARY = auto()
+    HALTED = auto()
+
+
+@dataclass(slots=True)
+class Outcome:
+    """What a role could not do. `unplaced` groups fit nowhere, and `refusal` is the rule that forbids making room."""
+
+    created: int = 0
+    unplaced: int = 0
+    reasons: dict[str, str] = field(default_factory=dict)
+    refusal: str = ""
+
+
+def canaries(replicas: Replicas, canary: int) -> int:
+    """Return a role's number of canaries. A prefill or decode role keeps an old group to pair with the other's."""
+    return min(canary, replicas.wanted - (replicas.role in PARTNER and replicas.wanted > 1))
+
+
+class Steps:
+    """Collects one pool's `actions`, at most one for each group, and each role's `Outcome`."""
+
+    def __init__(
+        self,
+        spec: PoolSpec,
+        status: PoolStatus,
+        roles: Mapping[str, Replicas],
+        available: Availability,
+        context: Context,
+    ) -> None:
+        self._spec, self._status, self._roles = spec, status, roles
+        self._available, self._context = available, context
+        self._retired: set[str] = set()
+        self._down = {
+            group.name
+            for replicas in roles.values()
+            for group in replicas.old + replicas.evicted
+            if not group.ready
+            and (group.phase == Phase.FAILED or group.stopped or context.timers.age("down", group.name) >= DOWN_AFTER)
+        }
+        self.actions: list[Action] = []
+        self.outcomes = {role: Outcome() for role in roles}
+
+    def run(self, stage: Stage) -> None:
+        # the role with fewer groups can least afford to stop one, so it gets a free GPU first
+        roles = sorted(self._roles.values(), key=lambda one: (one.wanted, one.role))
+        goals = {replicas.role: self._goal(replicas, stage) for replicas in roles}
+        for replicas in roles:
+            self._maintain(replicas)
+        # a GPU that one role has freed for its next group must not go to the other role's surge
+        for replicas in sorted(roles, key=lambda one: self._total(one) >= one.wanted):
+            if replicas.spec:
+                self._grow(replicas, replicas.spec, goals[replicas.role], stage)
+        for replicas in roles:
+            self._shrink(replicas, goals[replicas.role], stage)
+        stuck = set()
+        for replicas in roles:
+            if replicas.spec and PARTNER.get(replicas.role) not in stuck:
+                self._make_room(replicas, replicas.spec, goals[replicas.role], stage)
+                if self.outcomes[replicas.role].unplaced and not replicas.new:
+                    stuck.add(replicas.role)
+
+    def retire(self, group: Group, reason: str) -> None:
+        """Take the next step in removing a group, if there is one and the disruption budget allows it."""
+        nodes, owner = self._context.nodes, group.hosts[0].node
+        if group.name in self._retired:
+            return
+        if group.stopped:
+            # once it is removed, the next plan must find its GPUs free, or it would make room again
+            running = group.name in self._context.inventory.running
+            if not running or self._context.timers.age("stopped", group.name) >= RELEASE_TIMEOUT:
+                self.actions.append(Remove(group.name, reason))
+        elif owner in nodes.lost:
+            self.actions.append(Remove(group.name, f"node/{owner} is lost", fence=True))
+        elif not self._may_drain(group) or (group.ready and self._available.budget <= 0):
+            return
+        else:
+            self.actions.append(Drain(group.name, reason, self._available.withdraw(group)))
+        self._retired.add(group.name)
+
+    def _may_drain(self, group: Group) -> bool:
+        return not group.drained_by and group.hosts[0].node not in self._context.nodes.missing
+
+    def _goal(self, replicas: Replicas, stage: Stage) -> int:
+        """Return how many groups of the target template the role should have for now."""
+        wanted = replicas.wanted
+        if stage is Stage.HALTED:
+            return min(wanted, len(replicas.new)) if self._fallback(replicas) or replicas.old else wanted
+        if stage is Stage.CANARY:
+            return min(wanted, max(canaries(replicas, self._spec.rollout.canary), len(replicas.new)))
+        partner = self._roles.get(PARTNER.get(replicas.role, ""))
+        if partner is None or not partner.old or not partner.wanted:
+            return wanted
+        # prefill and decode advance in step, so that each revision keeps about their ratio
+        in_step = -(-wanted * (len(partner.new) + 1) // partner.wanted)
+        return min(
+            wanted, max(in_step, len(replicas.new), wanted - len(replicas.old) - self._spec.rollout.max_unavailable)
+        )
+
+    def _fallback(self, replicas: Replicas) -> RoleSpec | None:
+        """Return the stable spec of a role that is being rolled out."""
+        stable = self._status.stable
+        return history.role_specs(self._status, stable).get(replicas.role) if stable != self._status.target else None
+
+    def _limit(self, replicas: Replicas, stage: Stage) -> int:
+        """Return how many groups the role may have, with those of other templates that are still draining."""
+        surge, canary = self._spec.rollout.max_surge, self._spec.rollout.canary
+        return replicas.wanted + (max(surge, canary) if surge and stage is Stage.CANARY else surge)
+
+    def _total(self, replicas: Replicas) -> int:
+        leaving = sum(group.template_hash != self._status.target for group in replicas.leaving)
+        return len(replicas.new) + len(replicas.old) + leaving + self.outcomes[replicas.role].created
+
+    def _placer(self, replicas: Replicas, template_hash: str, spec: RoleSpec) -> Placer:
+        return Placer(self._context.inventory, self._spec.name, replicas.role, template_hash, spec)
+
+    def _maintain(self, replicas: Replicas) -> None:
+        """Finish removals, fence the groups of lost nodes, and apply the settings that need no restart."""
+        for group in replicas.leaving:
+            self.retire(group, "drained")
+        for group in replicas.new + replicas.old:
+            if (owner := group.hosts[0].node) in self._context.nodes.lost and not group.fenced:
+                self.actions.append(Fence(group.name, f"node/{owner} is lost"))
+                self._retired.add(group.name)
+        if replicas.spec:
+            template = replicas.spec.template
+            for group in replicas.new + replicas.old + replicas.evicted + replicas.parked:
+                if group.settings != (template.restart, template.drain) and group.name not in self._retired:
+                    self.actions.append(Update(group.name, template))
+                    self._retired.add(group.name)
+
+    def _grow(self, replicas: Replicas, spec: RoleSpec, goal: int, stage: Stage) -> None:
+        outcome, target = self.outcomes[replicas.role], self._status.target
+        # the surge waits for a plan without a gap, because other roles and pools may have freed GPUs for theirs
+        total = self._total(replicas)
+        allowed = (replicas.wanted if total < replicas.wanted else self._limit(replicas, stage)) - total
+        count = min(goal - len(replicas.new), allowed)
+        short = self._create(replicas, target, spec, count, replicas.new)
+        if not (fallback := self._fallback(replicas)):
+            return
+        # while the new template may not or cannot fill a gap, the stable one does
+        if short and not self._fits_in_the_end(replicas, spec):
+            goal = len(replicas.new) + outcome.created
+        gap = replicas.wanted - len(replicas.old) - max(goal, len(replicas.new))
+        if stage is not Stage.ALL or short:
+            count = min(gap, allowed - outcome.created)
+            self._create(replicas, self._status.stable, fallback, count, replicas.new + replicas.old)
+
+    def _create(self, replicas: Replicas, template_hash: str, spec: RoleSpec, count: int, peers: list[Group]) -> int:
+        """Create up to `count` groups, and return how many did not fit."""
+        outcome, placer = self.outcomes[replicas.role], self._placer(replicas, template_hash, spec)
+        reason = f"the pool needs {replicas.size} groups"
+        if replicas.evicted:
+            name = replicas.evicted[0].name
+            reason = f"replaces group/{name}: {replicas.trouble[name]}"
+        elif replicas.old:
+            reason = "rollout"
+        for group in placer.place(count, peers):
+            hosts = tuple(group.hosts)
+            self.actions.append(Create(group.name, group.pool, group.role, template_hash, spec.template, hosts, reason))
+            outcome.created += 1
+            count -= 1
+        if count > 0 and not outcome.unplaced:
+            outcome.unplaced, outcome.reasons = count, placer.reasons()
+        return max(0, count)
+
+    def _shrink(self, replicas: Replicas, goal: int, stage: Stage) -> None:
+        """Retire the groups that the role can do without."""
+        new, old, wanted = replicas.new, replicas.old, replicas.wanted
+        if replicas.spec is None:
+            # a removed role serves until the roles that replace it are complete
+            others = [one for one in self._roles.values() if one.spec]
+            if not others or (stage is Stage.ALL and all(self._proven(one) >= one.wanted for one in others)):
+                for group in new + old + replicas.evicted + replicas.parked:
+                    self.retire(group, "the pool no longer has this role")
+            return
+        surplus = len(replicas.parked) + max(len(new), len(old)) - replicas.size
+        for group in replicas.parked[: max(0, surplus)]:
+            self.retire(group, "scaled down")
+        if surplus > 0 and replicas.parked:
+            return
+        needless = len(replicas.evicted) + sum(group in self._available for group in new + old) - wanted
+        self._retire_some(replicas, replicas.evicted, needless, "")
+        self._retire_some(replicas, new, len(new) - wanted, "scaled down")
+        # canaries run beside the old groups, unless they need their room
+        replacing = stage is Stage.ALL or (stage is Stage.CANARY and self.outcomes[replicas.role].unplaced and goal)
+        self._retire_some(replicas, old, len(old) - wanted + (self._proven(replicas) if replacing else 0), "rollout")
+        if stage is not Stage.HALTED:
+            for group in old:
+                if group.name in self._down and group.template_hash != self._status.stable:
+                    self.retire(group, "its template was abandoned and it does not serve")
+
+    def _proven(self, replicas: Replicas) -> int:
+        return sum(group in self._available for group in replicas.new)
+
+    def _retire_some(self, replicas: Replicas, groups: Sequence[Group], count: int, reason: str) -> None:
+        """Retire the `count` least valuable groups. If one of them has to wait, no other goes in its place."""
+        for group in self._by_value(replicas, groups)[:count] if count > 0 else ():
+            if not group.ready or (self._available.budget > 0 and not self._available.refusal([group])):
+                self.retire(group, replicas.trouble.get(group.name, reason))
+
+    def _by_value(self, replicas: Replicas, groups: Sequence[Group]) -> list[Group]:
+        """Sort groups so that the first is missed least, and the rest stay spread."""
+        nodes, label = self._context.nodes.by_name, replicas.spec.placement.spread_by if replicas.spec else ""
+        crowd: Counter[tuple[str, str]] = Counter()
+        ranks: dict[str, tuple[int, ...]] = {}
+        for group in sorted(groups, key=lambda one: (len(one.name), one.name)):
+            owner = group.hosts[0].node
+            zone = ("zone", nodes[owner].labels.get(label, ""))
+            crowd[zone] += 1
+            crowd["node", owner] += 1
+            sound = group.name not in replicas.trouble and not group.drained_by
+            stable = group.template_hash == self._status.stable
+            place = (-crowd[zone] if label else 0, -crowd["node", owner], -len(ranks))
+            ranks[group.name] = (sound, group.ready, group.phase == Phase.READY, stable, *place)
+        return sorted(groups, key=lambda one: ranks[one.name])
+
+    def _replaceable(self, replicas: Replicas) -> list[Group]:
+        """Return the groups of other templates whose place the role's new groups take."""
+        return replicas.old + [group for one in self._roles.values() if one.spec is None for group in one.old]
+
+    def _going(self) -> set[str]:
+        going = {group.name for one in self._roles.values() for group in one.leaving}
+        return going | {action.group for action in self.actions if isinstance(action, Drain | Remove)}
+
+    def _fits_in_the_end(self, replicas: Replicas, spec: RoleSpec) -> bool:
+        """Check that removing the old groups would make room for as many new ones, or for all that are wanted."""
+        old = self._replaceable(replicas)
+        gone = self._going() | {group.name for group in old + replicas.evicted}
+        needed = min(replicas.wanted - len(replicas.new) - self.outcomes[replicas.role].created, max(1, len(old)))
+        return self._placer(replicas, self._status.target, spec).capacity(gone) >= needed
+
+    def _make_room(self, replicas: Replicas, spec: RoleSpec, goal: int, stage: Stage) -> None:
+        """Retire groups ahead of their replacements, where these cannot start beside them."""
+        outcome, policy = self.outcomes[replicas.role], self._spec.rollout
+        missing = goal - len(replicas.new) - outcome.created
+        if missing <= 0 or (outcome.created and not outcome.unplaced):
+            return
+        if self._total(replicas) > replicas.wanted:
+            outcome.unplaced, outcome.reasons = 0, {}  # the surge in progress will free a place
+            return
+        placer, going = self._placer(replicas, self._status.target, spec), self._going()
+        room = placer.capacity(going)
+        staying = len(replicas.new) + outcome.created + sum(group.name not in going for group in replicas.old)
+        coming = min(room, self._limit(replicas, stage) - staying)
+        missing -= coming
+        candidates = self._candidates(replicas, going, stage)
+        if missing > 0 and candidates and self._fits_in_the_end(replicas, spec):
+            # with maxSurge 0 there may be room already, and then any old group will do
+            sets = ([group] for group in candidates) if room > coming else placer.make_room(candidates, going)
+            for _, groups in zip(range(missing), sets, strict=False):
+                if refusal := self._available.refusal(groups, policy.max_unavailable):
+                    outcome.refusal = refusal
+                    break
+                coming += 1
+                for group in groups:
+                    self.retire(group, replicas.trouble.get(group.name, "makes room for a new group"))
+                if any(group.name not in self._retired for group in groups):
+                    break
+        if coming > 0 or (outcome.refusal and any(group not in self._available for group in replicas.new)):
+            outcome.unplaced, outcome.reasons, outcome.refusal = 0, {}, ""
+
+    def _candidates(self, replicas: Replicas, going: set[str], stage: Stage) -> list[Group]:
+        """List the groups that may make room, in the order in which they should."""
+        # a failed group stays, or its replacement would only fail in the same place
+        evicted = [group for group in replicas.evicted if not group.ready and group.phase != Phase.FAILED]
+        old = self._replaceable(replicas) if stage is not Stage.HALTED else []
+        groups = [g for g in evicted if g.name not in going and g.name in self._down and self._may_retire(g)]
+        groups += [g for g in old if g.name not in going and (g.ready or g.name in self._down) and self._may_retire(g)]
+        inventory = self._context.inventory
+
+        def order(group: Group) -> tuple[bool, bool, int, str]:
+            node = inventory.nodes[group.hosts[0].node]
+            used = len(inventory.users[node.name]) - len(node.gpus)
+            return group.ready, group.template_hash == self._status.stable, used, node.name
+
+        return sorted(groups, key=order)
+
+    def _may_retire(self, group: Group) -> bool:
+        return group.stopped or group.hosts[0].node in self._context.nodes.lost or self._may_drain(group)

@@ -1,0 +1,221 @@
+"""A cluster without processes, for the planner: it applies actions, plays the daemons, and checks every step.
+
+Its daemons enforce neither `minReady` nor the disruption budget, so that only the planner keeps them.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
+from typing import Any
+
+from infctl.domain.operations.planner.actions import Action, Create, Drain, Fence, Remove, Update
+from infctl.domain.operations.planner.cluster import Cluster, DrainedBy, Gpu, Group, Load, Node, Pool
+from infctl.domain.operations.planner.plan import Plan, plan
+from infctl.domain.operations.planner.spec import (
+    Autoscale,
+    Placement,
+    PoolSpec,
+    PoolStatus,
+    RoleSpec,
+    RolloutControl,
+    RolloutPolicy,
+)
+from infctl.domain.operations.planner.timers import Memory
+
+TICK = 5.0
+
+
+@dataclass(frozen=True)
+class Template:
+    ranks: int = 1
+    port: int = 0
+    max_running: int = 8
+    restart: object = None
+    drain: object = None
+
+
+def role(
+    replicas: int, ranks: int = 1, spares: int = 0, autoscale: Autoscale | None = None, **placement: Any
+) -> RoleSpec:
+    return RoleSpec(replicas, Template(ranks), spares, Placement(**placement), autoscale)
+
+
+def node(name: str, gpus: int = 2, **labels: str) -> Node:
+    return Node(name, labels=labels, gpus=[Gpu(n, f"GPU-{name}-{n}") for n in range(gpus)])
+
+
+class ModelCluster:
+    """Groups load for `load_ticks` and drain for one. Those whose template hash starts with "broken" keep crashing."""
+
+    def __init__(self, *nodes: Node) -> None:
+        self.nodes = {one.name: one for one in nodes}
+        self.groups: dict[str, Group] = {}
+        self.pools: dict[str, Pool] = {}
+        self.memory, self.now = Memory(), 0.0
+        self.load_ticks = 1
+        self.load: Callable[[Group], Load] = lambda group: Load()
+        self.log: list[Action] = []
+        self.blocked = ""
+        self.fewest_ready = self.most_groups = 0
+        self._age: Counter[str] = Counter()
+
+    def apply(
+        self, template_hash: str, roles: RoleSpec | dict[str, RoleSpec], name: str = "chat", **settings: Any
+    ) -> None:
+        """Write a pool's spec, and start `log`, `fewest_ready` and `most_groups` again."""
+        own = {key: settings.pop(key) for key in ("min_ready", "disruptions") if key in settings}
+        roles = roles if isinstance(roles, dict) else {"unified": roles}
+        spec = PoolSpec(name, roles=roles, rollout=RolloutPolicy(**settings), **own)
+        before = self.pools.get(name, Pool(spec, template_hash, queued=0))
+        self.pools[name] = replace(before, spec=spec, template_hash=template_hash)
+        self.log, self.fewest_ready, self.most_groups = [], len(self.ready()), len(self.groups)
+
+    def control(self, name: str = "chat", **changes: Any) -> RolloutControl:
+        self.pools[name] = replace(self.pools[name], control=replace(self.pools[name].control, **changes))
+        return self.pools[name].control
+
+    def set_node(self, name: str, **changes: Any) -> None:
+        self.nodes[name] = replace(self.nodes[name], **changes)
+        self._withdraw()
+
+    def set_gpu(self, name: str, index: int, **changes: Any) -> None:
+        self.set_node(name, gpus=[replace(g, **changes) if g.index == index else g for g in self.nodes[name].gpus])
+
+    def set_group(self, name: str, **changes: Any) -> None:
+        self.groups[name] = replace(self.groups[name], **changes)
+
+    def drain_node(self, name: str, drained: bool = True) -> None:
+        self.set_node(name, cordoned=drained, drained=drained)
+        for group in self.on(name):
+            if drained and not group.drained_by:
+                self.set_group(group.name, drained_by=DrainedBy.NODE)
+            elif not drained and group.drained_by is DrainedBy.NODE:
+                self.set_group(group.name, drained_by=DrainedBy.NOBODY, stopped=False)
+
+    @property
+    def status(self) -> PoolStatus:
+        status = self.pools["chat"].status
+        assert status is not None
+        return status
+
+    def on(self, name: str) -> list[Group]:
+        return [group for group in self.groups.values() if any(host.node == name for host in group.hosts)]
+
+    def ready(self) -> list[Group]:
+        return [group for group in self.groups.values() if group.ready]
+
+    def versions(self) -> dict[str, int]:
+        return dict(Counter(group.template_hash for group in self.groups.values()))
+
+    def did(self, *kinds: type) -> list[str]:
+        return [action.group for action in self.log if isinstance(action, kinds)]
+
+    def plan(self) -> Plan:
+        groups = [replace(group, load=self.load(group)) if group.ready else group for group in self.groups.values()]
+        cluster = Cluster(list(self.nodes.values()), groups, list(self.pools.values()))
+        result = plan(cluster, self.memory, self.now, f"t{self.now:g}")
+        self.memory, self.blocked = result.memory, result.blocked
+        return result
+
+    def store(self, result: Plan) -> None:
+        for name, status in result.statuses.items():
+            self.pools[name] = replace(self.pools[name], status=status)
+
+    def run(self, seconds: float = 600.0) -> ModelCluster:
+        for _ in range(int(seconds / TICK)):
+            result = self.plan()
+            self.store(result)
+            self.execute(result.actions)
+            self.tick()
+        return self
+
+    def execute(self, actions: Iterable[Action]) -> None:
+        for action in actions:
+            self.log.append(action)
+            match action:
+                case Create():
+                    self._create(action)
+                case Update(name, template):
+                    self.set_group(name, settings=(template.restart, template.drain))
+                case Drain(name):
+                    self._drain(self.groups[name], action.below_min)
+                case Fence(name):
+                    assert not self.nodes[self.groups[name].hosts[0].node].alive
+                    self.set_group(name, fenced=True)
+                case Remove(name):
+                    group = self.groups.pop(name)
+                    assert group.template_hash, "a hand-written group was removed"
+                    assert group.stopped or (action.fence and not self.nodes[group.hosts[0].node].alive)
+            self.most_groups = max(self.most_groups, len(self.groups))
+
+    def _create(self, action: Create) -> None:
+        assert action.group not in self.groups, "a group was written twice"
+        assert len({host.node for host in action.hosts}) == len(action.hosts)
+        assert sum(len(host.gpus) for host in action.hosts) in (0, action.template.ranks), "not all ranks have a GPU"
+        for host in action.hosts:
+            here = self.nodes[host.node]
+            assert here.alive
+            assert not here.cordoned
+            hosts = [one for group in self.on(host.node) for one in group.hosts if one.node == host.node]
+            taken = {gpu for one in hosts for gpu in one.gpus}
+            taken |= {gpu.uuid for gpu in here.gpus if gpu.groups or (gpu.held and not gpu.check_due)}
+            assert not taken & set(host.gpus), "a GPU was given out twice, or is held"
+        settings = (action.template.restart, action.template.drain)
+        self.groups[action.group] = Group(
+            action.group, action.pool, action.hosts, action.role, action.template_hash,
+            port=action.template.port, settings=settings,
+        )  # fmt: skip
+        self._age[action.group] = 0
+
+    def _drain(self, group: Group, below_min: bool) -> None:
+        assert group.template_hash, "a hand-written group was drained"
+        assert not group.drained_by, "a group was drained twice"
+        if group.ready and (pool := self.pools.get(group.pool)):
+            peers = [one for one in self.ready() if one.pool == group.pool and one.role == group.role]
+            assert below_min or len(peers) > pool.spec.min_ready, "the daemon would refuse this drain"
+        self.set_group(group.name, drained_by=DrainedBy.CONTROLLER, ready=False)
+        self.fewest_ready = min(self.fewest_ready, len(self.ready()))
+
+    def tick(self) -> None:
+        """Let the daemons work for `TICK` seconds."""
+        self.now += TICK
+        for group in list(self.groups.values()):
+            if self.nodes[group.hosts[0].node].alive:
+                self._advance(group)
+        for here in self.nodes.values():
+            if here.alive:  # a lost node's report stays as it was
+                running = [group for group in self.on(here.name) if group.phase in ("loading", "ready")]
+                users = {gpu: [g.name] for g in running for h in g.hosts if h.node == here.name for gpu in h.gpus}
+                gpus = [replace(gpu, groups=users.get(gpu.uuid, [])) for gpu in here.gpus]
+                self.nodes[here.name] = replace(here, gpus=gpus)
+
+    def _advance(self, group: Group) -> None:
+        name = group.name
+        self._age[name] += 1
+        if group.drained_by:
+            self.set_group(name, ready=False, phase="idle", stopped=True)
+        elif group.phase == "failed" or not self._can_run(group):
+            return
+        elif group.phase == "idle":
+            if not any(self.nodes[host.node].cordoned for host in group.hosts):
+                self.set_group(name, phase="loading")
+                self._age[name] = 0
+        elif group.template_hash.startswith("broken"):
+            phase = "failed" if group.restarts >= 5 else "loading"
+            self.set_group(name, phase=phase, restarts=group.restarts + 1, message="exited with code 1")
+        elif self._age[name] >= self.load_ticks:
+            self.set_group(name, phase="ready", ready=True, fenced=False)
+
+    def _can_run(self, group: Group) -> bool:
+        nodes = [(self.nodes[host.node], host.gpus) for host in group.hosts]
+        return all(
+            here.alive and not any(gpu.held and not gpu.check_due and gpu.uuid in gpus for gpu in here.gpus)
+            for here, gpus in nodes
+        )
+
+    def _withdraw(self) -> None:
+        for group in self.ready():
+            if not self._can_run(group):
+                self.set_group(group.name, ready=False)
