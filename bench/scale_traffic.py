@@ -35,8 +35,8 @@ class CountingStore(EtcdStore):
 
     events = size = 0
 
-    async def watch(self, prefix: str, *, start_revision: int) -> AsyncIterator[WatchItem]:  # type: ignore[override]
-        watch = super().watch(prefix, start_revision=start_revision)
+    async def watch(self, prefix: str, **options: Any) -> AsyncIterator[WatchItem]:  # type: ignore[override]
+        watch = super().watch(prefix, **options)
         try:
             async for item in watch:
                 for event in item.events if isinstance(item, Events) else ():

@@ -160,7 +160,7 @@ class MemoryStore:
         self.expire(lease_id)
         self._maybe_unclear()
 
-    def watch(self, prefix: str, *, start_revision: int) -> MemoryWatch:
+    def watch(self, prefix: str, *, start_revision: int, quiet: bool = False) -> MemoryWatch:
         watch = MemoryWatch(self, prefix, start_revision, on_close=self._watches.discard)
         self._watches.add(watch)
         return watch

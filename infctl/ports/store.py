@@ -228,8 +228,11 @@ class Store(Protocol):
         """Revoke a lease and delete its keys; succeeds if it is already gone."""
         ...
 
-    def watch(self, prefix: str, *, start_revision: int) -> AsyncIterator[WatchItem]:
-        """Watch `prefix` from `start_revision`, inclusive. Close the watch with `aclose()`."""
+    def watch(self, prefix: str, *, start_revision: int, quiet: bool = False) -> AsyncIterator[WatchItem]:
+        """Watch `prefix` from `start_revision`, inclusive. Close the watch with `aclose()`.
+
+        A `quiet` watch sends no pings, and so may yield no `Alive`, while its member responds to other watches.
+        """
         ...
 
     @property

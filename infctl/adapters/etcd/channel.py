@@ -55,6 +55,7 @@ class Member:
         self._session = session
         self.foreign = False  # it serves another cluster and is never used again
         self.on_doubt: set[Callable[[], None]] = set()
+        self.heard_at = 0.0  # when any watch last got a response, on the loop's clock
         self._channel: Any = None
         self._stubs: dict[str, Any] = {}
         self._opened_with: object = None

@@ -205,9 +205,9 @@ class EtcdStore:
         except LeaseLost:
             return
 
-    def watch(self, prefix: str, *, start_revision: int) -> EtcdWatch:
+    def watch(self, prefix: str, *, start_revision: int, quiet: bool = False) -> EtcdWatch:
         """See `EtcdWatch`; it is closed with the store if not before."""
-        watch = EtcdWatch(self, self._members, prefix, start_revision, on_close=self._watches.discard)
+        watch = EtcdWatch(self, self._members, prefix, start_revision, on_close=self._watches.discard, quiet=quiet)
         self._watches.add(watch)
         return watch
 

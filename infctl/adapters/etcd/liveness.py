@@ -24,6 +24,7 @@ class Liveness:
         self._end = end
         self._asked = True
         self._reading = True
+        self.postponed: Callable[[], float] = float  # returns a time; no ping is sent before the beat after it
         self._due = self._loop.time() + patience
         self._timer: asyncio.TimerHandle | None = self._loop.call_at(self._due, self._fire)
 
@@ -63,6 +64,8 @@ class Liveness:
         now = self._loop.time()
         if not self._reading:
             self._due = now + self.patience
+        elif not self._asked and (later := (self.postponed() // _BEAT_S + 1) * _BEAT_S) > now:
+            self._due = max(self._due, later)
         elif now >= self._due:
             if self._asked:
                 self._timer = None

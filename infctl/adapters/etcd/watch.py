@@ -76,12 +76,14 @@ class EtcdWatch:
         start_revision: int,
         *,
         on_close: Callable[[EtcdWatch], None],
+        quiet: bool = False,
     ) -> None:
         self._store = store
         self._members = members
         self._prefix = prefix
         self._next = start_revision
         self._on_close = on_close
+        self._quiet = quiet
         self._items: asyncio.Queue[WatchItem | None] = asyncio.Queue(_QUEUE)
         self._task: asyncio.Task[None] | None = None
         self._closed = False
@@ -208,11 +210,14 @@ class EtcdWatch:
                     self._patience = min(self._patience * 2, _PATIENCE_MAX_S) if created else self._patience
                     raise StoreUnavailable(f"{member.target} did not answer for {given_up[0]:g} s") from None
                 liveness.heard()
+                member.heard_at = asyncio.get_running_loop().time()
                 if response.created:
                     created = True
                     self._next = self._next or response.header.revision + 1
                 fresh = await self._take(member, response, fresh)
                 liveness.patience = self._patience
+                if self._quiet:
+                    liveness.postponed = (lambda: member.heard_at + PING_S) if fresh is Fresh.YES else float
                 # the reader's time does not count against the member
                 liveness.waiting(PING_S if fresh is Fresh.YES else _PROBE_S)
         finally:

@@ -103,7 +103,8 @@ async def test_certificates_that_expired_are_named_and_renewed_ones_need_no_rest
         await cluster.apply_groups(("a",), tp=2, sim=())
         renewed.take()
         await until(lambda: "cannot read a TLS file" in cluster.log("noded"), 30, "the daemon says what is missing")
-        assert (await cluster.store.range(cluster.keys.nodes)).kvs == ()
+        written = [kv.key for kv in (await cluster.store.range(cluster.keys.nodes)).kvs]
+        assert written == [cluster.keys.node_notification("n1")], "only by the CLI"
         renewed.give()
         await cluster.ready("a")
         seen = await watch(cluster.url, body(tokens=8))

@@ -84,7 +84,7 @@ class StoreWatcher:
         return result
 
     async def _follow(self, prefix: str, start: int) -> None:
-        watch = self._store.watch(prefix, start_revision=start)
+        watch = self._store.watch(prefix, start_revision=start, quiet=prefix != self._prefixes[0])
         try:
             async for item in watch:
                 self._log_outage(prefix, item)

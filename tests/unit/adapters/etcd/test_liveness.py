@@ -85,6 +85,13 @@ def test_silence_is_asked_once_and_then_given_up(liveness: Liveness, loop: FakeL
     assert log == [("ask", 1.5), ("end", 3.5)]
 
 
+def test_a_postponed_ping_follows_one_beat_later(liveness: Liveness, loop: FakeLoop, log: Any) -> None:
+    liveness.postponed = lambda: min(loop.now, 130.0) + 1.5  # another stream gets responses for 30 s
+    heard(liveness)
+    loop.advance(60)
+    assert log == [("ask", 32.0), ("end", 34.0)]
+
+
 def test_an_answer_begins_anew_and_events_cost_no_timer(liveness: Liveness, loop: FakeLoop, log: Any) -> None:
     for _ in range(1000):
         heard(liveness)
