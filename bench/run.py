@@ -28,6 +28,7 @@ NAMES = (
     "gateway",
     "gpu",
     "journal",
+    "kv_store",
     "journal_roles",
     "metrics",
     "noded",

@@ -15,6 +15,11 @@ class KvStore(msgspec.Struct, frozen=True, kw_only=True):
     max_age: float = 86_400.0
     timeout: float = 1.0
 
+    @property
+    def size(self) -> int:
+        """The size limit in bytes."""
+        return self.size_mib * 2**20
+
 
 def folder_of(path: str, cluster: str, pool: str) -> Path:
     """Return the pool's own folder in the shared one. infctl touches nothing beside it."""

@@ -39,6 +39,37 @@ DRILLED = NODE.gauge(
 LEASE_HELD = NODE.gauge("lease_held", "1 while the node's lease is known to be valid.")
 LEASES_LOST = NODE.counter("lost_leases", "Node leases that expired or were revoked.")
 
+# shared KV stores
+KV_UP = NODE.gauge("kv_store_up", "1 if the last sweep of the pool's KV store succeeded.", pool=())
+KV_BYTES = NODE.gauge("kv_store_bytes", "Size of the pool's KV store at its last sweep.", unit="bytes", pool=())
+KV_TOKENS = NODE.counter(
+    "kv_store_tokens",
+    "Tokens `written` to the KV store, `reused` from it, or found there but `recomputed`.",
+    pool=(),
+    outcome=(),
+)
+KV_REJECTED = NODE.counter(
+    "kv_store_rejected_blocks",
+    "Blocks that an engine refused: `corrupt`, or `stale` if written for another identity or prefix.",
+    pool=(),
+    reason=(),
+)
+KV_ERRORS = NODE.counter(
+    "kv_store_errors", "Operations given up because the store was `slow`, `full` or `unavailable`.", pool=(), reason=()
+)
+KV_REMOVED = NODE.counter(
+    "kv_store_removed_blocks",
+    "Blocks that this node swept: `orphan`, `expired`, `evicted`, or `dropped` after wrong answers.",
+    pool=(),
+    reason=(),
+)
+KV_REMOVALS = ("orphan", "expired", "evicted", "dropped")
+KV_COUNTS = {
+    KV_TOKENS: ("written", "reused", "recomputed"),
+    KV_REJECTED: ("corrupt", "stale"),
+    KV_ERRORS: ("slow", "full", "unavailable"),
+}
+
 # by group
 PHASE = NODE.gauge("group_phase", "Always 1; labelled with the group's phase.", pool=(), group=(), phase=())
 GENERATION = NODE.gauge("group_generation", "Generation of the group's launch.", pool=(), group=())

@@ -62,6 +62,7 @@ class GroupState(msgspec.Struct, frozen=True, kw_only=True):
     token_limit: int | None = None  # with `cache_salt`, learnt from the running engine; None: not yet
     cache_salt: str = ""
     kv_events: bool = False  # the engine was told to publish them to the daemon
+    kv_identity: str = ""
     capabilities: list[str] = msgspec.field(default_factory=list)
     plugin_problem: str = ""
     container: str = ""

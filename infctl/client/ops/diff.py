@@ -40,7 +40,8 @@ _IMMEDIATE = frozenset(
 _MOVES = frozenset({"node", "hosts"})
 # what `template_hash` covers
 _ROLLS_OUT = re.compile(
-    r"model|prefill|decode|((prefill|decode)\.)?(template(\.(?!restart\.|drain\.).*)?|placement\.hostsPerGroup)"
+    r"model|kvStore.*|prefill|decode"
+    r"|((prefill|decode)\.)?(template(\.(?!restart\.|drain\.).*)?|placement\.hostsPerGroup)"
 )
 
 

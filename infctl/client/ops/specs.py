@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from infctl.store.gpu_records import DrillPolicy, GpuResetPolicy, Policy, XidRule
 from infctl.store.keys import Keys
+from infctl.store.kv_store import KvStore
 from infctl.store.records import Drain, GroupSpec, Health, Host, PoolSpec, Restart, RoleSpec
 from infctl.store.replica_records import Autoscale, Placement, RolloutPolicy
 from infctl.store.slo_records import ObjectiveRecord, SloPolicy
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
     from infctl.config.documents.group import WorkerPart
     from infctl.config.documents.kinds import GroupDocument, PolicyDocument, PoolDocument
     from infctl.config.documents.load import Located
+    from infctl.config.documents.pool import KvStorePart
     from infctl.config.documents.replicas import RolePart
     from infctl.config.documents.slo import SloPart
 
@@ -89,6 +91,7 @@ def pool_spec(document: PoolDocument) -> PoolSpec:
         min_ready=spec.min_ready,
         routing=spec.routing,
         seed_requests=spec.seed_requests,
+        kv_store=_kv_store(spec.kv_store) if spec.kv_store else None,
         disruptions=spec.budgets.disruptions,
         recovery_tokens=spec.budgets.recovery_tokens,
         canary_prompt=spec.canary.prompt,
@@ -106,6 +109,10 @@ def pool_spec(document: PoolDocument) -> PoolSpec:
             progress_deadline=rollout.progress_deadline_seconds,
         ),
     )
+
+
+def _kv_store(kv: KvStorePart) -> KvStore:
+    return KvStore(path=kv.path, size_mib=kv.size_mib, max_age=kv.max_age_seconds, timeout=kv.timeout_seconds)
 
 
 def _role(name: str, role: RolePart) -> RoleSpec:

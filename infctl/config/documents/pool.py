@@ -12,7 +12,7 @@ from pydantic import Field
 from infctl.config.documents.replica_rules import replica_problems
 from infctl.config.documents.replicas import RolePart, RolloutPart
 from infctl.config.validation.check import Part
-from infctl.config.validation.values import Metadata, PlainText, ServedModel
+from infctl.config.validation.values import AbsolutePath, Metadata, PlainText, ServedModel
 from infctl.config.validation.yaml_source import Document, Problem
 
 _TOKENS = 8
@@ -39,12 +39,22 @@ class BudgetsPart(Part):
     recovery_tokens: int = Field(default=0, ge=0)
 
 
+class KvStorePart(Part):
+    """The folder in which the pool's groups share KV, its limits, and how long a read may take."""
+
+    path: Annotated[AbsolutePath, Field(min_length=1, max_length=1024)]
+    size_mib: int = Field(default=51_200, ge=1, le=2**40)
+    max_age_seconds: float = Field(default=86_400.0, ge=1)
+    timeout_seconds: float = Field(default=1.0, gt=0, le=60)
+
+
 class PoolPart(RolePart):
     model: ServedModel
     aliases: list[ServedModel] = Field(default_factory=list, max_length=64)
     min_ready: int = Field(default=1, ge=0)
     routing: Literal["cache-aware", "least-loaded"] = "cache-aware"
     seed_requests: bool = False
+    kv_store: KvStorePart | None = None
     budgets: BudgetsPart = Field(default_factory=BudgetsPart)
     canary: CanaryPart = Field(default_factory=CanaryPart)
     prefill: RolePart | None = None

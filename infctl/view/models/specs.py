@@ -8,6 +8,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from infctl.store.gpu_records import Policy
+from infctl.store.kv_store import KvStore
 from infctl.store.records import GroupSpec, PoolSpec, RoleSpec
 from infctl.store.slo_records import ObjectiveRecord
 from infctl.view.models.base import View
@@ -27,6 +28,15 @@ class BudgetsView(View, frozen=True, kw_only=True):
 
     disruptions: int
     recovery_tokens: int
+
+
+class KvStoreSpecView(View, frozen=True, kw_only=True):
+    """The folder in which the pool's groups share KV, its limits, and how long a read may take."""
+
+    path: str
+    size_mib: int
+    max_age_seconds: float
+    timeout_seconds: float
 
 
 class RestartView(View, frozen=True, kw_only=True):
@@ -155,6 +165,7 @@ class PoolSpecView(View, frozen=True, kw_only=True):
     min_ready: int
     routing: str
     seed_requests: bool = False
+    kv_store: KvStoreSpecView | UnsetType = UNSET
     budgets: BudgetsView
     canary: CanaryView
     replicas: int | UnsetType = UNSET
@@ -264,6 +275,7 @@ def pool_spec(pool: PoolSpec) -> PoolSpecView:
         min_ready=pool.min_ready,
         routing=pool.routing,
         seed_requests=pool.seed_requests,
+        kv_store=kv_store_spec(pool.kv_store) if pool.kv_store else UNSET,
         budgets=BudgetsView(disruptions=pool.disruptions, recovery_tokens=pool.recovery_tokens),
         canary=CanaryView(
             prompt=pool.canary_prompt,
@@ -343,4 +355,10 @@ def group_spec(spec: GroupSpec) -> GroupSpecView:
             kill_grace_seconds=drain.kill_grace,
         ),
         health=HealthView(hang_seconds=spec.health.hang, warmup=spec.health.warmup),
+    )
+
+
+def kv_store_spec(store: KvStore) -> KvStoreSpecView:
+    return KvStoreSpecView(
+        path=store.path, size_mib=store.size_mib, max_age_seconds=store.max_age, timeout_seconds=store.timeout
     )

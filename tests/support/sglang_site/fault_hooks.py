@@ -5,9 +5,12 @@ every attempt, and this one is too small to matter.
 """
 
 import asyncio
+import inspect
+import os
 import sys
 
 HELD = "fault_hooks: holding a stream"
+UNPADDED = "FAULT_HOOKS_UNPADDED_ATTENTION"  # an environment variable
 
 
 def hold_at(*tokens_left):
@@ -44,6 +47,51 @@ def _mask_on_cpu(logits, vocab_mask):
     xgrammar.apply_token_bitmask_inplace(logits, vocab_mask, backend="cpu")
 
 
+def _to_host(pool, device_pool, host_indices, device_indices, io_backend):
+    for host, layers in ((pool.k_buffer, pool.device_k_buffers), (pool.v_buffer, pool.device_v_buffers)):
+        for layer, device in enumerate(layers):
+            host[host_indices, layer] = device[device_indices].view(-1, *host.shape[2:])
+
+
+def _to_device(pool, device_pool, host_indices, device_indices, layer, io_backend, is_draft=False):
+    for host, layers in ((pool.k_buffer, pool.device_k_buffers), (pool.v_buffer, pool.device_v_buffers)):
+        layers[layer][device_indices] = host[host_indices, layer].view(-1, *layers[layer].shape[1:])
+
+
+def _hierarchical_cache_on_cpu():
+    """Replace the pinning of host memory and the copy kernels, for the default layout `page_first`."""
+    from sglang.srt.mem_cache.pool_host import base, mha
+
+    build = mha.MHATokenToKVPoolHost.__init__
+    mha.MHATokenToKVPoolHost.__init__ = lambda *args, **kwargs: build(*args, **kwargs | {"pin_memory": False})
+    mha.MHATokenToKVPoolHost.backup_from_device_all_layer = _to_host
+    mha.MHATokenToKVPoolHost.load_to_device_per_layer = _to_device
+    base.HICACHE_HOST_MEMORY_RESERVE_BYTES = 0  # 10 GiB, which a test machine may not have
+
+
+def _attend_to_new_tokens_only(original, backend, *args, **kwargs):
+    """Skip the rows of a cached prefix, as GPU kernels do. `torch_native` computes them and throws them away."""
+    import torch
+    from sglang.srt.layers.attention import torch_native_backend as module
+
+    attend = module.scaled_dot_product_attention
+    prefixes = iter(inspect.signature(original).bind(backend, *args, **kwargs).arguments["extend_prefix_lens"].tolist())
+
+    def unpadded(query, key, value, **options):
+        if not (cached := next(prefixes)) or not options["is_causal"]:
+            return attend(query, key, value, **options)
+        mask = torch.ones(key.shape[2] - cached, key.shape[2], dtype=torch.bool).tril(cached)
+        options |= {"attn_mask": mask, "is_causal": False}
+        query[:, :, cached:] = attend(query[:, :, cached:], key, value, **options)
+        return query  # SGLang's own scratch tensor, of which it reads only the new rows
+
+    module.scaled_dot_product_attention = unpadded
+    try:
+        return original(backend, *args, **kwargs)
+    finally:
+        module.scaled_dot_product_attention = attend
+
+
 def install():
     from sglang.srt.plugins.hook_registry import HookRegistry, HookType
 
@@ -63,6 +111,11 @@ def install():
             "qkvzba_split_reshape_cat_contiguous",
         ):
             setattr(torch.ops.sgl_kernel, f"fused_{name}_cpu", None)
+    if "--enable-hierarchical-cache" in sys.argv:
+        _hierarchical_cache_on_cpu()
+    if os.environ.get(UNPADDED):
+        target = "sglang.srt.layers.attention.torch_native_backend.TorchNativeAttnBackend._run_sdpa_forward_extend"
+        HookRegistry.register(target, _attend_to_new_tokens_only, HookType.AROUND)
     if "--disaggregation-mode" in sys.argv:
         from sglang.srt.disaggregation.mooncake.conn import MooncakeKVSender
 

@@ -57,6 +57,7 @@ class Options:
     dtype: str = "auto"
     kv_cache_dtype: str = "auto"
     hicache_storage_backend: str | None = None
+    kv_store_config: str | None = None
     kv_events_config: str | None = None
     lora: bool = False
     lora_paths: dict[str, str] = field(default_factory=dict)
@@ -157,6 +158,7 @@ def _parser() -> argparse.ArgumentParser:
     engine.add_argument("--dtype", default="auto", help="only reported")
     engine.add_argument("--kv-cache-dtype", default="auto", help="only reported")
     engine.add_argument("--hicache-storage-backend", help="only reported")
+    engine.add_argument("--hicache-storage-backend-extra-config", help="JSON; only infctl's own backend is simulated")
     engine.add_argument("--kv-events-config", help="JSON; replay_endpoint is ignored")
     engine.add_argument("--enable-lora", action="store_true")
     engine.add_argument("--lora-paths", nargs="*", default=[], help="NAME=FOLDER …")
@@ -278,6 +280,7 @@ def parse(argv: Sequence[str]) -> Options:
         dtype=args.dtype,
         kv_cache_dtype=args.kv_cache_dtype,
         hicache_storage_backend=args.hicache_storage_backend,
+        kv_store_config=args.hicache_storage_backend_extra_config,
         kv_events_config=args.kv_events_config,
         lora=args.enable_lora or bool(args.lora_paths),
         lora_paths=parse_paths(args.lora_paths),

@@ -10,8 +10,10 @@ import zlib
 from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Iterable
+from functools import reduce
 
 from infctl_daemon.engine.sim.kv_events import KvEvents
+from infctl_daemon.engine.sim.kv_store import SharedKv
 from infctl_daemon.engine.sim.request import Request
 from infctl_daemon.engine.sim.tokens import fold
 
@@ -19,7 +21,10 @@ from infctl_daemon.engine.sim.tokens import fold
 class Memory:
     """`capacity` tokens in all. `origin` is the state of the empty prefix; `keep` turns the prefix cache on."""
 
-    def __init__(self, capacity: int, origin: int, *, keep: bool, events: KvEvents | None = None) -> None:
+    def __init__(
+        self, capacity: int, origin: int, *, keep: bool, events: KvEvents | None = None, shared: SharedKv | None = None
+    ) -> None:
+        self._shared = shared
         self.events = events or KvEvents(None)
         self._capacity = capacity
         self._origin = origin
@@ -52,6 +57,9 @@ class Memory:
                 cached = position + 1
             else:
                 seen = False
+        if self._shared and (loaded := self._shared.load(self._keys(request, request.ids[:last]), cached)):
+            cached, state = loaded
+            state = reduce(fold, request.ids[cached:], state)
         request.state = state
         request.cached = cached
         return len(request.ids) - cached
@@ -70,9 +78,9 @@ class Memory:
         """Keeps what was computed for a request so far."""
         if not self._keep:
             return
-        state, kept, space = self.start(request), self._kept, request.space
+        kept = self._kept
         ids = (*request.ids, *request.out)[: request.held_tokens - request.to_prefill]
-        keys = [(state := fold(state, token)) ^ space for token in ids]
+        keys = self._keys(request, ids)
         known = bisect_left(keys, True, key=lambda key: key not in kept)
         for key in reversed(keys):
             kept[key] = None
@@ -80,6 +88,12 @@ class Memory:
         if known < len(keys):
             parent = keys[known - 1] if known else None
             self.events.stored(keys[known:], parent, ids[known:], request.adapter, request.cache_salt)
+            if self._shared:
+                self._shared.save(keys, request.space, known)
+
+    def _keys(self, request: Request, ids: Iterable[int]) -> list[int]:
+        state, space = self.start(request), request.space
+        return [(state := fold(state, token)) ^ space for token in ids]
 
     def used(self, running: Iterable[Request]) -> int:
         return sum(request.held_tokens for request in running)

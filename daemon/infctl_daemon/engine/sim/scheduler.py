@@ -20,6 +20,7 @@ from infctl_daemon.engine.sim.decode import decode_step
 from infctl_daemon.engine.sim.ipc import Outbox, Pipe
 from infctl_daemon.engine.sim.kv import Memory, to_retract
 from infctl_daemon.engine.sim.kv_events import KvEvents
+from infctl_daemon.engine.sim.kv_store import SharedKv
 from infctl_daemon.engine.sim.load_snapshot import Loads, LoadSnapshot
 from infctl_daemon.engine.sim.rank import Collective
 from infctl_daemon.engine.sim.recite import recital
@@ -51,7 +52,9 @@ class Scheduler:
         self._tokenizer: Any = None
         start = origin(options.random_seed, _weights_name(folder, options.weight_version))
         events = KvEvents(options.kv_events_config)
-        self._memory = Memory(options.max_total_tokens, start, keep=options.radix_cache, events=events)
+        config = options.kv_store_config or ""
+        shared = SharedKv(config, options.prefill_rate) if '"infctl"' in config else None
+        self._memory = Memory(options.max_total_tokens, start, keep=options.radix_cache, events=events, shared=shared)
         self._waiting: deque[Request] = deque()
         self._running: list[Request] = []
         self._chunked: Request | None = None  # between two chunks of its prefill: neither waiting nor running

@@ -30,5 +30,8 @@ def node_metrics(context: NodeContext, loops: Mapping[str, GroupLoop], member: M
     known[metrics.GENERATION] = {(pool, name): loop.state.generation for pool, name, loop in groups}
     known[metrics.PROCESSES] = {(pool, name): of_group(loop).told()["processes"] for pool, name, loop in groups}
     known[metrics.RESTARTS] = {(pool, name): loop.restarts for pool, name, loop in groups}
+    sharing = [one for loop in loops.values() if (one := loop.executor.launch) and one.kv_identity and not one.ending]
+    known[metrics.KV_UP] = {(one.spec.pool,): int(one.kv_bytes is not None) for one in sharing}
+    known[metrics.KV_BYTES] = {(one.spec.pool,): one.kv_bytes for one in sharing if one.kv_bytes is not None}
     for metric in metrics.NODE:
         yield metric, known[metric] if metric in known else tally.book.rows(metric)

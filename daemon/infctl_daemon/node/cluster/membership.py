@@ -68,6 +68,7 @@ class Membership:
             content_revisions=True,
             kv_events=True,
             engine_plugin=True,
+            kv_store=True,
             started_at=now_text(),
         )
 

@@ -21,7 +21,7 @@ from infctl_daemon.engine import roles
 from infctl_daemon.engine.capabilities import CapabilityCheck
 from infctl_daemon.engine.warmup import Warmup
 from infctl_daemon.node.context import NodeContext
-from infctl_daemon.node.launch import download, exit_record, hosts, lifecycle
+from infctl_daemon.node.launch import download, exit_record, hosts, kv_store, lifecycle
 from infctl_daemon.node.launch.adopt import AdoptionFailed, adopt
 from infctl_daemon.node.launch.engine_info import learn_settings
 from infctl_daemon.node.launch.exits import exit_of
@@ -363,6 +363,8 @@ class GroupExecutor:
         remains = None
         if self.launch is not None and self.launch.name == name:
             await lifecycle.end(self._context, self.launch, lambda text: self._stuck(name, text), graceful)
+            if why == Cause.CANARY_FAILED and self.launch.kv_identity:
+                self._context.record_soon(kv_store.drop_blocks(self._context, self.launch))
         else:
             remains = await lifecycle.end_recorded(self._context, self._group, lambda text: self._stuck(name, text))
         await exit_record.keep(

@@ -131,7 +131,8 @@ class MemberExecutor:
         if plan is None:
             self._post(ev.PartRefused(name, "its plan is gone", Cause.SUPERSEDED))
             return
-        rank, pool = node_rank(plan, context.node), PoolSpec(name=plan.spec.pool, model=plan.served_model)
+        rank = node_rank(plan, context.node)
+        pool = PoolSpec(name=plan.spec.pool, model=plan.served_model, kv_store=plan.kv_store)
         launch = Launch(name, plan.spec, pool, 0, node_rank=rank, plan=plan)
         self.launch = launch  # before the first await, so that a kill finds it and prevents the start
         try:

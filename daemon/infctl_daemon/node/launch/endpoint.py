@@ -46,6 +46,7 @@ def record(context: NodeContext, launch: Launch, generation: int, state: str) ->
         hang_seconds=spec.health.hang,
         replicas=spec.dp,
         kv_feed=launch.kv_feed is not None,
+        kv_identity=launch.kv_identity,
         capabilities=launch.capabilities,
         plugin_problem=launch.plugin_problem,
         rank_stopped=launch.rank_stopped,

@@ -55,7 +55,9 @@ async def learn_settings(launch: Launch, timeout: float) -> bool:
         if not settings:
             launch.engine.cache_salt = launch.name  # it may have shared storage, so let it share with nobody
         elif engine_settings.shares_kv(settings):
-            contents = await asyncio.wait_for(asyncio.to_thread(_contents, launch, settings), max(timeout, 60.0))
+            scales = str(settings.get("quantization_param_path") or "")
+            reading = asyncio.to_thread(loaded_contents, launch, scales, launch.started)
+            contents = await asyncio.wait_for(reading, max(timeout, 60.0))
             launch.engine.cache_salt = engine_settings.cache_salt(settings, contents)
     except (NotReady, TimeoutError):
         return False
@@ -79,18 +81,18 @@ async def _learn_content(launch: Launch) -> None:
             await launch.canary.carry_over(launch.model)
 
 
-def _contents(launch: Launch, settings: engine_settings.Settings) -> list[str]:
-    """Digest the weights, adapters and KV scales that the engine loaded. Blocking.
+def loaded_contents(launch: Launch, scales: str, at: float) -> list[str]:
+    """Digest the weights, adapters and KV scales that an engine started `at` that time loads. Blocking.
 
     The launch's name stands in for what cannot be known, such as an adapter from the hub: then no KV is shared.
     """
     assert launch.model is not None
     files = sorted(adapters_of(launch.spec.engine_args).items())
-    if scales := settings.get("quantization_param_path"):
-        files.append(("", str(scales)))
+    if scales:
+        files.append(("", scales))
     found = [launch.model.content or launch.name]
     for name, path in files:
-        digest = digests.content_at(Path(path), launch.started) if path.startswith("/") else ""
+        digest = digests.content_at(Path(path), at) if path.startswith("/") else ""
         found += [name, digest or launch.name]
     return found
 

@@ -19,6 +19,7 @@ from infctl.domain.errors import ConfigError, StartFailed
 from infctl_daemon.engine import argv as command_line
 from infctl_daemon.engine import kv_events, roles
 from infctl_daemon.node.context import NodeContext
+from infctl_daemon.node.launch import kv_store
 from infctl_daemon.node.launch.prepare import key_path, prepare
 from infctl_daemon.node.launch.spawn_request import remove_temporary, spawn_request
 from infctl_daemon.node.launch.state import ExitInfo, Launch
@@ -110,6 +111,7 @@ def _recorded(context: NodeContext, launch: Launch) -> GroupState:
         token_limit=launch.token_limit,
         cache_salt=launch.engine.cache_salt if launch.engine else "",
         kv_events=launch.kv_feed is not None,
+        kv_identity=launch.kv_identity,
         capabilities=launch.capabilities,
         plugin_problem=launch.plugin_problem,
         container=launch.container.name if living and launch.container else "",
@@ -121,9 +123,11 @@ def watches(context: NodeContext, launch: Launch) -> tuple[Coroutine[Any, Any, N
     """Return the background tasks that run as long as the launch does."""
     assert launch.tree is not None
     bounded = log_limit.keep_bounded(log_path(context.state_dir, launch.name))
-    found = launch.tree.keep_scanning(), launch.tree.keep_asking(), bounded
+    found = [launch.tree.keep_scanning(), launch.tree.keep_asking(), bounded]
+    if launch.kv_identity:
+        found += kv_store.keep_swept(context, launch), kv_store.keep_counting(context, launch)
     if launch.kv_feed is None:
-        return found
+        return tuple(found)
     sockets = kv_events.sockets(context.run_dir, launch.name, launch.spec.dp)
     log = context.log_of(launch.spec.name, launch.name)
     return *found, launch.kv_feed.listen(sockets, log, context.containers.user)
@@ -163,8 +167,12 @@ async def end(context: NodeContext, launch: Launch, on_stuck: Callable[[str], No
             launch.remains = await _forget(context, launch.container)
         crash.point("killed")
         await asyncio.to_thread(_sweep, launch, tree)  # while the state file still lists the names
-        if launch.kv_feed is not None and await asyncio.to_thread(_failed_in_kv_events, context, launch):
-            context.kv_events_failed.add(launch.spec.name)
+        if launch.kv_feed is not None or launch.kv_identity:
+            log = await asyncio.to_thread(_end_of_log, context, launch)
+            if launch.kv_feed is not None and kv_events.blamed(log):
+                context.kv_events_failed.add(launch.spec.name)
+            if not graceful:
+                kv_store.failed(context, launch, log)
     if launch.key_path is not None:
         await asyncio.to_thread(remove_temporary, context, launch.name)
         launch.key_path.unlink(missing_ok=True)  # likewise: no daemon cleans up a launch without processes
@@ -175,11 +183,11 @@ async def end(context: NodeContext, launch: Launch, on_stuck: Callable[[str], No
     context.turns.leave(launch.spec.name, launch.name)
 
 
-def _failed_in_kv_events(context: NodeContext, launch: Launch) -> bool:
+def _end_of_log(context: NodeContext, launch: Launch) -> bytes:
     try:
-        return kv_events.blamed(log_tail.tail(log_path(context.state_dir, launch.name), 500).text)
+        return log_tail.tail(log_path(context.state_dir, launch.name), 500).text
     except OSError:
-        return False
+        return b""
 
 
 async def _forget(context: NodeContext, container: Container) -> ExitInfo:

@@ -28,6 +28,7 @@ from infctl_daemon.engine.identity import ModelIdentity
 from infctl_daemon.engine.version import Version
 from infctl_daemon.engine.version import check as check_version
 from infctl_daemon.node.context import NodeContext
+from infctl_daemon.node.launch import kv_store
 from infctl_daemon.node.launch.kv_feed import KvFeed
 from infctl_daemon.node.launch.state import Launch
 from infctl_daemon.node.launch.tokenizer import tokenizer_for
@@ -80,6 +81,7 @@ async def prepare(context: NodeContext, launch: Launch) -> command_line.EngineCo
         launch.bootstrap_port = command_line.bootstrap_port(rendezvous)
     events = _kv_events(context, launch, version, warn)
     launch.plugin_problem = plugin.why_off(spec) or _host_without_plugin(context, launch)
+    shared = await kv_store.arguments(context, launch, version, warn)
     _plan(launch, rendezvous)
     launch.key_path = key_path(context, launch.name)
     command = command_line.build(
@@ -99,7 +101,7 @@ async def prepare(context: NodeContext, launch: Launch) -> command_line.EngineCo
     )
     await asyncio.to_thread(write_durably, launch.key_path, command_line.key_file(launch.api_key))
     attach_engine(context, launch, launch.model)
-    return replace(command, argv=(*command.argv, *events))
+    return replace(command, argv=(*command.argv, *events, *shared))
 
 
 def _kv_events(context: NodeContext, launch: Launch, version: Version, warn: Callable[[str], None]) -> tuple[str, ...]:
@@ -200,6 +202,7 @@ def _plan(launch: Launch, rendezvous: int) -> None:
         at=now_text(),
         kv_events=launch.kv_feed is not None,
         engine_plugin=not launch.plugin_problem,
+        kv_store=launch.pool.kv_store if launch.kv_identity else None,
     )
 
 

@@ -18,19 +18,19 @@ from infctl_daemon.proc.container import SpawnRequest
 from infctl_daemon.proc.exit_records import log_path
 
 
-def _temporary(context: NodeContext, launch: str) -> Path:
+def temporary_of(context: NodeContext, launch: str) -> Path:
     """SGLang leaves sockets in its temporary directory. The name is short, because a socket's path is limited."""
     ours = os.fsencode(context.state_dir / launch)  # several daemons on one machine may share a launch
     return Path(tempfile.gettempdir(), f"infctl-{hashlib.sha256(ours).hexdigest()[:10]}")
 
 
 def remove_temporary(context: NodeContext, launch: str) -> None:
-    shutil.rmtree(_temporary(context, launch), ignore_errors=True)
+    shutil.rmtree(temporary_of(context, launch), ignore_errors=True)
 
 
 def spawn_request(context: NodeContext, launch: Launch, command: EngineCommand) -> SpawnRequest:
     """Blocking. Raises OSError or StartFailed."""
-    user, temporary = context.containers.user, _temporary(context, launch.name)
+    user, temporary = context.containers.user, temporary_of(context, launch.name)
     remove_temporary(context, launch.name)  # a member may start its part of a launch again
     temporary.mkdir(mode=0o700)
     env = spawn.scrubbed_env(os.environ, {"TMPDIR": str(temporary), **(user.env() if user else {}), **command.env})

@@ -1,0 +1,78 @@
+"""Decides whether a launch can use its pool's KV store, and gives the identity of its KV and the engine's flags."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+from collections.abc import Sequence
+from dataclasses import asdict
+
+from infctl.domain.engine.flags import flag_name, value_of
+from infctl.store.records import GroupSpec
+from infctl_daemon.engine.version import Version
+from infctl_engine.kv_tier import Settings
+
+OLDEST = (1, 0, 1)
+CONFIG = "--hicache-storage-backend-extra-config"
+PAGE_TOKENS = 64
+_CONFLICTS = (
+    "--hicache-storage-backend",
+    CONFIG,
+    "--disable-radix-cache",
+    "--radix-cache-backend",
+    "--enable-lmcache",
+    "--enable-flexkv",
+    "--enable-unified-cache-external-linker",
+)
+# Flags that are known not to change the KV. Any other flag is part of the identity (R9).
+_HARMLESS = re.compile(
+    r"--((mem-fraction|max-total|max-prefill|chunked-prefill|schedule|cuda-graph|disaggregation|log|sim)-.*"
+    r"|.*-(parser|timeout)|hicache-(size|ratio|host-memory-.*|write-policy)|enable-(metrics|cache-report)|sleep-on-idle)"
+)
+_IN_TRACEBACK = re.compile(
+    rb'File "[^"]*(hicache|hiradix|pool_host|cache_controller|l2_transfer|/hybrid_cache/|/kv_backend)[^"]*"'
+    rb"|Error: [^\n]*(?i:hierarchical.cache|hicache)"
+)
+
+
+def why_not(spec: GroupSpec, version: Version) -> str:
+    """Return why a launch of this spec cannot use a KV store, or ""."""
+    if version and version < OLDEST:
+        return "it needs SGLang 1.0.1 or later"
+    given = {flag_name(word) for word in spec.engine_args}
+    return next((f"spec.engineArgs has {flag}" for flag in _CONFLICTS if flag in given), "")
+
+
+def identity(spec: GroupSpec, version: Version, contents: Sequence[str]) -> str:
+    """Digest what a launch's KV depends on. `contents` are the digests of its weights, tokenizer and adapters."""
+    flags: list[list[str]] = [[""]]
+    for word in spec.engine_args:
+        if name := flag_name(word):
+            flags.append([name, *word.split("=", 1)[1:]])
+        else:
+            flags[-1].append(word)
+    shaping = sorted((flag for flag in flags if not _HARMLESS.fullmatch(flag[0])), key=lambda flag: flag[0])
+    layout = spec.tp, spec.pp, spec.ep, spec.context_length, spec.deterministic
+    return hashlib.sha256(json.dumps([spec.engine, version, contents, layout, shaping]).encode()).hexdigest()[:32]
+
+
+def arguments(spec: GroupSpec, settings: Settings) -> tuple[str, ...]:
+    """Return the engine's arguments. SGLang's own deadline for a whole prefix only backs up the backend's."""
+    config = {
+        "backend_name": "infctl",
+        "module_path": "infctl_engine.kv_backend",
+        "class_name": "Backend",
+        "interface_v1": 1,
+        "hicache_storage_pass_prefix_keys": True,
+        "prefetch_timeout_base": settings.timeout,
+        "prefetch_timeout_per_ki_token": settings.timeout,
+        "infctl": asdict(settings),
+    }
+    words = ("--enable-hierarchical-cache", "--hicache-storage-backend", "dynamic", CONFIG, json.dumps(config))
+    return words if value_of(spec.engine_args, "--page-size") else (*words, "--page-size", str(PAGE_TOKENS))
+
+
+def blamed(log: bytes) -> bool:
+    """Check whether an engine failed in its hierarchical cache, for example for lack of host memory."""
+    return _IN_TRACEBACK.search(log) is not None

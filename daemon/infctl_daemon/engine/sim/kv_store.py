@@ -1,0 +1,44 @@
+"""The simulator's side of a pool's KV store. A block holds the state after its page, so wrong KV gives wrong tokens."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+
+from infctl_daemon.engine.kv_store import PAGE_TOKENS
+from infctl_engine.kv_tier import Settings, Tier
+
+_BYTES = 4096
+_SHORTEST = 256  # tokens; SGLang computes a shorter prefix
+
+
+class SharedKv:
+    """`keys` always name a prefix's positions, one per token."""
+
+    def __init__(self, config: str, prefill_rate: float) -> None:
+        self._tier = Tier(Settings(**json.loads(config)["infctl"]), lambda: prefill_rate)
+        self._writer = ThreadPoolExecutor(1)
+
+    def load(self, keys: Sequence[int], cached: int) -> tuple[int, int] | None:
+        """Return the length and state of a prefix longer than `cached`, if the store has one."""
+        first = cached // PAGE_TOKENS
+        pages = _pages(keys)[first:]
+        pages = pages[: sum(self._tier.present(pages))] if len(pages) * PAGE_TOKENS >= _SHORTEST else []
+        states: list[int] = []
+        if len(pages) * PAGE_TOKENS >= _SHORTEST:
+            self._tier.load(pages, _BYTES, PAGE_TOKENS, lambda _, data: states.append(int.from_bytes(data[-8:])))
+        return ((first + len(states)) * PAGE_TOKENS, states[-1]) if states else None
+
+    def save(self, keys: Sequence[int], space: int, known: int) -> None:
+        """Publish, in the background, the pages that end after the first `known` tokens."""
+        first, pages = known // PAGE_TOKENS, _pages(keys)
+        new, after = pages[first:], pages[first - 1] if first else None
+        if new:
+            self._writer.submit(
+                self._tier.save, new, after, PAGE_TOKENS, lambda at: memoryview((int(new[at]) ^ space).to_bytes(_BYTES))
+            )
+
+
+def _pages(keys: Sequence[int]) -> list[str]:
+    return [str(key) for key in keys[PAGE_TOKENS - 1 :: PAGE_TOKENS]]

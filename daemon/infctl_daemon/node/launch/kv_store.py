@@ -1,0 +1,141 @@
+"""A launch's use of its pool's KV store: whether it takes part, the sweeps of the folder, and the engine's counts.
+
+The store is an optimisation, so nothing here keeps a launch from starting, and the daemon itself never touches the
+folder, which may hang.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import time
+from collections import Counter
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from infctl.adapters.kv_folder import FolderReport, KvFolderUnusable, sweep
+from infctl.domain.engine.flags import value_of
+from infctl.domain.model import Role
+from infctl.store.kv_store import folder_of
+from infctl.store.spec_hash import launch_hash
+from infctl_daemon.engine import kv_store
+from infctl_daemon.engine.version import Version
+from infctl_daemon.node import metrics
+from infctl_daemon.node.context import NodeContext
+from infctl_daemon.node.launch.engine_info import loaded_contents
+from infctl_daemon.node.launch.spawn_request import temporary_of
+from infctl_daemon.node.launch.state import Launch
+from infctl_engine.kv_tier import COUNTS, Settings
+
+SWEEP_EVERY = 10.0
+SWEEP_DEADLINE = 300.0
+COUNT_EVERY = 1.0
+
+
+async def arguments(
+    context: NodeContext, launch: Launch, version: Version, warn: Callable[[str], None]
+) -> tuple[str, ...]:
+    """Give the launch a KV identity if it can use the store, and return the engine's arguments for that."""
+    store, spec = launch.pool.kv_store, launch.spec
+    if store is None or spec.role == Role.DECODE:  # a decode worker gets its KV from a prefill worker
+        return ()
+    if not launch.node_rank and (why := _why_not(context, launch, version)):
+        warn(f"starting without the pool's KV store: {why}")
+        return ()
+    assert launch.model is not None
+    scales = value_of(spec.engine_args, "--quantization-param-path") or ""
+    contents = await asyncio.to_thread(loaded_contents, launch, scales, time.time())
+    launch.kv_identity = kv_store.identity(spec, version, [launch.model.tokenizer_digest, *contents])
+    folder = str(folder_of(store.path, context.keys.cluster, spec.pool))
+    return kv_store.arguments(spec, Settings(folder, launch.kv_identity, launch.name, store.size, store.timeout))
+
+
+def _why_not(context: NodeContext, launch: Launch, version: Version) -> str:
+    if _settings_of(launch) in context.kv_store_failed:
+        return "an earlier launch failed in SGLang's hierarchical cache; see its log"
+    if launch.plugin_problem:
+        return f"it needs the engine plugin, but {launch.plugin_problem}"
+    for host in launch.spec.placement[1:]:
+        if not ((lease := context.world.nodes.get(host.node)) and lease.kv_store):
+            return f"node/{host.node} runs an older infctl-noded"
+    return kv_store.why_not(launch.spec, version)
+
+
+def _settings_of(launch: Launch) -> str:
+    return launch_hash(launch.spec, launch.pool.model, launch.pool.kv_store)
+
+
+def failed(context: NodeContext, launch: Launch, log: bytes) -> None:
+    """Let the next launch with these settings go without the store, if that is what ended this one."""
+    out_of_memory = not launch.checked and launch.remains is not None and launch.remains.oom_kills > 0
+    if launch.kv_identity and (out_of_memory or kv_store.blamed(log)):
+        context.kv_store_failed.add(_settings_of(launch))
+
+
+async def drop_blocks(context: NodeContext, launch: Launch) -> None:
+    """Delete what a launch published that gave wrong answers: its KV may be wrong under a valid checksum."""
+    try:
+        await _clean(context, launch, drop=[launch.name])
+    except KvFolderUnusable as error:
+        message = f"its blocks remain ({error.message}); run infctl kv gc {launch.spec.pool} --launch {launch.name}"
+        context.events.say("launch.warning", f"group/{launch.spec.name}", message=message, launch=launch.name)
+
+
+async def _clean(context: NodeContext, launch: Launch, **order: Any) -> FolderReport:
+    store, user, pool = launch.pool.kv_store, context.containers.user, launch.spec.pool
+    assert store is not None
+    report = await sweep(
+        folder_of(store.path, context.keys.cluster, pool),
+        SWEEP_DEADLINE,
+        patient=True,
+        clean=True,
+        size=store.size,
+        max_age=store.max_age,
+        owner=[user.uid, user.gid] if user else [os.geteuid(), os.getegid()],
+        **order,
+    )
+    for reason in metrics.KV_REMOVALS:
+        context.tally.book.count(metrics.KV_REMOVED, pool, reason, by=report.removed.get(reason, 0))
+    return report
+
+
+async def keep_swept(context: NodeContext, launch: Launch) -> None:
+    """Create the pool's folder and sweep it for as long as the launch runs. Report when it fails and recovers."""
+    group, usable = launch.spec.name, True
+    while True:
+        try:
+            report = await _clean(context, launch, launches={group: launch.name}, fresh=SWEEP_EVERY / 2)
+            launch.kv_bytes, problem = report.bytes, ""
+        except KvFolderUnusable as error:
+            launch.kv_bytes, problem = None, f"{error.message}; prompts are computed meanwhile"
+        if usable == bool(problem):
+            usable = not usable
+            kind = "kvstore.available" if usable else "kvstore.unavailable"
+            context.events.say(kind, f"group/{group}", message=problem, launch=launch.name)
+        await asyncio.sleep(SWEEP_EVERY)
+
+
+async def keep_counting(context: NodeContext, launch: Launch) -> None:
+    """Add what the launch's ranks on this host report to the node's counters."""
+    folder, seen = temporary_of(context, launch.name) / COUNTS, Counter[str]()
+    while True:
+        now = seen | await asyncio.to_thread(_counts, folder)
+        for metric, words in metrics.KV_COUNTS.items():
+            for word in words:
+                context.tally.book.count(metric, launch.spec.pool, word, by=now[word] - seen[word])
+        seen = now
+        await asyncio.sleep(COUNT_EVERY)
+
+
+def _counts(folder: Path) -> Counter[str]:
+    """Sum the ranks' files, which the engines' user may have replaced with anything. Blocking."""
+    total = Counter[str]()
+    with contextlib.suppress(OSError, msgspec.MsgspecError):
+        for path in folder.glob("*.json"):
+            with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
+                total.update(msgspec.json.decode(file.read(4096) or b"", type=dict[str, int]))
+    return total

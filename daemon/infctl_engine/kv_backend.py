@@ -1,0 +1,101 @@
+"""The KV store as a storage backend of SGLang's hierarchical cache, which loads this module by name.
+
+SGLang decides what to save and load, and moves pages between the GPU and host memory. This maps its pages to blocks.
+"""
+
+from __future__ import annotations
+
+from array import array
+from typing import Any
+
+import torch
+from sglang.srt.mem_cache.hicache_storage import HiCacheStorage, PoolHitPolicy, PoolTransferResult, l3_page_span
+from sglang.srt.mem_cache.utils import get_hash_str
+
+from infctl_engine import prefill_rate
+from infctl_engine.kv_tier import Settings, Tier
+
+_KV = "kv"
+_SHARDED = ("mamba", "draft")  # pools that differ between ranks even where the KV does not
+
+
+class Backend(HiCacheStorage):  # type: ignore[misc]
+    """Hybrid models have further pools beside the KV, which SGLang passes to the `v2` methods."""
+
+    rank_keyed_mha_drafts = True
+
+    def __init__(self, config: Any, options: Any = None) -> None:
+        self._config = config
+        first = not (config.tp_rank or config.pp_rank or config.attn_cp_rank)
+        self._tier = Tier(Settings(**config.extra_config["infctl"]), prefill_rate.measured, first=first)
+        get_hash_str(array("q", [0]))  # its first use compiles C++, which would stall the first long prompt
+
+    def _keys(self, pool: str, keys: list[str]) -> list[str]:
+        """Add what the daemon's identity cannot know: this rank's share, and the format that the engine chose."""
+        c, host = self._config, self.mem_pool_host
+        rank = "all" if c.is_rank_replicated and not pool.startswith(_SHARDED) else c.tp_rank
+        shard = rank, c.tp_size, c.pp_rank, c.pp_size, c.attn_cp_rank, c.attn_cp_size, c.dcp_rank, c.dcp_size
+        form = c.model_name, getattr(host, "layout", ""), host.page_size  # the name includes the KV's dtype
+        return [f"{pool} {shard} {form} {key}" for key in keys]
+
+    def _load(self, name: str, pool: Any, keys: list[str], indices: Any) -> list[bool]:
+        span, like = l3_page_span(pool), pool.get_dummy_flat_data_page()
+
+        def use(index: int, data: memoryview) -> None:
+            page = torch.frombuffer(data, dtype=like.dtype) if data.nbytes else like
+            pool.set_from_flat_data_page(int(indices[index * span]), page)
+
+        loaded = self._tier.load(self._keys(name, keys), like.nbytes, span * (name == _KV), use)
+        return [index < loaded for index in range(len(keys))]
+
+    def _save(self, name: str, pool: Any, keys: list[str], indices: Any, info: Any) -> list[bool]:
+        span = l3_page_span(pool)
+
+        def data(index: int) -> memoryview:
+            return memoryview(pool.get_data_page(int(indices[index * span])).contiguous().view(torch.uint8).numpy())
+
+        before = self._keys(name, info.prefix_keys[-1:]) if info and info.prefix_keys else []
+        saved = self._tier.save(self._keys(name, keys), next(iter(before), None), span * (name == _KV), data)
+        return [index < saved for index in range(len(keys))]
+
+    def batch_exists(self, keys: list[str], extra_info: Any = None) -> int:
+        return sum(self._tier.present(self._keys(_KV, keys)))
+
+    def batch_get_v1(self, keys: list[str], host_indices: Any, extra_info: Any = None) -> list[bool]:
+        return self._load(_KV, self.mem_pool_host, keys, host_indices)
+
+    def batch_set_v1(self, keys: list[str], host_indices: Any, extra_info: Any = None) -> list[bool]:
+        return self._save(_KV, self.mem_pool_host, keys, host_indices, extra_info)
+
+    def batch_exists_v2(self, keys: list[str], pool_transfers: Any = None, extra_info: Any = None) -> Any:
+        """Find the prefix lengths for which every pool has what it needs: all pages, or the last few."""
+        pages = self.batch_exists(keys)
+        usable, hits = set(range(1, pages + 1)), {_KV: pages}
+        for transfer in pool_transfers or ():
+            there = self._tier.present(self._keys(transfer.name, keys[:pages]), prefix=False)
+            trailing = transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES
+            needed = max(1, len(transfer.keys or ())) if trailing else pages
+            lengths, run = set(), 0
+            for length, found in enumerate(there, start=1):
+                run = run + 1 if found else 0
+                if run >= min(length, needed):
+                    lengths.add(length)
+            hits[transfer.name] = max(lengths, default=0)
+            usable &= lengths
+        return PoolTransferResult(max(usable, default=0), hits, sorted(usable))
+
+    def batch_get_v2(self, transfers: Any, extra_info: Any = None) -> dict[str, list[bool]]:
+        pools = self.registered_pools
+        return {t.name: self._load(t.name, pools[t.name], t.keys or [], t.host_indices) for t in transfers}
+
+    def batch_set_v2(self, transfers: Any, extra_info: Any = None) -> dict[str, list[bool]]:
+        pools = self.registered_pools
+        return {t.name: self._save(t.name, pools[t.name], t.keys or [], t.host_indices, extra_info) for t in transfers}
+
+    def exists(self, key: str) -> bool:
+        return bool(self.batch_exists([key]))
+
+    def _deprecated(self, *args: Any, **kwargs: Any) -> None:
+        """Miss. SGLang requires the methods of its first interface, but does not call them with `interface_v1`."""
+
+    get = set = batch_get = batch_set = _deprecated

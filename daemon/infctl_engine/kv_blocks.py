@@ -1,0 +1,126 @@
+"""The format of a KV store's folder, for engines, daemons and the CLI alike. It needs only the standard library.
+
+    staging/<launch>.<nonce>.<parent>.kv                      allocated, being written, or sealed
+    blocks/<identity>/<ab>/<name>/<launch>.<nonce>.<parent>.kv  published
+    usage.json                                                the result of the last sweep
+
+A block's name digests its identity and key; `parent` is the name of the block before it in the prompt. The file holds
+the KV, then a seal with the name, the length and a CRC-32.
+
+Invariants: a block becomes visible by one rename, after it is sealed; nothing is returned unless the seal matches; no
+two writes have the same file name, so deleting one can never remove a newer block.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import re
+import secrets
+import shutil
+import stat
+import struct
+import zlib
+from collections.abc import Callable
+from pathlib import Path
+
+STAGING, BLOCKS, USAGE = "staging", "blocks", "usage.json"
+NO_PARENT = "0" * 32
+NAME = re.compile(r"[0-9a-f]{32}")
+FILE = re.compile(r"(?P<launch>[a-z0-9][-a-z0-9.]*)\.[0-9a-f]{16}\.(?P<parent>[0-9a-f]{32})\.kv")
+
+_MAGIC = b"infctlK1"
+_SEAL = struct.Struct("<8s32sQI")
+SEAL_BYTES = _SEAL.size
+
+
+class BadBlock(Exception):
+    """`reason` is `corrupt`, or `stale` for an intact block of another identity, key or size."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(reason)
+        self.reason = reason
+
+
+def name_of(identity: str, key: str) -> str:
+    return hashlib.sha256(f"{identity}\0{key}".encode()).hexdigest()[:32]
+
+
+def record_of(folder: Path, identity: str, name: str) -> Path:
+    """Return the directory that holds a block's published copies."""
+    return folder / BLOCKS / identity / name[:2] / name
+
+
+def check_private(folder: Path) -> None:
+    """Raise OSError unless the folder is this user's alone: KV reveals prompts, and planted KV changes answers."""
+    found = folder.lstat()
+    if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid() or found.st_mode & 0o077:
+        raise PermissionError(f"{folder} must be a directory with mode 0700 that belongs to the engines' user")
+
+
+def free_bytes(folder: Path) -> int:
+    """Return how much the file system can still take. A reserve is left for whatever else is on it."""
+    disk = shutil.disk_usage(folder)
+    return disk.free - min(2**30, disk.total // 20)
+
+
+def copies(record: Path) -> list[Path]:
+    """Return a block's published copies: one as a rule, more if launches wrote it at the same time."""
+    try:
+        return [record / file for file in os.listdir(record) if FILE.fullmatch(file)]
+    except FileNotFoundError:
+        return []
+
+
+def write(folder: Path, record: Path, launch: str, parent: str, data: memoryview, wanted: Callable[[], bool]) -> bool:
+    """Write a block, and publish it if it is still `wanted` when it is sealed. Raises OSError.
+
+    There is no fsync: a block that a power cut has torn fails its checksum.
+    """
+    staged = folder / STAGING / f"{launch}.{secrets.token_hex(8)}.{parent}.kv"
+    _make_below(folder, staged.parent)
+    try:
+        with open(os.open(staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+            file.write(data)
+            file.write(_SEAL.pack(_MAGIC, record.name.encode(), data.nbytes, zlib.crc32(data)))
+        if not wanted():
+            return False
+        _make_below(folder, record)
+        staged.rename(record / staged.name)
+        return True
+    finally:
+        with contextlib.suppress(OSError):
+            staged.unlink()
+
+
+def _make_below(folder: Path, path: Path) -> None:
+    """Create directories, but never the store's own: if that is missing, its file system may not be mounted."""
+    if path != folder and not path.is_dir():
+        _make_below(folder, path.parent)
+        path.mkdir(mode=0o700, exist_ok=True)
+
+
+def read(copy: Path, size: int | None = None) -> memoryview:
+    """Return the KV in a published copy, which must have `size` bytes if that is given. Raises BadBlock or OSError."""
+    with open(os.open(copy, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
+        length = os.fstat(file.fileno()).st_size - SEAL_BYTES
+        seal = os.pread(file.fileno(), SEAL_BYTES, max(0, length))
+        if len(seal) != SEAL_BYTES:
+            raise BadBlock("corrupt")
+        magic, name, sealed_length, checksum = _SEAL.unpack(seal)
+        if magic != _MAGIC or sealed_length != length:
+            raise BadBlock("corrupt")
+        if name != copy.parent.name.encode() or size not in (None, length):
+            raise BadBlock("stale")
+        data = bytearray(length)
+        if file.readinto(data) != length or zlib.crc32(data) != checksum:
+            raise BadBlock("corrupt")
+    return memoryview(data)
+
+
+def remove(copy: Path) -> None:
+    """Delete exactly this copy, and its record unless that has another. Raises OSError."""
+    copy.unlink(missing_ok=True)
+    with contextlib.suppress(OSError):
+        copy.parent.rmdir()

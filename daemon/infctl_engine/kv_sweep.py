@@ -1,0 +1,226 @@
+"""Inspects and cleans a KV store's folder: `python -m infctl_engine.kv_sweep` reads an order and prints a report.
+
+It is a process of its own, so that a hung file system stops neither a daemon nor the CLI, and so that it can give up
+root's rights before it enters a folder that engines write to.
+
+Invariants: it deletes only files that are named like blocks and lie where blocks belong; it follows no symbolic link;
+any number of sweeps may run beside each other and beside engines.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import json
+import os
+import re
+import sys
+import time
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from infctl_engine import kv_blocks as blocks
+
+ABANDONED = 30.0  # seconds after which an unfinished write is an orphan, whatever became of its launch
+EVICT_ABOVE, EVICT_TO = 0.9, 0.8  # shares of the size limit
+_FAN_OUT = re.compile(r"[0-9a-f]{2}")
+
+
+@dataclass(frozen=True)
+class Order:
+    """`launches` maps groups to their current launch; their other launches are dead.
+
+    `verify` reads every block. `clean` deletes orphans, bad blocks, those beyond the limits, and those of the launches
+    in `drop`, where `*` means all. `owner` (uid and gid) creates the folder. A sweep less than `fresh` seconds ago
+    stands in for this one, except for unfinished writes.
+    """
+
+    folder: str
+    size: int = 0
+    max_age: float = 0.0
+    launches: dict[str, str] = field(default_factory=dict)
+    verify: bool = False
+    clean: bool = False
+    drop: list[str] = field(default_factory=list)
+    owner: list[int] = field(default_factory=list)
+    fresh: float = 0.0
+
+
+@dataclass
+class _Copy:
+    path: Path
+    identity: str
+    launch: str
+    parent: str
+    size: int
+    used_at: float
+
+
+def _children(folder: Path, named: re.Pattern[str], *, files: bool = False) -> Iterator[tuple[Path, os.stat_result]]:
+    with contextlib.suppress(FileNotFoundError):
+        for entry in [] if folder.is_symlink() else list(os.scandir(folder)):
+            is_kind = entry.is_file if files else entry.is_dir
+            if named.fullmatch(entry.name) and is_kind(follow_symlinks=False):
+                with contextlib.suppress(FileNotFoundError):
+                    yield Path(entry), entry.stat(follow_symlinks=False)
+
+
+def _copy(path: Path, found: os.stat_result, identity: str = "") -> _Copy:
+    parts = blocks.FILE.fullmatch(path.name)
+    assert parts is not None
+    return _Copy(path, identity, parts["launch"], parts["parent"], found.st_size, found.st_mtime)
+
+
+def _published(folder: Path) -> tuple[list[_Copy], list[Path]]:
+    """Return all copies, and the records that have long been without one."""
+    found, empty = [], []
+    for identity, _ in _children(folder / blocks.BLOCKS, blocks.NAME):
+        for part, _ in _children(identity, _FAN_OUT):
+            for record, changed in _children(part, blocks.NAME):
+                here = [_copy(*file, identity.name) for file in _children(record, blocks.FILE, files=True)]
+                found += here
+                if not here and changed.st_mtime < time.time() - ABANDONED:
+                    empty.append(record)
+    return found, empty
+
+
+def _orphaned(staged: _Copy, order: Order) -> bool:
+    group = staged.launch.rpartition("-")[0]
+    return order.launches.get(group, staged.launch) != staged.launch or staged.used_at < time.time() - ABANDONED
+
+
+def _by_last_use(found: list[_Copy]) -> list[tuple[float, _Copy]]:
+    """Sort for eviction. A block is useless without those before it, so they count as used with it and go after it."""
+    parents = {one.path.parent.name: one.parent for one in found}
+    used: dict[str, tuple[float, int]] = {}
+    for one in sorted(found, key=lambda one: -one.used_at):
+        name, chain = one.path.parent.name, []
+        while name in parents and name not in used:
+            used[name] = one.used_at, 0
+            chain.append(name)
+            name = parents[name]
+        above = used.get(name, (0.0, 0))[1]
+        for depth, link in enumerate(reversed(chain), start=1):
+            used[link] = one.used_at, above - depth
+    return [(used[one.path.parent.name][0], one) for one in sorted(found, key=lambda one: used[one.path.parent.name])]
+
+
+def _is_bad(copy: _Copy) -> bool:
+    try:
+        blocks.read(copy.path)
+    except blocks.BadBlock:
+        return True
+    except FileNotFoundError:
+        pass
+    return False
+
+
+def _to_remove(found: list[_Copy], bad: set[Path], order: Order) -> dict[Path, str]:
+    """Return the copies to delete, each with its reason."""
+    gone = dict.fromkeys(bad, "corrupt")
+    gone |= {one.path: "dropped" for one in found if one.launch in order.drop or "*" in order.drop}
+    kept = _by_last_use([one for one in found if one.path not in gone])
+    total = sum(one.size for _, one in kept)
+    limit = min(order.size, total + blocks.free_bytes(Path(order.folder)))
+    most = limit * EVICT_TO if order.size and total > limit * EVICT_ABOVE else total
+    oldest = time.time() - order.max_age if order.max_age else 0.0
+    for used_at, one in kept:
+        if used_at < oldest or total > most:
+            gone[one.path] = "expired" if used_at < oldest else "evicted"
+            total -= one.size
+    return gone
+
+
+def _recent(order: Order) -> dict[str, Any]:
+    """Return the last sweep's usage if it stands in for this one. A large store is swept less often."""
+    with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
+        usage = json.loads(Path(order.folder, blocks.USAGE).read_bytes())
+        if order.fresh and 0 <= time.time() - usage["swept_at"] < max(order.fresh, 10 * usage["seconds"]):
+            return {"blocks": int(usage["blocks"]), "bytes": int(usage["bytes"])}
+    return {}
+
+
+def sweep(order: Order) -> dict[str, Any]:
+    """Carry out the order and describe what is left. Raises OSError."""
+    folder, began = Path(order.folder), time.time()
+    blocks.check_private(folder)
+    staged = [_copy(*file) for file in _children(folder / blocks.STAGING, blocks.FILE, files=True)]
+    orphans = [one for one in staged if _orphaned(one, order)]
+    report: dict[str, Any] = {"writing": len(staged) - len(orphans)}
+    usage = {} if order.drop else _recent(order)
+    found, empty = ([], []) if usage else _published(folder)
+    bad = {one.path for one in found if order.verify and _is_bad(one)}
+    if order.clean:
+        for one in orphans:
+            one.path.unlink(missing_ok=True)
+        for record in empty:
+            with contextlib.suppress(OSError):
+                record.rmdir()
+        gone = _to_remove(found, bad, order)
+        for path in gone:
+            blocks.remove(path)
+        report["removed"] = Counter(gone.values()) + Counter(orphan=len(orphans) + len(empty))
+        report["freed"] = sum(one.size for one in orphans) + sum(one.size for one in found if one.path in gone)
+        found = [one for one in found if one.path not in gone]
+    else:
+        report |= {"orphans": len(orphans) + len(empty), "corrupt": sorted(map(str, bad))}
+    if not usage:
+        usage = {"blocks": len(found), "bytes": sum(one.size for one in found)}
+        report["by_identity"] = Counter(one.identity for one in found)
+        if order.clean:
+            _record_usage(folder, usage | {"swept_at": time.time(), "seconds": time.time() - began})
+    return report | usage
+
+
+def _record_usage(folder: Path, usage: dict[str, Any]) -> None:
+    """Tell engines how much room is left. It is staged like a block, so that a killed sweep's file is swept too."""
+    try:
+        (folder / blocks.STAGING).mkdir(mode=0o700, exist_ok=True)
+        staged = folder / blocks.STAGING / f"sweep.{os.urandom(8).hex()}.{blocks.NO_PARENT}.kv"
+        staged.write_text(json.dumps(usage))
+        staged.replace(folder / blocks.USAGE)
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):  # a full disk must not hide what was done
+            raise
+
+
+def _create(folder: Path, uid: int, gid: int) -> None:
+    """Create the folder as its owner, which a file server that distrusts root requires, or else as root."""
+    me = os.geteuid()
+    try:
+        os.seteuid(uid)
+        try:
+            folder.mkdir(mode=0o700)
+        finally:
+            os.seteuid(me)
+    except PermissionError:
+        folder.mkdir(mode=0o700)
+        os.chown(folder, uid, gid, follow_symlinks=False)
+
+
+def _enter(order: Order) -> None:
+    """Create the folder if the order says so, and become its owner."""
+    folder = Path(order.folder)
+    if order.owner:
+        with contextlib.suppress(FileExistsError):
+            _create(folder, *order.owner)
+    uid, gid = order.owner or folder.lstat()[4:6]
+    if os.geteuid() == 0 and uid:
+        os.setgroups([])
+        os.setgid(gid)
+        os.setuid(uid)
+
+
+if __name__ == "__main__":
+    os.umask(0o077)
+    os.nice(10)
+    given = Order(**json.load(sys.stdin))
+    try:
+        _enter(given)
+        json.dump(sweep(given), sys.stdout)
+    except OSError as error:
+        hint = " (under systemd, add it to infctl-noded's ReadWritePaths)" * (error.errno == errno.EROFS)
+        sys.exit(f"{error.filename}: {error.strerror}{hint}" if error.filename else str(error))

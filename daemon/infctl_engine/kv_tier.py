@@ -1,0 +1,230 @@
+"""One rank's access to the KV store: lookups, loads and saves that never raise and never outlast their deadline.
+
+All file I/O runs in threads of its own. A read fills a private buffer, and a write that is given up is not published,
+so an operation that ends late touches nothing of the engine's. Any failure is a miss (R9).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+import math
+import os
+import threading
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Sequence
+from concurrent import futures
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+from infctl_engine import kv_blocks as blocks
+
+log = logging.getLogger("infctl")
+T = TypeVar("T")
+
+COUNTS = "infctl-kv-counts"  # in the launch's temporary directory: one file per rank, for the daemon
+PAUSE = 30.0  # seconds without the store after it was too slow
+_THREADS = 4
+_WRITE_TIMEOUTS = 10  # no request waits for a write
+
+
+@dataclass(frozen=True)
+class Settings:
+    """What the daemon tells an engine. `size` is in bytes, `timeout` in seconds."""
+
+    folder: str
+    identity: str
+    launch: str
+    size: int
+    timeout: float
+
+
+class _Slow(Exception):
+    pass
+
+
+class _Full(Exception):
+    pass
+
+
+class _Threads:
+    """Runs I/O with a deadline. After a missed one it takes no work for a while, nor while a thread is stuck."""
+
+    def __init__(self, timeout: float) -> None:
+        self._timeout = timeout
+        self._pool = futures.ThreadPoolExecutor(_THREADS, "infctl-kv")
+        self._stuck: list[futures.Future[Any]] = []
+        self._paused_until = 0.0
+
+    @property
+    def paused(self) -> bool:
+        return time.monotonic() < self._paused_until or not all(one.done() for one in self._stuck)
+
+    def pause(self) -> None:
+        self._paused_until = time.monotonic() + PAUSE
+
+    def run(self, jobs: Iterator[Callable[[], T]]) -> Iterator[T]:
+        """Yield the jobs' results in order, working a few ahead. Raises _Slow, or what a job raises."""
+        running: deque[futures.Future[T]] = deque()
+        try:
+            while True:
+                while len(running) < _THREADS and (job := next(jobs, None)):
+                    running.append(self._pool.submit(job))
+                if not running:
+                    return
+                if not futures.wait([running[0]], self._timeout).done:
+                    self._stuck = list(running)
+                    self.pause()
+                    raise _Slow(f"no answer within {self._timeout:g} s")
+                yield running.popleft().result()
+        finally:
+            for one in running:
+                one.cancel()
+
+    def call(self, job: Callable[[], T]) -> T:
+        return next(self.run(iter([job])))
+
+
+class Tier:
+    """`prefill_rate` returns the tokens per second that the engine computes, or 0 if it does not know yet.
+
+    Methods take the `tokens` of one block for the metrics. A rank that is not the `first` of its replica counts none.
+    """
+
+    def __init__(self, settings: Settings, prefill_rate: Callable[[], float], *, first: bool = True) -> None:
+        self._settings = settings
+        self._folder = Path(settings.folder)
+        self._prefill_rate = prefill_rate
+        self._first = first
+        self._reads = _Threads(settings.timeout)
+        self._writes = _Threads(settings.timeout * _WRITE_TIMEOUTS)
+        self._swept_at = self._written = 0.0  # the last sweep seen, and the bytes written since
+        self._logged_at = -math.inf
+        self._lock = threading.Lock()
+        self.counts: Counter[str] = Counter()
+
+    def present(self, keys: Sequence[str], *, prefix: bool = True) -> list[bool]:
+        """Check which blocks are published. With `prefix`, all after the first missing one count as missing."""
+        found: list[bool] = []
+        if not self._reads.paused:
+            with self._guarded():
+                self._reads.call(partial(blocks.check_private, self._folder))
+                for there in self._reads.run(partial(blocks.copies, self._record(key)) for key in keys):
+                    if prefix and not there:
+                        break
+                    found.append(bool(there))
+        return found + [False] * (len(keys) - len(found))
+
+    def load(self, keys: Sequence[str], size: int, tokens: int, use: Callable[[int, memoryview], None]) -> int:
+        """Call `use` with the index and KV of each leading block that is intact, and return their number.
+
+        It stops once computing would have been faster, with some slack for a hiccup.
+        """
+        loaded, began, rate = 0, time.monotonic(), self._prefill_rate()
+        if not self._reads.paused:
+            with self._guarded():
+                self._reads.call(partial(blocks.check_private, self._folder))
+                for data in self._reads.run(partial(self._read, key, size) for key in keys):
+                    if data is None:
+                        break
+                    use(loaded, data)
+                    loaded += 1
+                    late = time.monotonic() - began - self._settings.timeout / 4
+                    if rate and tokens and late > max(loaded, _THREADS) * tokens / rate:
+                        self._reads.pause()
+                        raise _Slow("loading is slower than computing")
+        tokens *= self._first
+        self._count(reused=loaded * tokens, recomputed=(len(keys) - loaded) * tokens)
+        self._report()
+        return loaded
+
+    def save(self, keys: Sequence[str], after: str | None, tokens: int, data: Callable[[int], memoryview]) -> int:
+        """Publish the blocks that follow the key `after`, and return how many leading ones the store now has."""
+        saved, given_up = 0, threading.Event()
+
+        def jobs(room: float) -> Iterator[Callable[[], int]]:
+            for index, (key, before) in enumerate(zip(keys, (after, *keys), strict=False)):
+                parent = self._record(before).name if before else blocks.NO_PARENT
+                yield partial(self._write, key, parent, data(index), room, given_up)
+
+        if not self._writes.paused:
+            with self._guarded():
+                try:
+                    for written in self._writes.run(jobs(self._writes.call(self._room))):
+                        saved += 1
+                        self._count(written=tokens * self._first * written)
+                finally:
+                    given_up.set()  # the engine may now reuse the memory that late writes still read
+            self._report()
+        return saved
+
+    def _record(self, key: str) -> Path:
+        identity = self._settings.identity
+        return blocks.record_of(self._folder, identity, blocks.name_of(identity, key))
+
+    def _read(self, key: str, size: int) -> memoryview | None:
+        for copy in blocks.copies(self._record(key)):
+            try:
+                data = blocks.read(copy, size)
+            except FileNotFoundError:
+                continue  # evicted just now
+            except blocks.BadBlock as bad:
+                self._count(**{bad.reason: 1})
+                blocks.remove(copy)  # so that the recomputed block replaces it
+                continue
+            with contextlib.suppress(OSError):
+                os.utime(copy)  # eviction goes by last use
+            return data
+        return None
+
+    def _room(self) -> float:
+        """Return how many bytes this rank may write between the last sweep and the next."""
+        blocks.check_private(self._folder)
+        try:
+            usage = json.loads((self._folder / blocks.USAGE).read_bytes())
+            swept_at, used = float(usage["swept_at"]), int(usage["bytes"])
+        except (FileNotFoundError, ValueError, LookupError, TypeError):
+            swept_at, used = 0.0, 0
+        if swept_at != self._swept_at:
+            self._swept_at, self._written = swept_at, 0
+        return min(self._settings.size - used, self._written + blocks.free_bytes(self._folder))
+
+    def _write(self, key: str, parent: str, data: memoryview, room: float, given_up: threading.Event) -> bool:
+        record = self._record(key)
+        if blocks.copies(record):
+            return False
+        with self._lock:
+            if self._written + data.nbytes + blocks.SEAL_BYTES > room:
+                raise _Full("the size limit is reached, or its file system is nearly full")
+            self._written += data.nbytes + blocks.SEAL_BYTES
+        return blocks.write(self._folder, record, self._settings.launch, parent, data, lambda: not given_up.is_set())
+
+    @contextlib.contextmanager
+    def _guarded(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            reason = "slow" if isinstance(error, _Slow) else "full" if isinstance(error, _Full) else "unavailable"
+            self._count(**{reason: 1})
+            self._report()
+            if time.monotonic() > self._logged_at + PAUSE:
+                self._logged_at = time.monotonic()
+                log.warning("infctl: going on without the KV store (%s): %s", reason, error)
+
+    def _count(self, **more: int) -> None:
+        with self._lock:
+            self.counts.update(more)
+
+    def _report(self) -> None:
+        """Leave the counts for the daemon on the local disk, which works when the store does not."""
+        if not (temporary := os.environ.get("TMPDIR")):
+            return
+        with self._lock, contextlib.suppress(OSError):
+            file = Path(temporary, COUNTS, str(os.getpid()))
+            file.parent.mkdir(exist_ok=True)
+            file.with_suffix(".new").write_text(json.dumps(self.counts))
+            file.with_suffix(".new").replace(file.with_suffix(".json"))

@@ -1,0 +1,266 @@
+"""The KV store without an engine: what a rank can read after each kind of fault, and what a sweep deletes."""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import shutil
+import signal
+import tempfile
+import threading
+import time
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from infctl.adapters.kv_folder import KvFolderUnusable
+from infctl.adapters.kv_folder import sweep as sweep_in_child
+from infctl.store.kv_store import KvStore
+from infctl.store.records import GroupSpec, PoolSpec, RoleSpec
+from infctl.store.spec_hash import launch_hash, template_hash
+from infctl_daemon.engine import kv_store
+from infctl_engine import kv_blocks, kv_tier
+from infctl_engine.kv_sweep import Order, sweep
+from infctl_engine.kv_tier import Settings, Tier
+
+IDENTITY, SIZE, TOKENS = "a" * 32, 1000, 64
+FILE = SIZE + kv_blocks.SEAL_BYTES
+KEYS = ["k0", "k1", "k2", "k3"]
+SPEC = GroupSpec(name="a", pool="p", node="n", model_path="/m", max_running=1, max_queued=1)
+
+
+@pytest.fixture
+def folder(tmp_path, monkeypatch):
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    (tmp_path / "kv").mkdir(mode=0o700)
+    return tmp_path / "kv"
+
+
+def rank(folder, launch="a-aaaaaaaa", *, identity=IDENTITY, size=2**20, timeout=60.0, rate=0.0):
+    return Tier(Settings(str(folder), identity, launch, size, timeout), lambda: rate)
+
+
+def kv_of(key):
+    return key.encode().ljust(SIZE, b".")
+
+
+def save(tier, keys=KEYS, after=None):
+    return tier.save(keys, after, TOKENS, lambda index: memoryview(kv_of(keys[index])))
+
+
+def load(tier, keys=KEYS):
+    """Return how many blocks were loaded; each must be the right one."""
+    found = []
+    count = tier.load(keys, SIZE, TOKENS, lambda index, data: found.append((index, bytes(data))))
+    assert found == list(enumerate(map(kv_of, keys[:count])))
+    return count
+
+
+def copy_of(folder, key):
+    (copy,) = kv_blocks.copies(kv_blocks.record_of(folder, IDENTITY, kv_blocks.name_of(IDENTITY, key)))
+    return copy
+
+
+def used(folder, seconds_ago, *keys):
+    for key in keys:
+        os.utime(copy_of(folder, key), (time.time() - seconds_ago,) * 2)
+
+
+def test_another_launch_reads_what_one_published_unless_its_identity_differs(folder):
+    assert save(rank(folder)) == 4
+    reader = rank(folder, "b-bbbbbbbb")
+    assert reader.present(["k0", "new", "k2"]) == [True, False, False]
+    assert (load(reader), reader.counts["reused"]) == (4, 4 * TOKENS)
+    assert (save(reader), reader.counts["written"]) == (4, 0)
+    assert load(rank(folder, identity="b" * 32)) == 0
+    assert not any(path.stat().st_mode & 0o077 for path in folder.rglob("*"))
+
+
+def flip(path, at):
+    data = bytearray(path.read_bytes())
+    data[at] ^= 1
+    path.write_bytes(data)
+
+
+@pytest.mark.parametrize(
+    ("damage", "reason"),
+    [
+        (lambda copy, other: flip(copy, 500), "corrupt"),
+        (lambda copy, other: flip(copy, -1), "corrupt"),
+        (lambda copy, other: os.truncate(copy, FILE - 1), "corrupt"),
+        (lambda copy, other: os.truncate(copy, 0), "corrupt"),
+        (lambda copy, other: shutil.copy(other, copy), "stale"),
+        (lambda copy, other: copy.unlink(), ""),
+    ],
+)
+def test_a_damaged_block_is_a_miss_and_is_written_again(folder, damage, reason):
+    save(tier := rank(folder))
+    damage(copy_of(folder, "k2"), copy_of(folder, "k1"))
+    assert len(sweep(Order(str(folder), verify=True))["corrupt"]) == bool(reason)
+    assert load(tier) == 2
+    assert (tier.counts[reason], tier.counts["recomputed"]) == (bool(reason), 2 * TOKENS)
+    assert (save(tier), load(tier)) == (4, 4)
+
+
+def _die_at(folder, owner, name):
+    setattr(owner, name, lambda *args: os.kill(os.getpid(), signal.SIGKILL))
+    save(rank(folder), ["k0"])
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize("step", [(kv_blocks.zlib, "crc32"), (Path, "rename")], ids=["writing", "sealed"])
+def test_a_killed_writer_leaves_nothing_readable_and_its_orphan_is_swept(folder, step):
+    writer = multiprocessing.get_context("fork").Process(target=_die_at, args=(folder, *step))
+    writer.start()
+    writer.join(60)
+    assert writer.exitcode == -signal.SIGKILL
+    assert (rank(folder).present(["k0"]), load(rank(folder))) == ([False], 0)
+    assert sweep(Order(str(folder), clean=True, launches={"a": "a-aaaaaaaa"}))["writing"] == 1
+    assert sweep(Order(str(folder), clean=True, launches={"a": "a-bbbbbbbb"}))["removed"] == {"orphan": 1}
+    assert not list(folder.rglob("*.kv"))
+
+
+def test_a_late_delete_leaves_a_newer_block(folder):
+    save(rank(folder))
+    doomed = copy_of(folder, "k0")
+    assert sweep(Order(str(folder), clean=True, drop=["a-aaaaaaaa"]))["removed"] == {"dropped": 4}
+    save(rank(folder, "a-bbbbbbbb"))
+    kv_blocks.remove(doomed)
+    sweep(Order(str(folder), clean=True, drop=["a-aaaaaaaa"]))
+    assert load(rank(folder)) == 4
+
+
+@pytest.fixture
+def hang(monkeypatch):
+    """`hang(name)` makes that function of the format wait until the returned event is set."""
+    released = threading.Event()
+
+    def at(name):
+        original = getattr(kv_blocks, name)
+        monkeypatch.setattr(kv_blocks, name, lambda *args: released.wait(60) and original(*args))
+        return released
+
+    yield at
+    released.set()
+
+
+@pytest.mark.parametrize("step", ["check_private", "copies", "read"])
+def test_hung_storage_costs_one_deadline_and_is_used_again_once_it_answers(folder, hang, monkeypatch, step):
+    monkeypatch.setattr(kv_tier, "PAUSE", 0.0)
+    save(rank(folder))
+    tier, released = rank(folder, timeout=0.2), hang(step)
+    assert (load(tier), load(tier), any(tier.present(KEYS)), tier.counts["slow"]) == (0, 0, False, 1)
+    released.set()
+    deadline = time.monotonic() + 60
+    while load(tier) < 4:
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+
+
+def test_a_write_that_ends_after_its_deadline_is_not_published(folder, hang):
+    tier, released = rank(folder, timeout=0.02), hang("write")
+    assert save(tier) == 0
+    released.set()
+    tier._writes._pool.shutdown()
+    assert not list(folder.rglob("*.kv"))
+
+
+@pytest.mark.parametrize(("rate", "loaded"), [(1e9, 1), (1.0, 4)])
+def test_loading_stops_where_computing_is_faster(folder, monkeypatch, rate, loaded):
+    save(rank(folder))
+    tier, clock = rank(folder, rate=rate), [0.0]
+    monkeypatch.setattr(kv_tier, "time", type("Clock", (), {"monotonic": lambda: clock[0]}))
+    assert tier.load(KEYS, SIZE, TOKENS, lambda *_: clock.append(clock.pop() + 20)) == loaded
+    assert any(tier.present(KEYS)) == (loaded == 4)
+
+
+@pytest.mark.parametrize("fault", [shutil.rmtree, lambda folder: folder.chmod(0o750)])
+def test_a_folder_that_is_gone_or_not_private_is_not_used(folder, fault):
+    save(tier := rank(folder))
+    fault(folder)
+    before = list(folder.parent.rglob("*.kv")), folder.exists()
+    assert (any(tier.present(KEYS)), load(tier), save(tier, ["new"]), tier.counts["unavailable"]) == (False, 0, 0, 3)
+    assert (list(folder.parent.rglob("*.kv")), folder.exists()) == before
+
+
+def test_a_rank_stops_at_the_size_limit_until_a_sweep_has_made_room(folder):
+    tier = rank(folder, size=4 * FILE)
+    assert (save(tier), save(tier, ["new"]), tier.counts["full"]) == (4, 0, 1)
+    assert sweep(Order(str(folder), size=4 * FILE, clean=True))["removed"] == {"evicted": 1}
+    assert (save(tier, ["new"]), save(tier, ["newer"])) == (1, 0)
+
+
+def test_a_full_file_system_takes_no_block(folder, monkeypatch):
+    monkeypatch.setattr(kv_blocks, "free_bytes", lambda folder: FILE - 1)
+    assert (save(tier := rank(folder)), tier.counts["full"]) == (0, 1)
+
+
+def test_eviction_takes_unused_prompts_first_and_from_their_ends(folder):
+    save(tier := rank(folder))
+    save(tier, ["other"])
+    save(tier, ["k4"], after="k3")
+    used(folder, 900, *KEYS)  # but k4, which needs them, is new
+    used(folder, 500, "other")
+    assert sweep(Order(str(folder), max_age=100, clean=True))["removed"] == {"expired": 1}
+    sweep(Order(str(folder), size=4 * FILE, clean=True))
+    assert tier.present([*KEYS, "k4", "other"], prefix=False) == [True, True, True, False, False, False]
+
+
+def test_a_sweep_deletes_nothing_that_infctl_did_not_write(folder, tmp_path):
+    save(rank(folder))
+    copy = copy_of(folder, "k0")
+    shutil.copytree(folder / "blocks" / IDENTITY, tmp_path / "elsewhere")
+    (folder / "blocks" / ("b" * 32)).symlink_to(tmp_path / "elsewhere")
+    foreign = [folder / "notes.kv", folder / "staging" / "notes", copy.with_name("notes"), folder / copy.name]
+    for path in foreign:
+        path.touch()
+        os.utime(path, (0, 0))
+    assert sweep(Order(str(folder), clean=True, verify=True, drop=["*"]))["removed"] == {"dropped": 4}
+    assert all(path.exists() for path in foreign) and len(list((tmp_path / "elsewhere").rglob("*.kv"))) == 4
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root starts engines as another user")
+async def test_the_folder_is_created_for_the_engines_user_and_swept_as_that_user():
+    with tempfile.TemporaryDirectory() as shared:
+        os.chmod(shared, 0o755)
+        folder = Path(shared, "pool")
+        await sweep_in_child(folder, 60, clean=True, owner=[65534, 65534])
+        assert (folder.stat().st_uid, folder.stat().st_mode & 0o777) == (65534, 0o700)
+        (folder / "usage.json").unlink()
+        await sweep_in_child(folder, 60, clean=True)  # as the CLI does
+        assert (folder / "usage.json").stat().st_uid == 65534
+        with pytest.raises(KvFolderUnusable, match="No such file"):
+            await sweep_in_child(Path(shared, "unmounted", "pool"), 60, clean=True, owner=[65534, 65534])
+
+
+def test_the_identity_changes_with_whatever_may_change_the_kv():
+    def identity(*args, version=(1, 0, 1), contents=("weights",), **spec):
+        return kv_store.identity(msgspec.structs.replace(SPEC, engine_args=list(args), **spec), version, contents)
+
+    different = [
+        identity(),
+        identity(version=(1, 0, 2)),
+        identity(contents=("weights", "adapter")),
+        identity(tp=2),
+        identity(pp=2),
+        identity(context_length=9),
+        identity("--dtype", "float16"),
+        identity("--dtype", "float32"),
+        identity("--kv-cache-d=fp8_e5m2"),
+        identity("--json-model-override-args", '{"rope_theta": 1}'),
+        identity("--a-flag-of-the-future"),
+    ]
+    assert len(set(different)) == len(different)
+    same = identity("--mem-fraction-static", "0.7", "--dtype=float16", name="b", node="m", role="prefill", dp=2)
+    assert same == identity("--dtype", "float16")
+
+
+def test_the_option_makes_groups_outdated_and_its_absence_changes_no_hash():
+    def hashes(store):
+        pool = PoolSpec(name="p", model="m", roles={"unified": RoleSpec(replicas=1, template=SPEC)}, kv_store=store)
+        return launch_hash(SPEC, "m", store), template_hash(pool)
+
+    assert hashes(None) == ("1394cd25fc", "ba657ccded")
+    found = [hashes(one) for one in (None, KvStore(path="/a"), KvStore(path="/b"), KvStore(path="/a", size_mib=1))]
+    assert len({digest for pair in found for digest in pair}) == 8
