@@ -158,10 +158,11 @@ def run(
         with alone(", ".join(drill.name for drill in drills)):
             if fresh:
                 code = 0
-                for wired in (False, True):  # the relays that simulate network faults would disturb the other drills
-                    some = [drill for drill in drills if drill.wired is wired]
+                # the relays that simulate network faults would disturb the other drills, and so would a controller
+                for wired, replicated in ((False, False), (True, False), (False, True)):
+                    some = [drill for drill in drills if (drill.wired, drill.replicated) == (wired, replicated)]
                     if some and code != INTERRUPTED:
-                        async with fresh_ground(chosen, _note, wired=wired) as ground:
+                        async with fresh_ground(chosen, _note, wired=wired, replicated=replicated) as ground:
                             code = max(code, await _each(some, ground, seed, output == "json"))
                 return code
             place = find_cluster(endpoints, context, cluster)

@@ -11,6 +11,7 @@ from pathlib import Path
 from infctl.client.connect import actor
 from infctl.client.drill.child_process import ChildProcess
 from infctl.client.drill.endpoints import EndpointWatcher
+from infctl.client.drill.replicas import pause, roll_out
 from infctl.client.local.processes import ProcessRecord, boot_id, send
 from infctl.client.local.wires import cut
 from infctl.client.ops.intents import WrittenIntent, follow, write_intent
@@ -51,6 +52,10 @@ async def strike(hit: Hit, near: FaultContext) -> str:
         return await by_daemon(near.store, near.keys, hit.order, near.reason)
     silent = await cut(near.folder, hit.lines, hit.ways) if hit.lines and near.folder else 0
     match hit.fault.act:
+        case Act.RESTART if hit.pool:
+            return await roll_out(near.store, near.keys, hit.pool, near.reason)
+        case Act.FREEZE if hit.pool:
+            return await pause(near.store, near.keys, hit.pool, hit.fault.lasts, near.reason)
         case Act.CUT if hit.processes:
             await _signal(hit, signal.SIGSTOP, "T", "stopped")
             return f"{len(hit.processes)} processes stopped and {silent} connections blocked"

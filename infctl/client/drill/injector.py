@@ -16,6 +16,7 @@ from infctl.client.drill.child_process import ChildProcess
 from infctl.client.drill.endpoints import EndpointWatcher
 from infctl.client.drill.faults import FaultContext, strike
 from infctl.client.drill.inventory import look
+from infctl.client.drill.replicas import wait_for_replacement
 from infctl.client.drill.target import DrillTarget
 from infctl.domain.drill.model import Drill, Fault
 from infctl.domain.drill.plan import ClusterLayout, Hit, PlanRefusal, Undo, aim
@@ -63,7 +64,7 @@ class FaultInjector:
         cluster = self._drill_target.cluster
         if cluster is None:
             return
-        has = {"etcd_members": cluster.etcd.size, "gateways": len(cluster.gateways)}
+        has = {"etcd_members": cluster.etcd.size, "gateways": len(cluster.gateways), "replicated": cluster.replicated}
         keeper.tell(folder=str(cluster.layout.root), gpus=cluster.gpus, wired=cluster.wired, **has)
         await keeper.until(self._ready, READY_S, "cannot start the drill")
 
@@ -88,6 +89,9 @@ class FaultInjector:
             if hit.unlisted:
                 self.felt[at] = ""  # the cut alone proves nothing
                 self.felt[at] = await _wait_for_expiry(frozenset(hit.unlisted), near.standing, fault.lasts)
+            elif hit.pool:
+                self.felt[at] = ""
+                self.felt[at] = await wait_for_replacement(near.store, near.keys, hit.pool, hit.launches, fault.lasts)
             else:
                 await asyncio.sleep(fault.lasts)
             await self._undo(number, keeper)

@@ -9,14 +9,16 @@ from dataclasses import replace
 import psutil
 
 from infctl.adapters.etcd_server import start_ticks
+from infctl.client.drill.replicas import is_settled
 from infctl.client.drill.target import DrillTarget
 from infctl.client.local.cluster import NODED
+from infctl.client.local.plan import POOL
 from infctl.client.local.processes import ProcessRecord
 from infctl.client.local.ranks import tree
 from infctl.client.local.wires import lines_of
 from infctl.client.ops.policy import read_policy
 from infctl.client.state.read import read_prefixes
-from infctl.domain.drill.plan import ClusterLayout, Gateway, Gpu, Group, Node, Process
+from infctl.domain.drill.plan import ClusterLayout, Gateway, Gpu, Group, Node, Pool, Process
 from infctl.domain.errors import NotFound
 from infctl.view.describe.context import TERMINAL
 from infctl.view.state.gpus import every_gpu
@@ -27,7 +29,7 @@ REMOTE = Process("", 0, 0)  # placeholder for a remote process
 
 async def look(target: DrillTarget) -> ClusterLayout:
     """Read the current inventory. Raises StoreError."""
-    s = await read_prefixes(target.store, target.keys, ("groups", "endpoints", "gateways", "streams", "nodes"))
+    s = await read_prefixes(target.store, target.keys, ("groups", "endpoints", "gateways", "streams", "nodes", "pools"))
     running = [record for record in s.streams.values() if record.state not in TERMINAL]
     on = Counter(record.launch for record in running)
     policy = (await read_policy(target.store, target.keys)).policy
@@ -37,6 +39,7 @@ async def look(target: DrillTarget) -> ClusterLayout:
             gateways=tuple(Gateway(name, REMOTE) for name in s.gateways),
             allows=policy.drills.enabled,
             live=True,
+            pool=_pool(s, target.pool),
         )
     by = Counter(record.owner for record in running)
     lines = lines_of(cluster.layout.root) if cluster.wired else {}
@@ -58,7 +61,15 @@ async def look(target: DrillTarget) -> ClusterLayout:
         daemon=_process("the node daemon", daemon) if daemon else None,
         nodes=tuple(nodes),
         allows=policy.drills.enabled,
+        pool=_pool(s, POOL),
     )
+
+
+def _pool(s: Snapshot, name: str) -> Pool | None:
+    if (spec := s.pools.get(name)) is None or not spec.roles:
+        return None
+    paused = s.pause is not None or (name in s.rollouts and s.rollouts[name].paused)
+    return Pool(name, is_settled(s, name), paused or bool(spec.rollout.canary and not spec.rollout.auto_promote))
 
 
 def _group(s: Snapshot, name: str, on: Counter[str]) -> Group:
@@ -66,7 +77,8 @@ def _group(s: Snapshot, name: str, on: Counter[str]) -> Group:
     launch = status.launch if status else ""
     ready = endpoint is not None and endpoint.state == "ready" and endpoint.launch == launch
     gpus = [Gpu(gpu.name, gpu.node, gpu.record.pci) for gpu in every_gpu(s) if name in gpu.record.groups]
-    return Group(name, launch, ready, on[launch], gpus=tuple(gpus), node=s.groups[name].node)
+    spec = s.groups[name]
+    return Group(name, launch, ready, on[launch], gpus=tuple(gpus), node=spec.node, replica=bool(spec.template_hash))
 
 
 def _with_processes(s: Snapshot, group: Group, lines: tuple[str, ...]) -> Group:

@@ -120,7 +120,7 @@ async def serve() -> None:
         return  # on a live cluster, daemons revert their own faults
     asked = json.loads(line)
     layout = Layout(Path(asked["folder"]))
-    has = {word: asked[word] for word in ("etcd_members", "gateways", "gpus", "wired")}
+    has = {word: asked[word] for word in ("etcd_members", "gateways", "gpus", "wired", "replicated")}
     cluster = LocalCluster(layout, lambda _: None, **has)
     say(kind="ready")
     await Keeper(cluster).run(commands)

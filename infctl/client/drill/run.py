@@ -96,7 +96,7 @@ class DrillRun:
             scene = await look(target)
             wanted = len(target.cluster.gateways) if target.cluster else 1
             whole = all(group.ready for group in scene.groups) and len(scene.gateways) >= wanted
-            if whole or time.monotonic() > until:
+            if (whole and (scene.pool is None or scene.pool.settled)) or time.monotonic() > until:
                 return scene
             await asyncio.sleep(POLL_S)
 
@@ -178,7 +178,12 @@ class DrillRun:
         """
         now, standing = self._standing.launches, self._standing.written
         renewed = not any(hit.renews for hit in self._injector.hits) or all(standing[g] > written[g] for g in before)
-        return now.keys() >= before.keys() and not self._injector.expected & set(now.values()) and renewed
+        return not self._away(before) and not self._injector.expected & set(now.values()) and renewed
+
+    def _away(self, before: dict[str, str]) -> frozenset[str]:
+        """Return the groups that are no longer ready, less one for each replica that came in their place."""
+        now = self._standing.launches.keys()
+        return frozenset(sorted(before.keys() - now)[len(now - before.keys()) if self._drill.replicated else 0 :])
 
     async def _watch(self, before: dict[str, str]) -> str:
         """Wait for a stop condition and return its description."""
@@ -193,7 +198,7 @@ class DrillRun:
                 seconds=time.monotonic() - self._began,
                 ended={launch: EndedLaunch(notice.group, notice.reason) for launch, (notice, _) in noticed.items()},
                 expected=frozenset(self._injector.expected),
-                away=frozenset(before.keys() - self._standing.launches.keys()),
+                away=self._away(before),
             )
             if why := stop(self._drill.limits, course):
                 return why

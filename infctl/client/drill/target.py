@@ -92,12 +92,14 @@ async def live_ground(place: ClusterTarget, pool: str) -> AsyncIterator[DrillTar
 
 @asynccontextmanager
 async def fresh_ground(
-    engine: Engine, say: Callable[[str], None], *, wired: bool = False
+    engine: Engine, say: Callable[[str], None], *, wired: bool = False, replicated: bool = False
 ) -> AsyncIterator[DrillTarget]:
-    """Target a temporary cluster, removed on exit. For `wired`, see `LocalCluster`."""
+    """Target a temporary cluster, removed on exit. For `wired` and `replicated`, see `LocalCluster`."""
     root = Path(tempfile.mkdtemp(prefix="infctl-drill-"))
-    gpus = engine is Engine.SIM
-    cluster = LocalCluster(Layout(root), say, etcd_members=ETCD_MEMBERS, gateways=GATEWAYS, gpus=gpus, wired=wired)
+    gpus = engine is Engine.SIM and not replicated
+    cluster = LocalCluster(
+        Layout(root), say, etcd_members=ETCD_MEMBERS, gateways=GATEWAYS, gpus=gpus, wired=wired, replicated=replicated
+    )
     try:
         running = await cluster.start(engine)
         store = EtcdStore(running.endpoints)

@@ -31,13 +31,16 @@ from infctl.client.local.plan import (
     GATEWAY,
     GROUPS,
     NODE,
+    POOL,
     RANKS,
     Engine,
     Layout,
+    Profile,
     breakable,
     documents,
     profile,
     read_json,
+    replicated_pool,
     write_json,
 )
 from infctl.client.local.processes import ProcessRegistry, launched, send, wait_gone
@@ -83,7 +86,8 @@ class LocalCluster:
     """A cluster in one folder. `say` receives progress messages.
 
     With `gpus`, each rank gets a simulated GPU that drills can fail. With `wired`, there are two nodes with one group
-    each, and all connections pass through a relay that can block them.
+    each, and all connections pass through a relay that can block them. With `replicated`, there are two nodes, and
+    the controller makes the groups from a template.
     """
 
     def __init__(
@@ -97,6 +101,7 @@ class LocalCluster:
         gateways: int = 1,
         gpus: bool = False,
         wired: bool = False,
+        replicated: bool = False,
         options: DaemonOptions = DaemonOptions(),
     ) -> None:
         self.layout = layout
@@ -105,9 +110,10 @@ class LocalCluster:
         self.etcd = EmbeddedCluster(layout.etcd(etcd_members), etcd_members)
         # gateway name by process name
         self.gateways = {f"{GATEWAYD}{n}": f"{GATEWAY}{n}" for n in ("", *(f"-{i}" for i in range(2, gateways + 1)))}
-        self.nodes = {NODED: NODE} | ({f"{NODED}-2": f"{NODE}-2"} if wired else {})
+        self.nodes = {NODED: NODE} | ({f"{NODED}-2": f"{NODE}-2"} if wired or replicated else {})
         self.gpus = gpus
         self.wired = wired
+        self.replicated = replicated
         self._listen = listen
         self._options = options
         self._displaced: set[str] = set()  # gateways whose port was taken between our check and their bind
@@ -125,12 +131,21 @@ class LocalCluster:
         made = documents(chosen, gpus=self.gpus, nodes=tuple(self.nodes.values()), ports=ports)
         store = EtcdStore(endpoints)
         try:
+            if self.replicated:
+                return await self._launch_replicas(store, endpoints, chosen)
             if self.gpus and await store.get(self.keys.policy) is None:  # keep an existing policy
                 made.insert(0, breakable())
             groups = GroupWatch(store, self.keys, self.layout, GROUPS, self._say, chosen.start_deadline)
             return await self.launch(store, endpoints, specs_of(made), groups)
         finally:
             await store.close()
+
+    async def _launch_replicas(self, store: EtcdStore, endpoints: tuple[str, ...], chosen: Profile) -> ClusterAddresses:
+        """Start with one replica on each node, whichever daemon is first, and then let either node take more."""
+        names = [f"{POOL}-{number}" for number in range(len(GROUPS))]
+        groups = GroupWatch(store, self.keys, self.layout, names, self._say, chosen.start_deadline)
+        await self.launch(store, endpoints, specs_of([replicated_pool(chosen, per_node=1)]), groups)
+        return await self.launch(store, endpoints, specs_of([replicated_pool(chosen, per_node=0)]), groups)
 
     async def start_etcd(self) -> tuple[str, ...]:
         """Start etcd unless it is running, and return its endpoints. Raises InfctlError."""

@@ -177,6 +177,18 @@ def documents(
     return [pool, *groups]
 
 
+def replicated_pool(profile: Profile, *, per_node: int) -> dict[str, Any]:
+    """Return the document of a pool whose template makes groups like those of `documents`."""
+    pool, group, *_ = documents(profile)
+    pool["spec"] |= {
+        "replicas": len(GROUPS),
+        "template": {key: value for key, value in group["spec"].items() if key not in ("pool", "node")},
+        "placement": {"useGpus": False, "maxPerNode": per_node},
+        "rollout": {"minHealthySeconds": 1},
+    }
+    return pool
+
+
 def own_cores(number: int, groups: int, ranks: int = 1) -> dict[str, str]:
     """Bind each rank of group `number` to its share of the cores that this process may use."""
     cores = sorted(os.sched_getaffinity(0))

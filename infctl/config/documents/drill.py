@@ -22,12 +22,14 @@ from infctl.domain.errors import NotFound
 _FOLDER = files("infctl.config").joinpath("data", "drills")
 
 FITS: dict[Act, frozenset[Target]] = {
-    Act.KILL: frozenset({Target.RANK, Target.WORKER, Target.GATEWAY, Target.DAEMON, Target.ETCD}),
-    Act.FREEZE: frozenset({Target.RANK, Target.WORKER, Target.GATEWAY, Target.ETCD, Target.KV_INDEX}),
+    Act.KILL: frozenset({Target.RANK, Target.WORKER, Target.GATEWAY, Target.DAEMON, Target.ETCD, Target.HOST}),
+    Act.FREEZE: frozenset(
+        {Target.RANK, Target.WORKER, Target.GATEWAY, Target.ETCD, Target.KV_INDEX, Target.CONTROLLER}
+    ),
     Act.CUT: frozenset(WIRED),
     Act.LEAVE: frozenset({Target.CLIENTS}),
     Act.BURST: frozenset({Target.CLIENTS}),
-    Act.RESTART: frozenset({Target.GROUPS}),
+    Act.RESTART: frozenset({Target.GROUPS, Target.REPLICAS}),
     Act.FULL_DISK: frozenset({Target.DAEMON}),
     Act.XID_79: frozenset({Target.GPU}),
 }

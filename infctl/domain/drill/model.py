@@ -13,7 +13,7 @@ class Act(StrEnum):
     FREEZE = "freeze"
     LEAVE = "leave"  # clients close their connections
     BURST = "burst"  # more simultaneous requests than capacity
-    RESTART = "restart"  # rolling restart, like `infctl restart`
+    RESTART = "restart"  # rolling restart, like `infctl restart` or `infctl rollout restart`
     FULL_DISK = "full-disk"
     CUT = "cut"  # silently drop all traffic
     XID_79 = "xid-79"  # tell the daemon that a GPU fell off the bus
@@ -36,6 +36,8 @@ class Part(StrEnum):
     FROM_WORKER = "worker-to-gateway"  # and its responses
     CLIENTS = "clients"
     GROUPS = "groups"
+    REPLICAS = "replicas"  # the groups that the controller makes from a pool's template
+    CONTROLLER = "controller"
 
 
 class Which(StrEnum):
@@ -47,6 +49,7 @@ class Which(StrEnum):
 
 # these need network links that only a drill's own cluster has
 WIRED = frozenset({Part.HOST, Part.WORKER_ETCD, Part.GATEWAY_ETCD, Part.TO_WORKER, Part.FROM_WORKER})
+LIVE_ROLLOUT_S = 4 * 3600.0  # every group of a real pool loads its model, one after the other
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +124,15 @@ class Drill:
     @property
     def wired(self) -> bool:
         """Whether the drill cuts network links."""
-        return any(fault.part in WIRED for fault in self.faults)
+        return any(fault.act is Act.CUT for fault in self.faults)
+
+    @property
+    def replicated(self) -> bool:
+        """Whether the drill needs a pool with a template. Its groups may be replaced by others of another name."""
+        return any(
+            fault.part in (Part.REPLICAS, Part.CONTROLLER) or (fault.act, fault.part) == (Act.KILL, Part.HOST)
+            for fault in self.faults
+        )
 
 
 def untimed(drill: Drill) -> Drill:
@@ -139,4 +150,5 @@ def for_slow_engine(drill: Drill) -> Drill:
 
 def for_live(drill: Drill, *, exact: bool) -> Drill:
     """Adapt a drill to a cluster that has other clients."""
-    return replace(drill, promise=replace(drill.promise, exact=exact, alone=False))
+    limits = replace(drill.limits, seconds=LIVE_ROLLOUT_S) if drill.replicated else drill.limits
+    return replace(drill, limits=limits, promise=replace(drill.promise, exact=exact, alone=False))

@@ -44,6 +44,16 @@ class Group:
     gpus: tuple[Gpu, ...] = ()
     node: str = ""
     lines: tuple[str, ...] = ()
+    replica: bool = False  # the controller made it
+
+
+@dataclass(frozen=True, slots=True)
+class Pool:
+    """A pool with a template. `settled`: it has rolled out. `waits`: a rollout would wait for an operator."""
+
+    name: str
+    settled: bool = True
+    waits: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +86,7 @@ class ClusterLayout:
     nodes: tuple[Node, ...] = ()
     allows: bool = False
     live: bool = False
+    pool: Pool | None = None
 
 
 UP, DOWN = "up", "down"  # directions on a link: client to server, and back
@@ -98,7 +109,8 @@ class Hit:
     """A fault with its targets. It should replace `launches` and disconnect the clients of `gateways`.
 
     `moves`: it proves something only if `streams` are running. `lines` are cut in the directions `ways`. The endpoints
-    of the groups `unlisted` must leave the store before the fault is reverted.
+    of the groups `unlisted` must leave the store before the fault is reverted. `pool` is the one whose
+    controller is tested.
     """
 
     fault: Fault
@@ -114,6 +126,7 @@ class Hit:
     lines: tuple[str, ...] = ()
     ways: tuple[str, ...] = (UP, DOWN)
     unlisted: tuple[str, ...] = ()
+    pool: str = ""
 
     @property
     def renews(self) -> bool:
@@ -131,6 +144,7 @@ class PlanRefusal:
 
 # the faults allowed in a live cluster
 LIVE = frozenset({(Act.KILL, Part.RANK), (Act.KILL, Part.WORKER), (Act.XID_79, Part.GPU), (Act.LEAVE, Part.CLIENTS)})
+LIVE |= {(Act.RESTART, Part.REPLICAS), (Act.FREEZE, Part.CONTROLLER)}
 NOT_ALLOWED = PlanRefusal("the cluster's policy does not allow drills", "infctl policy edit: spec.drills.enabled")
 NO_LINES = PlanRefusal("this cluster has no network links that a drill can cut", "infctl drill run NAME --fresh")
 
@@ -153,6 +167,10 @@ def aim(fault: Fault, scene: ClusterLayout, most_groups: int) -> Hit | PlanRefus
     match fault.part:
         case Part.RANK | Part.WORKER | Part.GPU:
             return _at_group(fault, scene, most_groups)
+        case Part.REPLICAS | Part.CONTROLLER:
+            return _at_controller(fault, scene, most_groups)
+        case Part.HOST if fault.act is Act.KILL:
+            return _at_controller(fault, scene, most_groups)
         case Part.TO_WORKER | Part.FROM_WORKER | Part.WORKER_ETCD | Part.HOST:
             return _at_lines(fault, scene, most_groups)
         case Part.KV_INDEX:
@@ -219,6 +237,39 @@ def _at_group(fault: Fault, scene: ClusterLayout, most: int) -> Hit | PlanRefusa
     what = f"all {len(struck)} processes of group/{group.name}" if whole else f"{struck[0].title} of group/{group.name}"
     undo = Undo.THAW if fault.act is Act.FREEZE else Undo.NOTHING
     return Hit(fault, what, struck, (group.name,), (group.launch,), (), moves, group.streams, undo)
+
+
+def _at_controller(fault: Fault, scene: ClusterLayout, most: int) -> Hit | PlanRefusal:
+    """Plan a pause, a rollout, or the loss of the busiest group's node."""
+    if (pool := scene.pool) is None:
+        return PlanRefusal("this drill needs a pool with a template", "infctl drill run NAME --fresh")
+    if pool.waits:
+        why = f"a rollout of pool/{pool.name} would wait: it or the controller is paused, or promotion is manual"
+        return PlanRefusal(why, f"infctl rollout status pool/{pool.name}")
+    if fault.part is Part.CONTROLLER:
+        return Hit(fault, "the controller", undo=Undo.BY_ITSELF, pool=pool.name)
+    if not pool.settled:
+        return PlanRefusal(f"pool/{pool.name} has not rolled out", f"infctl rollout status pool/{pool.name}")
+    if isinstance(found := _at_group(replace(fault, part=Part.WORKER), scene, most), PlanRefusal):
+        return found
+    if fault.part is Part.REPLICAS:
+        launches = tuple(group.launch for group in scene.groups if group.replica)
+        return Hit(fault, f"the {len(launches)} replicas of pool/{pool.name}", launches=launches, pool=pool.name)
+    name = next(group.node for group in scene.groups if group.name in found.groups)
+    there = [group for group in scene.groups if group.node == name]
+    if len(there) == len(scene.groups):
+        return PlanRefusal(f"every group runs on node/{name}, so none could take over the streams")
+    daemons = (node.daemon for node in scene.nodes if node.name == name)
+    return replace(
+        found,
+        fault=fault,
+        what=f"node/{name} and everything on it",
+        processes=(*daemons, *(process for group in there for process in group.processes)),
+        groups=tuple(group.name for group in there),
+        launches=tuple(group.launch for group in there),
+        undo=Undo.START,
+        pool=pool.name,
+    )
 
 
 def _at_kv_index(fault: Fault, scene: ClusterLayout) -> Hit | PlanRefusal:

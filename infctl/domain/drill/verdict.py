@@ -103,7 +103,10 @@ def _effect(hit: Hit, felt: str, facts: Observations) -> Check:
         gone = [launch for launch in hit.launches if launch in facts.replaced]
         moved = sum(answer.recomputed > 0 for answer in facts.answers)
         holds = len(gone) == len(hit.launches) and (moved > 0 or not hit.moves)
-        return Check(name, holds, f"{len(gone)} of {len(hit.launches)} launches replaced, {moved} streams moved")
+        seen = f"{len(gone)} of {len(hit.launches)} launches replaced, {moved} streams moved"
+        if hit.pool:  # a host that comes back relaunches its groups too, but the controller must have done it
+            return Check(name, holds and bool(felt), f"{seen}, {felt or 'but not by the controller'}")
+        return Check(name, holds, seen)
     if hit.gateways:
         back = sum(answer.came_back > 0 for answer in facts.answers)
         return Check(name, back > 0, f"{back} clients had to reconnect")

@@ -18,6 +18,7 @@ from infctl.domain.drill.plan import (
     Hit,
     Node,
     PlanRefusal,
+    Pool,
     Process,
     Undo,
     aim,
@@ -34,7 +35,7 @@ def group(name: str, streams: int, *, ready: bool = True) -> Group:
     gpus = (Gpu(f"{name}-0", "n1", "18"), Gpu(f"{name}-1", "n1", "2a"))
     processes = (process(1, "main"), *ranks)
     lines = (f"to {name}",)
-    return Group(name, f"{name}-1", ready, streams, ranks, processes, gpus, f"n{name}", lines)
+    return Group(name, f"{name}-1", ready, streams, ranks, processes, gpus, f"n{name}", lines, replica=True)
 
 
 SCENE = ClusterLayout(
@@ -44,6 +45,7 @@ SCENE = ClusterLayout(
     daemon=process(30),
     nodes=tuple(Node(name, process(30 + n), (f"{name} to etcd",)) for n, name in enumerate(("na", "nb"))),
     allows=True,
+    pool=Pool("p"),
 )
 
 
@@ -113,6 +115,22 @@ def test_on_a_live_cluster_daemons_are_asked_and_only_for_what_others_survive() 
     for fault in (Fault(Act.KILL, Part.GATEWAY), Fault(Act.FREEZE, Part.ETCD), Fault(Act.BURST, Part.CLIENTS)):
         assert "disposable cluster" in refusal(fault, live)
     assert "policy" in refusal(Fault(Act.KILL, Part.RANK), replace(live, allows=False))
+
+
+def test_a_rollout_starts_only_where_it_can_finish_and_spares_hand_written_groups() -> None:
+    rollout = Fault(Act.RESTART, Part.REPLICAS)
+    mixed = replace(SCENE, live=True, groups=(*SCENE.groups, replace(group("c", 9), replica=False)))
+    assert hit(rollout, mixed).launches == ("a-1", "b-1")
+    assert "template" in refusal(rollout, replace(SCENE, pool=None))
+    assert "has not rolled out" in refusal(rollout, replace(SCENE, pool=Pool("p", settled=False)))
+    assert "would wait" in refusal(rollout, replace(SCENE, pool=Pool("p", waits=True)))
+    assert "policy" in refusal(rollout, replace(mixed, allows=False))
+
+
+def test_a_lost_node_takes_its_daemon_and_engines_and_is_never_a_live_one() -> None:
+    lost = hit(fault := Fault(Act.KILL, Part.HOST))
+    assert (lost.processes, lost.launches, lost.undo) == ((process(31), *group("b", 5).processes), ("b-1",), Undo.START)
+    assert "disposable cluster" in refusal(fault, replace(SCENE, live=True))
 
 
 def test_the_idle_worker_is_the_one_with_the_fewest_streams() -> None:

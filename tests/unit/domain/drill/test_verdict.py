@@ -34,6 +34,12 @@ def test_a_good_run_passes() -> None:
     assert broken(GOOD) == []
 
 
+def test_a_lost_replica_must_be_replaced_by_the_controller_and_not_by_its_returning_host() -> None:
+    lost = replace(GOOD, hits=(replace(KILL, fault=Fault(Act.KILL, Part.HOST), pool="p"),))
+    assert broken(lost) == []
+    assert broken(replace(lost, felt=("",))) == ["kill host took effect"]
+
+
 def test_who_may_not_move_fails_where_one_did() -> None:
     assert broken(GOOD, replace(PROMISE, moved=0)) == ["no stream migrates"]
     assert broken(GOOD, replace(PROMISE, moved=1)) == []

@@ -1,0 +1,72 @@
+"""Faults that test the controller: a rollout, a pause, and the wait for a lost replica's replacement.
+
+Invariant: a pause is leased, so it ends even if the drill dies. An operator's own pause is never touched.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Collection
+
+from infctl.client.connect import actor
+from infctl.client.ops.pool_changes import restart, write_change
+from infctl.client.query.rollout import follow_pool
+from infctl.client.state.read import read_prefixes
+from infctl.domain.drill.model import LIVE_ROLLOUT_S
+from infctl.domain.errors import Conflict, StoreError
+from infctl.ports.store import Compare, Put, Store
+from infctl.store.codec import encode
+from infctl.store.controller_records import ControllerPause
+from infctl.store.keys import Keys
+from infctl.store.stamp import now_text
+from infctl.view.state.rollout import rollout_progress
+from infctl.view.state.snapshot import Snapshot
+
+POLL_S = 0.5
+PAUSE_SLACK_S = 20.0
+
+
+def is_settled(s: Snapshot, pool: str) -> bool:
+    """Return whether the pool's templates have rolled out, and exactly the wanted groups exist and are ready."""
+    progress = rollout_progress(s, pool)
+    return progress.over and not progress.failed
+
+
+async def roll_out(store: Store, keys: Keys, pool: str, reason: str) -> str:
+    """Do what `infctl rollout restart` does. Raises InfctlError if the rollout fails."""
+    s = await read_prefixes(store, keys, ("pools",))
+    change = restart(s, pool)
+    assert change.spec is not None
+    await write_change(store, keys, s, pool, change, reason)
+    await follow_pool(store, keys, change.spec, LIVE_ROLLOUT_S, lambda line: None)
+    return "rolled out"
+
+
+async def pause(store: Store, keys: Keys, pool: str, seconds: float, reason: str) -> str:
+    """Pause the controller for `seconds`. Return the evidence that it left work undone meanwhile, or ""."""
+    key, lease = keys.controller_pause, await store.grant(seconds + PAUSE_SLACK_S)
+    try:
+        record = encode(ControllerPause(actor=actor(), reason=reason, at=now_text()))
+        if not (await store.txn([Compare.absent(key)], [Put(key, record, lease.id)])).succeeded:
+            raise Conflict("the controller is already paused", reason="DrillRefused", hint="infctl controller status")
+        before = await read_prefixes(store, keys, ("groups", "pools"))
+        await asyncio.sleep(seconds)
+        after = await read_prefixes(store, keys, ("groups", "pools"))
+    finally:
+        with contextlib.suppress(StoreError):  # it expires
+            await asyncio.shield(store.revoke(lease.id))
+    frozen = (before.groups, before.pool_status) == (after.groups, after.pool_status) and not is_settled(after, pool)
+    return f"the rollout stood still for {seconds:g} s" if frozen else ""
+
+
+async def wait_for_replacement(store: Store, keys: Keys, pool: str, lost: Collection[str], seconds: float) -> str:
+    """Wait until the pool is whole without the `lost` launches; describe the delay, or return "" after `seconds`."""
+    began = time.monotonic()
+    while (took := time.monotonic() - began) < seconds:
+        s = await read_prefixes(store, keys, ("pools", "groups"))
+        if is_settled(s, pool) and not any(s.group_status[g].launch in lost for g in s.groups if g in s.group_status):
+            return f"replaced on another node after {took:.0f} s"
+        await asyncio.sleep(POLL_S)
+    return ""
