@@ -64,6 +64,7 @@ class Engine:
         app = web.Application(client_max_size=2**26)
         app.router.add_post("/generate", self._generate)
         app.router.add_post("/tokenize", self._tokenize)
+        app.router.add_post("/separate_reasoning", self._separate)
         app.router.add_get("/v1/loads", self._loads)
         app.router.add_get("/v1/tokenizers/{digest}", self._download)
         self.server = TestServer(app)
@@ -106,6 +107,9 @@ class Engine:
         await self.rendering.wait()
         text = render_chat(body["messages"], body.get("tools"), body.get("add_generation_prompt", True))
         return web.json_response({"tokens": self.tokenizer.encode_batch_fast([text])[0].ids})
+
+    async def _separate(self, request: web.Request) -> web.Response:
+        return web.json_response({"reasoning_text": (await request.json())["text"], "text": ""})
 
     async def _loads(self, request: web.Request) -> web.Response:
         return web.json_response({"loads": [{"timestamp": time.time(), "num_waiting_reqs": 1, "token_usage": 0.25}]})

@@ -160,6 +160,18 @@ async def test_a_chat_that_is_being_rendered_when_its_revision_drains_is_served(
     assert (await chat)[1]["choices"][0]["message"]["content"] == WORD * 2 and not old.generated
 
 
+async def test_the_last_group_of_a_revision_still_parses_its_output_while_it_drains(stage: Stage) -> None:
+    old = await stage.add(reasoning_parser="known-only-to-sglang")
+    old.hold(1)
+    messages = [{"role": "user", "content": "a"}]
+    chat = asyncio.create_task(stage.post("/v1/chat/completions", {"messages": messages, "max_tokens": 2}))
+    await until(lambda: old.generated, 60, "it runs")
+    await stage.add(stage.reversed, revision="new")
+    await change(stage, old, "draining")
+    old.flowing.set()
+    assert (await chat)[1]["choices"][0]["message"]["reasoning_content"].strip() == (WORD * 2).strip()
+
+
 async def test_the_load_report_counts_only_a_workers_own_failures(stage: Stage) -> None:
     broken, refusing, good = [await stage.add() for _ in range(3)]
     broken.fails = refusing.refuses = True
