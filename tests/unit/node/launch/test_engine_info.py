@@ -85,7 +85,7 @@ async def test_a_group_is_called_deterministic_only_with_the_version_that_makes_
     asked.pool = SimpleNamespace(model="m")
     asked.model, asked.token_limit, asked.engine.cache_salt = ModelIdentity("r", "t", "d", 1, 1, ()), 1, ""
     asked.kv_feed, asked.capabilities, asked.plugin_problem = None, [], ""
-    asked.rank_stopped = False
+    asked.rank_stopped, asked.kv_identity = False, ""
     await learn_version(asked)
     context: Any = SimpleNamespace(node="n", read_api="", advertise="h")
     written = record(context, asked, 1, "ready")
