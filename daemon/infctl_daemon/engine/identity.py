@@ -111,6 +111,11 @@ def _setting(config: dict[str, Any], name: str) -> Any:
     return next((one[name] for one in _text_configs(config) if one.get(name) is not None), None)
 
 
+def legacy_is_cheap(model: Path) -> bool:
+    """Check whether `identify` computes the legacy revision in any case. Blocking. Raises OSError."""
+    return sum(path.stat().st_size for path in digests.legacy_reads(model)) <= LEGACY_CHEAP_UP_TO
+
+
 def identify(
     model_path: str,
     tokenizer: str = "",
@@ -137,7 +142,7 @@ def identify(
         content = digests.content_revision(model, load_format)
         reads = digests.legacy_reads(model)
         need_legacy |= any(not _is_label(pin) and not content.startswith(pin) for pin in (stated, *pins))
-        need_legacy |= sum(path.stat().st_size for path in reads) <= LEGACY_CHEAP_UP_TO
+        need_legacy |= legacy_is_cheap(model)
         legacy = label or (digests.legacy_revision(model) if need_legacy else content)
     except OSError as error:
         raise StartFailed(f"model files cannot be read: {error}", reason="ModelMissing") from None

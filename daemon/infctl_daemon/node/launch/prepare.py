@@ -16,9 +16,10 @@ from pathlib import Path
 import msgspec
 
 from infctl.domain.engine.flags import value_of
-from infctl.domain.errors import StartFailed
+from infctl.domain.errors import StartFailed, StoreError
 from infctl.domain.model import Role
-from infctl.store.records import GroupSpec, LaunchPlan
+from infctl.store.codec import BadRecord, decode
+from infctl.store.records import GroupSpec, LaunchPlan, NodeLease
 from infctl.store.stamp import now_text
 from infctl_daemon.engine import argv as command_line
 from infctl_daemon.engine import identity, kv_events, plugin
@@ -146,7 +147,7 @@ async def _identify(context: NodeContext, launch: Launch, spec: GroupSpec) -> Mo
         spec.revision,
         spec.context_length,
         load_format=value_of(spec.engine_args, "--load-format") or "",
-        need_legacy=not plan.content if plan else bool(older),
+        need_legacy=not plan.content if plan else await _older_daemon_exists(context, spec),
         pins=[launch.pool.canary_revision],
     )
     if plan is None:
@@ -155,6 +156,17 @@ async def _identify(context: NodeContext, launch: Launch, spec: GroupSpec) -> Mo
     if ours != theirs:
         raise StartFailed(f"the model here has revision {ours}, but the owner's has {theirs}", reason="WrongRevision")
     return replace(model, revision=plan.revision)
+
+
+async def _older_daemon_exists(context: NodeContext, spec: GroupSpec) -> bool:
+    """Check for an older daemon anywhere in the cluster. That takes a full list, so skip it unless it saves minutes."""
+    try:
+        if await asyncio.to_thread(identity.legacy_is_cheap, Path(spec.model_path)):
+            return False
+        kvs = (await context.store.range(context.keys.nodes)).kvs
+        return any(not decode(NodeLease, kv.value).content_revisions for kv in kvs if kv.key.endswith("/lease"))
+    except (OSError, StoreError, BadRecord):
+        return True  # unknown (R5)
 
 
 def attach_engine(context: NodeContext, launch: Launch, model: ModelIdentity) -> Canary:
