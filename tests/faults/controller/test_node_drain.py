@@ -1,0 +1,70 @@
+"""`infctl drain node/n` on nodes with groups of the controller."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from infctl.store.records import Drain, NodeSpec
+from tests.support.etcd import BINARIES
+from tests.support.stream_client import Seen, body, until, watch
+from tests.support.templated import SETTLE_S, TemplatedCluster, ready_counts, templated
+
+pytestmark = [pytest.mark.faults, pytest.mark.skipif(not BINARIES, reason="no etcd on this machine")]
+
+HOLD = ("--sim-fault", "hold:at=20")
+
+
+async def held_stream(cluster: TemplatedCluster, group: str) -> asyncio.Task[Seen]:
+    """Start a stream of 30 tokens, which can finish only on a second group."""
+    seen = Seen()
+    task = asyncio.create_task(watch(cluster.url, body(tokens=30), seen, group=group))
+    await until(lambda: len(seen.ids) >= 20, SETTLE_S, "the stream is held")
+    return task
+
+
+async def test_the_replacement_serves_before_the_drain_begins(tmp_path: Path) -> None:
+    async with templated(tmp_path, nodes=2) as cluster:
+        template = cluster.template(*HOLD, drain=Drain(hand_over=0.5))
+        await cluster.apply_pool(1, template, min_ready=0)  # so that only the replacement holds the drain back
+        (old,) = (await cluster.settled()).values()
+        stream = await held_stream(cluster, old.name)
+        async with ready_counts(cluster) as counts:
+            code, out, err = await cluster.cli("drain", f"node/{old.node}", "--yes")
+            assert code == 0 and "the controller first starts another group" in err, out + err
+            seen = await stream
+        assert (len(seen.ids), seen.done, seen.error, min(counts)) == (30, True, None, 1)
+
+        async def moved() -> bool:
+            return old.name not in await cluster.groups()
+
+        await until(moved, SETTLE_S, "the drained group is removed")
+        (new,) = (await cluster.settled()).values()
+        assert new.node != old.node
+
+        # without room, the drain does not wait for what cannot come
+        code, out, err = await cluster.cli("drain", f"node/{new.node}", "--yes")
+        assert code == 0 and await cluster.endpoint(new.name) is None, out + err
+
+
+async def test_a_node_drain_waits_for_a_drain_of_the_controller(tmp_path: Path) -> None:
+    async with templated(tmp_path, nodes=1) as cluster:
+        template = cluster.template(*HOLD, drain=Drain(hand_over=400.0))
+        await cluster.apply_pool(1, template)
+        (group,) = await cluster.settled()
+        stream = await held_stream(cluster, group)
+        await cluster.apply_pool(0, template)
+        await until(lambda: cluster.store.get(cluster.keys.group_hold(group)), SETTLE_S, "the controller drains it")
+        command = asyncio.create_task(cluster.cli("drain", "node/n1", "--yes"))
+
+        async def begun() -> bool:
+            return command.done() or await cluster.one(cluster.keys.node_spec("n1"), NodeSpec) is not None
+
+        await until(begun, SETTLE_S, "the node drain has begun")
+        _, listed, _ = await cluster.cli("get", "nodes")
+        assert "Draining" in listed and not command.done()
+        stream.cancel()
+        code, out, err = await command
+        assert code == 0 and await cluster.endpoint(group) is None, out + err
