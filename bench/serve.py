@@ -26,6 +26,7 @@ import yaml
 
 from bench.report import make_report
 from infctl.adapters.free_port import free_port
+from infctl.domain.engine import cores
 
 TARGET_S = 5.0
 DEADLINE = 900.0
@@ -66,10 +67,12 @@ def measure(root: Path, real: bool, rounds: int) -> dict[str, list[float]]:
             [sys.executable, "-m", f"{MODULES['sim']}.model", root / "model"], check=True, capture_output=True
         )
     words = REAL if real else (str(root / "model"), "--engine", "sim")
-    _, group = yaml.safe_load_all(serve(*words, "--dry-run"))
+    template = yaml.safe_load(serve(*words, "--dry-run"))["spec"]["template"]
+    if template["env"].get(cores.BIND) == cores.AUTO:
+        template["env"] |= cores.binding([sorted(os.sched_getaffinity(0))])
     seconds: dict[str, list[float]] = {"plain": [], "first": [], "again": []}
     for _ in range(rounds):
-        seconds["plain"].append(plain_start(group["spec"]))
+        seconds["plain"].append(plain_start(template))
         shutil.rmtree(root / "state", ignore_errors=True)
         for name in ("first", "again"):
             began = time.monotonic()

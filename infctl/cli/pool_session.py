@@ -73,7 +73,7 @@ class PoolSession:
         except asyncio.CancelledError:
             io.err(f"detached; the controller continues. Follow: infctl rollout status {self.address}")
             raise
-        io.out(io.printable(f"{self.address} {'ready: ' if scaling else ''}{done.text}"))
+        io.out(io.printable(f"{self.address} {done.text}"))
         io.flush()
 
 

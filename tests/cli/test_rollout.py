@@ -64,6 +64,7 @@ class Place:
         status = PoolStatus(
             pool="p",
             state=state,
+            message=f"{ready} ready",
             spec_revision=spec.mod_revision,
             control_revision=control.mod_revision if control else 0,
             target=template_hash(self.spec),
@@ -101,11 +102,11 @@ def place(endpoint: str, request: pytest.FixtureRequest, capsys: Any, monkeypatc
 
 
 def test_status_succeeds_only_for_the_latest_spec(place: Place) -> None:
-    assert place("rollout status pool/p") == (0, "pool/p complete: 3 desired, 3 total, 3 updated, 3 ready\n", "")
+    assert place("rollout status pool/p") == (0, "pool/p complete: 3 ready\n", "")
     place.apply(version(3))
     code, out, err = place("rollout status pool/p --no-wait")
     assert (code, out) == (4, "") and "waiting for the controller" in err
-    place.report(ready=2)
+    place.report("progressing", ready=2)
     assert place("rollout status pool/p --timeout 0.1s")[0] == 4
     place.revert()
     code, out, err = place("rollout status pool/p -o json")
@@ -142,11 +143,11 @@ def test_scale_guards_and_confirms_what_removes_groups(place: Place) -> None:
     assert place.spec == version(2)
     assert place("scale pool/p --replicas 3")[:2] == (
         0,
-        "pool/p unchanged (3 replicas)\npool/p ready: 3 desired, 3 total, 3 ready\n",
+        "pool/p unchanged (3 replicas)\npool/p has 3 ready replicas\n",
     )
     assert place("scale pool/p --replicas 0 --yes --allow-below-min --timeout 0.1s")[0] == 4
     assert place.spec == version(2, replicas=0)
-    place.report(ready=0, groups=1)
+    place.report("progressing", ready=0, groups=1)
     assert place("scale pool/p --replicas 0 --timeout 0.1s")[0] == 4
 
 

@@ -17,11 +17,14 @@ import psutil
 import pytest
 
 from infctl.config.context import Context, load_contexts, save_context
+from infctl.store.keys import Keys
 from tests.support.certs import Authority
 from tests.support.command import DEFAULT_SIGINT
+from tests.support.etcd import store_on
 from tests.support.hub import hub_serving
 from tests.support.noded import model
 from tests.support.serve import INFCTL, Home, serving
+from tests.support.stream_client import until
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(400)]
 
@@ -137,6 +140,50 @@ def test_ctrl_c_stops_everything_and_the_next_start_continues(home, tmp_path):
         stream = httpx.post(f"{home.url}/v1/completions", json=body, headers=page, timeout=60, trust_env=False)
         assert stream.text.endswith("data: [DONE]\n\n") and "\nid:" not in stream.text
         assert "access-control-allow-origin" in stream.headers
+
+
+def test_the_pool_is_scaled_rolled_out_and_deleted(home, tmp_path):
+    def apply(**template):
+        spec = first | {"template": first["template"] | template, "rollout": {"minHealthySeconds": 0}}
+        document = {"apiVersion": "infctl/v1", "kind": "Pool", "metadata": {"name": "demo"}, "spec": spec}
+        home.infctl("apply", "-f", "-", stdin=json.dumps(document))
+        return home.run("rollout", "status", "pool/demo", "--timeout", "3m")
+
+    def running():
+        items = json.loads(home.infctl("get", "groups", "-o", "json"))["items"]
+        return [(item["spec"]["maxRunning"], item["status"]["ready"]) for item in items if item["spec"]]
+
+    with serving(home, "--engine", "sim", "--max-running-requests", "5"):
+        first = json.loads(home.infctl("get", "pool/demo", "-o", "json"))["items"][0]["spec"]
+        assert "node/local" in home.infctl("controller", "status")
+        home.infctl("scale", "pool/demo", "--replicas", "2")
+        assert running() == [(5, True)] * 2
+        home.infctl("scale", "pool/demo", "--replicas", "1", "--yes")
+        assert apply(maxRunning=6).returncode == 0 and running() == [(6, True)]
+
+        broken = apply(engineArgs=["--sim-fault", "no-such-fault"], restart={"attempts": 0})
+        assert broken.returncode == 1 and "reverted to revision 2" in broken.stderr
+        assert running() == [(6, True)]
+        home.infctl("rollout", "undo", "pool/demo", "--to-revision", "1", "--yes")
+        assert running() == [(5, True)]
+
+        home.infctl("delete", "pool/demo", "--confirm", "demo")
+        endpoints = load_contexts(tmp_path / "config/infctl/config.toml").contexts["serve-0"].endpoints
+        asyncio.run(until_only_generations_are_left(endpoints[0]))
+
+
+async def until_only_generations_are_left(endpoint):
+    async def gone():
+        prefixes = (Keys().pools, Keys().groups, Keys().endpoints, Keys().disruptions)
+        left[:] = [kv.key for prefix in prefixes for kv in (await store.range(prefix)).kvs]
+        return all(key.endswith("/generation") for key in left)
+
+    left = []
+    async with store_on(endpoint) as store:
+        try:
+            await until(gone, 120, "the pool's keys are gone", every=0.2)
+        finally:
+            print(left)
 
 
 def test_a_failed_start_says_why_and_leaves_nothing(home):

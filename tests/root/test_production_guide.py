@@ -107,6 +107,7 @@ class Site:
     def follow_page(self):
         text = PAGE.read_text().replace("10.0.0.", self.network["gpu-1"].address[:-1])
         text = text.replace("engine: sglang", "engine: sim")
+        text = text.replace("  replicas: 3\n", "  replicas: 3\n  placement: {useGpus: false}\n")
         # the checkout may be where the gateway's user could not read it, which the booted systemd makes up for
         text = text.replace("install --gateway", "install --gateway --force")
         # a live drill stops when it misses an objective, as it may on a busy machine
@@ -165,7 +166,7 @@ def test_callers_without_credentials_or_the_role_are_refused(site):
 
 
 def test_operators_read_engine_logs(site):
-    assert site.run("workstation", "infctl logs group/llama-3").strip()
+    assert site.run("workstation", "infctl logs group/llama-2").strip()
 
 
 def test_engines_do_not_run_as_root_and_cannot_read_the_daemons_key(site):
@@ -198,8 +199,8 @@ def test_a_stream_is_unbroken_when_its_rank_is_killed(site):
     ranks = [pid for pid in site.network["gpu-3"].pids() if "scheduler_TP1" in procfs.title(pid)]
     assert len(ranks) == 1
     with site.client("gpu-1", 8443) as one, site.client("gpu-2", 8443) as other, ThreadPoolExecutor() as pool:
-        expected = pool.submit(other.post, "/v1/completions", json=body, headers=key | {"x-infctl-group": "llama-1"})
-        pinned = key | {"x-infctl-group": "llama-3"}
+        expected = pool.submit(other.post, "/v1/completions", json=body, headers=key | {"x-infctl-group": "llama-0"})
+        pinned = key | {"x-infctl-group": "llama-2"}
         with one.stream("POST", "/v1/completions", json=body | {"stream": True}, headers=pinned) as response:
             assert response.status_code == 200, response.read()
             events = (line.removeprefix("data: ") for line in response.iter_lines() if line.startswith("data: "))

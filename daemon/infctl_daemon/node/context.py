@@ -10,6 +10,7 @@ from typing import Any
 
 import aiohttp
 
+from infctl.domain.engine.cores import Share
 from infctl.domain.model import Limits
 from infctl.ports.store import Store
 from infctl.store.keys import Keys
@@ -73,6 +74,7 @@ class NodeContext:
     world: ClusterSnapshot = field(default_factory=ClusterSnapshot)
     containers: DriverChoice = field(default_factory=lambda: DriverChoice(SessionDriver(), {}))
     ports: dict[str, int] = field(default_factory=dict)
+    cores: dict[str, Share] = field(default_factory=dict)  # of the groups whose cores the daemon has chosen
     reserved: PortReservations = field(default_factory=PortReservations)
     turns: LaunchLock = field(default_factory=LaunchLock)
     tally: NodeCounters = field(default_factory=NodeCounters)

@@ -51,7 +51,7 @@ def serve(
     ] = False,
     detach: Annotated[bool, typer.Option("--detach", help="Exit once it serves, and leave it running.")] = False,
     stop: Annotated[bool, typer.Option("--stop", help="Stop a running server.")] = False,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the pool and groups for infctl apply.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the pool for infctl apply.")] = False,
     output: Annotated[str, typer.Option("-o", "--output", metavar="yaml", help="Format of --dry-run.")] = "",
 ) -> None:
     from infctl.cli import io
@@ -88,23 +88,21 @@ def serve(
         stopped = run_async(run.stop(number if "--port" in arguments.taken else None))
         io.out(f"stopped: {', '.join(stopped)}" if stopped else "nothing was running")
     elif dry_run:
-        _print_documents(plan())
+        _print_pool(plan())
     else:
         run_async(run.serve(number, plan, say, announce, detach=detach, cors_origins=cors_origins))
 
 
-def _print_documents(plan: ServePlan) -> None:
-    """Print the pool and its groups. Raises ConfigError if `apply` would."""
+def _print_pool(plan: ServePlan) -> None:
+    """Print the pool's document. Raises ConfigError if `apply` would."""
     from infctl.cli import io
     from infctl.cli.output.data import print_yaml
     from infctl.client.local.cluster import specs_of
 
-    specs_of(plan.documents)
+    specs_of([plan.document])
     if plan.keys or plan.tls:
-        io.err("note: API keys and TLS are settings of the gateway, and not part of these documents")
-    for document in plan.documents:
-        io.out("---")
-        print_yaml(document)
+        io.err("note: API keys and TLS are settings of the gateway, and not part of this document")
+    print_yaml(plan.document)
 
 
 def _print_url(plan: ServePlan, url: str) -> None:

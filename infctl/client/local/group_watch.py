@@ -10,13 +10,14 @@ from pathlib import Path
 
 from infctl.adapters.etcd_server import start_ticks
 from infctl.client.local.plan import Layout
+from infctl.client.state.read import read_prefixes
 from infctl.domain.causes import Cause
 from infctl.domain.errors import DeadlineExceeded, StartFailed, StoreError
 from infctl.domain.redaction import redact
 from infctl.ports.store import Store
 from infctl.store.codec import BadRecord, decode
 from infctl.store.keys import Keys
-from infctl.store.records import EndpointRecord, GroupStatus
+from infctl.store.records import EndpointRecord, GroupStatus, PoolSpec
 from infctl.store.stamp import now_text
 
 READY = "ready"
@@ -30,7 +31,10 @@ _HINTS: dict[str, str] = {Cause.MODEL_REFUSED: "check the ID; a gated or private
 
 
 class GroupWatch:
-    """`deadline` is in seconds from now. With `retries` off, a launch that fails to load ends the start at once."""
+    """`deadline` is in seconds from now. With `retries` off, a launch that fails to load ends the start at once.
+
+    With `pool`, it follows whichever groups the controller makes for that pool.
+    """
 
     def __init__(
         self,
@@ -42,12 +46,15 @@ class GroupWatch:
         deadline: float,
         *,
         retries: bool = True,
+        pool: PoolSpec | None = None,
     ) -> None:
         self._store, self._keys, self._layout, self._say = store, keys, layout, say
         self._deadline, self._retries = deadline, retries
         self._since = now_text()
         self._began = self._reported = time.monotonic()
         self._shown = dict.fromkeys(groups, "")  # each group's last reported state
+        self._pool = pool
+        self._missing = ""  # why the pool has too few groups
         self._log_line = ""
         self._statuses: dict[str, GroupStatus] = {}
         self._loaded: set[str] = set()
@@ -55,14 +62,27 @@ class GroupWatch:
     async def poll(self) -> bool:
         """Report what has changed, and return whether every group serves."""
         with contextlib.suppress(StoreError, BadRecord):
+            if self._pool is not None:
+                await self._find_replicas(self._pool)
             for group, before in self._shown.items():
                 state, now = await self._read(group), time.monotonic()
                 downloading = all("downloading" in text for text in (before, state))
                 if state != before and not (downloading and now - self._reported < _DOWNLOAD_EVERY):
                     self._shown[group], self._reported = state, now
                     self._say(f"group/{group} {state} ({now - self._began:.1f} s)")
-            return not self._pending()
+            return not (self._pending() or self._missing)
         return False
+
+    async def _find_replicas(self, pool: PoolSpec) -> None:
+        s = await read_prefixes(self._store, self._keys, ("pools", "groups"))
+        names = [name for name, spec in s.groups.items() if spec.pool == pool.name and spec.template_hash]
+        for group in sorted(self._shown.keys() - set(names)):
+            self._statuses.pop(group, None)
+            self._say(f"group/{group} removed")
+        self._shown = {name: self._shown.get(name, "") for name in names}
+        wanted = sum(role.replicas for role in s.pools.get(pool.name, pool).roles.values())
+        status = s.pool_status.get(pool.name)
+        self._missing = f"the controller{f': {status.message}' if status else ''}" if len(names) < wanted else ""
 
     def check_start(self) -> None:
         """Raise StartFailed or DeadlineExceeded if waiting is useless; else report the wait from time to time."""
@@ -76,9 +96,9 @@ class GroupWatch:
                     f"group/{group} did not start: {status.message}" + (f"\n{redact(log)}" if log else ""),
                     hint=f"full log: {self._log(group)}" if log else _HINTS.get(status.reason, status.hint),
                 )
-        now, pending = time.monotonic(), self._pending()
+        now, pending, others = time.monotonic(), self._pending(), self._missing or "the gateway"
         if now - self._began > self._deadline:
-            waiting = ", ".join(f"group/{group} {self._shown[group]}" for group in pending) or "the gateway"
+            waiting = ", ".join(f"group/{group} {self._shown[group]}" for group in pending) or others
             raise DeadlineExceeded(
                 f"not ready after {self._deadline:.0f} s: {waiting}",
                 hint=f"logs are in {self._layout.logs} and {self._layout.node_state}",
@@ -86,7 +106,7 @@ class GroupWatch:
         if now - self._reported >= _PROGRESS_EVERY:
             self._reported = now
             line = redact(tail(self._log(pending[0]), 1)).strip()[:120] if pending else ""
-            names = ", ".join(f"group/{group}" for group in pending) or "the gateway"
+            names = ", ".join(f"group/{group}" for group in pending) or others
             news = f": {line}" if line and line != self._log_line else ""
             self._log_line = line
             self._say(f"waiting for {names} ({now - self._began:.0f} s){news}")

@@ -40,4 +40,4 @@ def revisions(s: Snapshot, name: str) -> list[RevisionView]:
 def _changed(pool: PoolSpec, before: PoolRevision, after: PoolRevision) -> list[str]:
     found = changes(replace(pool, roles=before.roles), replace(pool, roles=after.roles))
     fields = [one.field for one in found if one.takes_effect is TakesEffect.ROLLOUT]
-    return fields or ["restartedAt" if before.restarted_at != after.restarted_at else "model"]
+    return fields or ["restartedAt" if before.restarted_at != after.restarted_at else "model or kvStore"]

@@ -1,4 +1,4 @@
-"""Divides a machine's GPUs among replicas."""
+"""Finds the GPUs that the replicas may use."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from infctl.domain.gpu.sample import NodeSample
 from infctl.domain.gpu.start_check import broken, occupied
 
 
-def divide(
+def usable(
     sample: NodeSample, visible: str | None, replicas: int, ranks: int, *, first: int = 0, step: int = 1
-) -> tuple[list[list[str]], list[str]]:
-    """Return each replica's GPUs as UUIDs, and notes for the user. Raises ConfigError if too few are free.
+) -> tuple[list[str], list[str]]:
+    """Return the free GPUs as UUIDs, and notes for the user. Raises ConfigError if too few are free.
 
     `visible` is CUDA_VISIBLE_DEVICES; `first` and `step` are SGLang's `--base-gpu-id` and `--gpu-id-step`.
     """
@@ -34,11 +34,10 @@ def divide(
             reason="TooFewGpus",
             hint="each rank needs a GPU of its own: lower --replicas or --tp, or check CUDA_VISIBLE_DEVICES",
         )
-    shares = [free[number * ranks : (number + 1) * ranks] for number in range(replicas)]
-    notes.append("GPUs of each replica: " + " | ".join(",".join(map(_label, share)) for share in shares))
+    notes.append(f"GPUs for the replicas: {','.join(map(_label, free))}")
     if len(free) > needed:
         notes.append(f"{len(free) - needed} of {len(free)} free GPUs stay idle; raise --replicas or --tp to use them")
-    return [[gpu.name for gpu in share] for share in shares], notes
+    return [gpu.name for gpu in free], notes
 
 
 def _label(device: Device) -> str:

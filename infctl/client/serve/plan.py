@@ -1,4 +1,4 @@
-"""Turns SGLang's arguments into a pool, its groups and the gateway's settings."""
+"""Turns SGLang's arguments into a pool with a template, and the gateway's settings."""
 
 from __future__ import annotations
 
@@ -10,11 +10,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from infctl.client.local.plan import NODE, Engine, Layout, own_cores
+from infctl.client.local.plan import Engine, Layout
 from infctl.client.serve import gpus, host
 from infctl.client.serve.arguments import SglangArguments
 from infctl.config.context import state_home
 from infctl.config.host_address import LOOPBACK, only_this_host
+from infctl.domain.engine import cores
 from infctl.domain.engine import env as engine_env
 from infctl.domain.engine.flags import value_of
 from infctl.domain.engine.hub import repo_of
@@ -37,7 +38,7 @@ class ServePlan:
     """`model` is the name that clients ask for. `keys` maps a principal to its API key. `tls`: certificate and key."""
 
     model: str
-    documents: list[dict[str, Any]]
+    document: dict[str, Any]
     host: str
     keys: dict[str, str] = field(repr=False)
     tls: tuple[str, str] | None
@@ -45,10 +46,6 @@ class ServePlan:
     hub_cache: str
     warm_up: bool
     notes: list[str]
-
-    @property
-    def groups(self) -> list[str]:
-        return [document["metadata"]["name"] for document in self.documents[1:]]
 
 
 def layout_of(port: int) -> Layout:
@@ -83,28 +80,25 @@ def make_plan(
         notes.append(f"{error.message}; check spec.python")
         python = os.path.abspath(python or sys.executable)
     try:
-        shares = _gpus(arguments, engine, device, replicas, ranks, notes)
+        placement = _placement(arguments, engine, device, replicas, ranks, notes)
     except ConfigError as error:
         if not dry_run:
             raise
-        notes.append(f"{error.message}; check spec.hosts")
-        first, step = _gpu_range(arguments)
-        shares = [[str(first + (n * ranks + rank) * step) for rank in range(ranks)] for n in range(replicas)]
-    pool = _pool_name(model)
-    documents = [_document("Pool", pool, {"model": model})]
-    for number in range(replicas):
-        place = {"hosts": [{"node": NODE, "gpus": shares[number]}]} if shares else {"node": NODE}
-        cpu = {"SGLANG_USE_CPU_ENGINE": "1", **own_cores(number, replicas, ranks)} if device == "cpu" else {}
-        group = {"pool": pool, **place, "engine": engine.value, "python": python, "modelPath": path, **spec}
-        group |= {"env": cpu | env, "restart": {"loadDeadlineSeconds": LOAD_DEADLINE}, "health": {"warmup": warm_up}}
-        documents.append(_document("Group", f"{pool}-{number}", group))
+        notes.append(f"{error.message}; check spec.placement")
+        placement = {}
+    cpu = {"SGLANG_USE_CPU_ENGINE": "1", cores.BIND: cores.AUTO} if device == "cpu" else {}
+    template = {"engine": engine.value, "python": python, "modelPath": path, **spec, "env": cpu | env}
+    template |= {"restart": {"loadDeadlineSeconds": LOAD_DEADLINE}, "health": {"warmup": warm_up}}
+    pool = {"model": model, "replicas": replicas, "template": template, "placement": placement}
+    pool["rollout"] = {"progressDeadlineSeconds": 2 * LOAD_DEADLINE}
+    document = {"apiVersion": "infctl/v1", "kind": "Pool", "metadata": {"name": _pool_name(model)}, "spec": pool}
     if replicas == 1:
         notes.append("with one replica, streams cannot survive a crash of the engine; use --replicas 2")
     if "client" not in keys and not only_this_host(listen):
         notes.append(f"anyone who can reach {listen} can use the model; set --api-key")
     cache = value_of(arguments.rest, "--download-dir")
     cache = os.path.abspath(cache) if cache else ""
-    return ServePlan(model, documents, listen, keys, tls, Path.cwd(), cache, warm_up, notes)
+    return ServePlan(model, document, listen, keys, tls, Path.cwd(), cache, warm_up, notes)
 
 
 def _model(arguments: SglangArguments, engine: Engine, layout: Layout, dry_run: bool) -> tuple[str, str]:
@@ -167,20 +161,20 @@ def _sizes(arguments: SglangArguments, replicas: int, *, cpu: bool) -> dict[str,
     }
 
 
-def _gpus(
+def _placement(
     arguments: SglangArguments, engine: Engine, device: str, replicas: int, ranks: int, notes: list[str]
-) -> list[list[str]]:
-    """Return each replica's NVIDIA GPUs, or [] if the engine uses none. Raises ConfigError."""
+) -> dict[str, Any]:
+    """Return the pool's placement: which devices the replicas use. Raises ConfigError."""
     if engine is Engine.SIM or device == "cpu":
-        return []
-    first, step = _gpu_range(arguments)
+        return {"useGpus": False}
+    first, step = arguments.number("--base-gpu-id", 0, least=0), arguments.number("--gpu-id-step", 1)
     if device in ("", "cuda"):
         sample = host.sample_gpus()
         if sample.gpus:
             visible = os.environ.get("CUDA_VISIBLE_DEVICES")
-            shares, more = gpus.divide(sample, visible, replicas, ranks, first=first, step=step)
+            free, more = gpus.usable(sample, visible, replicas, ranks, first=first, step=step)
             notes += more
-            return shares
+            return {"gpus": free}
         if not Path("/dev/kfd").exists():  # AMD's GPUs are also `cuda` to SGLang
             raise ConfigError(
                 f"no NVIDIA GPU was found: {sample.error_text or 'NVML lists none'}",
@@ -190,14 +184,10 @@ def _gpus(
     if (replicas, first, step) != (1, 0, 1):
         raise ConfigError(
             "--replicas, --base-gpu-id and --gpu-id-step need NVIDIA GPUs or --device cpu",
-            hint="give each group its devices in spec.env: edit the output of --dry-run and run infctl apply",
+            hint="write a Group for each replica, with its devices in spec.env, and run infctl apply",
         )
     notes.append("NVML does not see this machine's accelerators; serving without GPU health")
-    return []
-
-
-def _gpu_range(arguments: SglangArguments) -> tuple[int, int]:
-    return arguments.number("--base-gpu-id", 0, least=0), arguments.number("--gpu-id-step", 1)
+    return {"useGpus": False, "maxPerNode": 1}  # a second engine would take the same devices
 
 
 def _environment(variables: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
@@ -230,7 +220,3 @@ def _pool_name(model: str) -> str:
     """Return a short name to type: `qwen3` for `Qwen/Qwen3-8B`."""
     word = re.search(r"[a-z0-9]{1,24}", model.rstrip("/").rpartition("/")[2].lower())
     return word[0] if word else "model"
-
-
-def _document(kind: str, name: str, spec: dict[str, Any]) -> dict[str, Any]:
-    return {"apiVersion": "infctl/v1", "kind": kind, "metadata": {"name": name}, "spec": spec}

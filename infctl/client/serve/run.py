@@ -14,27 +14,29 @@ import os
 import signal
 import socket
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable
 from dataclasses import asdict
 
 from infctl.adapters.etcd import EtcdStore
 from infctl.adapters.etcd_server import start_ticks
 from infctl.client.local.cluster import GATEWAYD, NODED, DaemonOptions, LocalCluster, Say, specs_of
 from infctl.client.local.group_watch import GroupWatch
-from infctl.client.local.plan import Layout, read_facts, write_facts, write_json
+from infctl.client.local.plan import NODE, Layout, read_facts, write_facts, write_json
 from infctl.client.local.processes import ProcessRecord, boot_id, send, wait_gone
-from infctl.client.ops.specs import Spec, key_of
 from infctl.client.serve.plan import PORT, ServePlan, layout_of
+from infctl.client.state.read import read_prefixes
 from infctl.config.context import Context, load_contexts, remove_context, save_context, use_context
 from infctl.config.host_address import in_url
 from infctl.config.security.tls_files import check_files, from_words
 from infctl.domain.errors import ConfigError, Conflict, Crashed, UsageError
 from infctl.ports.store import Delete, Store
 from infctl.store.keys import Keys
+from infctl.store.records import PoolSpec
 
 _START_DEADLINE = 24 * 3600.0  # for a download of any size; the daemon ends a launch that stalls
 _STOP_DEADLINE = 60.0
 _POLL = 0.5
+_OPS_PER_TXN = 100  # etcd allows 128
 _RESTARTS, _RESTART_WINDOW = 5, 60.0
 
 
@@ -59,22 +61,24 @@ async def serve(
     layout = layout_of(port)
     async with _owned(port, say):
         plan = make_plan()  # only now, because an abandoned cluster would have occupied the GPUs
-        specs = specs_of(plan.documents)
+        (pool,) = specs_of([plan.document])
+        assert isinstance(pool, PoolSpec)
+        role = pool.roles["unified"]
         _check_port(plan.host, port)
-        options = _options(plan, layout, cors_origins)
+        options = _options(plan, layout, cors_origins, gpus=role.placement.use_gpus)
         cluster = LocalCluster(layout, say, listen=f"{in_url(plan.host)}:{port}", options=options)
         detached = False
         try:
             endpoints = await cluster.start_etcd()
             _note(layout, context=load_contexts().current)
             save_context(Context(context_of(port), endpoints, cluster.keys.cluster), make_current=True)
-            if plan.documents[1]["spec"]["modelPath"] == str(layout.sim_model):
+            if role.template.model_path == str(layout.sim_model):
                 await cluster.write_sim_model()
             store = EtcdStore(endpoints)
             try:
-                await _forget_last_run(store, cluster.keys, layout, specs, plan)
-                groups = GroupWatch(store, cluster.keys, layout, plan.groups, say, _START_DEADLINE, retries=False)
-                url = (await cluster.launch(store, endpoints, specs, groups)).gateway
+                await _forget_last_run(store, cluster.keys, layout, pool.name)
+                groups = GroupWatch(store, cluster.keys, layout, (), say, _START_DEADLINE, retries=False, pool=pool)
+                url = (await cluster.launch(store, endpoints, [pool], groups)).gateway
                 announce(plan, url)
                 if detach:
                     _note(layout, detached=url)
@@ -178,7 +182,7 @@ def _check_port(host: str, port: int) -> None:
         raise ConfigError(f"cannot listen on {in_url(host)}:{port}: {why}", reason="PortTaken", hint=hint) from None
 
 
-def _options(plan: ServePlan, layout: Layout, cors_origins: str) -> DaemonOptions:
+def _options(plan: ServePlan, layout: Layout, cors_origins: str, *, gpus: bool) -> DaemonOptions:
     """Write the daemons' files and return their arguments. Raises ConfigError."""
     # like plain SGLang: no event ids unless a client asks for them, and any model name is accepted
     gateway = ["--stream-ids", "on-request", f"--default-model={plan.model}", "--accept-any-model"]
@@ -196,7 +200,7 @@ def _options(plan: ServePlan, layout: Layout, cors_origins: str) -> DaemonOption
         check_files(from_words(["", *plan.tls, ""]), "--ssl-certfile and --ssl-keyfile", "TLS for clients")
         gateway += ["--tls-cert", plan.tls[0], "--tls-key", plan.tls[1]]
     node: tuple[str, ...] = ()
-    if plan.hub_cache or "hosts" in plan.documents[1]["spec"]:  # a daemon without a file starts sooner
+    if plan.hub_cache or gpus:  # a daemon without a file starts sooner
         settings = {"gpu": {"canary": "auto" if plan.warm_up else "off"}, "hub": {"cacheDir": plan.hub_cache}}
         write_json(layout.root / "node.json", settings)
         node = ("--config", str(layout.root / "node.json"))
@@ -204,17 +208,20 @@ def _options(plan: ServePlan, layout: Layout, cors_origins: str) -> DaemonOption
     return DaemonOptions(tuple(gateway), node, plan.directory, any_port=False)
 
 
-async def _forget_last_run(store: Store, keys: Keys, layout: Layout, specs: Sequence[Spec], plan: ServePlan) -> None:
-    """Delete what must not outlive a run: specs that are no longer planned, drains, and the canary's known answer,
-    which changes with flags such as --dtype."""
-    planned = [key_of(keys, spec) for spec in specs]
-    stale = [key for key in read_facts(layout).get("specs", ()) if key not in planned]
-    pool = plan.documents[0]["metadata"]["name"]
-    for key in (*stale, keys.pool_answer(pool), keys.disruption(pool)):
-        await store.txn([], [Delete(key)])
-    for group in plan.groups:
-        await store.txn([], [Delete(keys.group_status(group)), Delete(keys.group_hold(group))])
-    _note(layout, specs=planned)
+async def _forget_last_run(store: Store, keys: Keys, layout: Layout, pool: str) -> None:
+    """Delete what must not outlive a run, so that new flags need no rollout: the pool with its replicas and revisions,
+    drains, pauses, and the canary's known answer, which changes with flags such as --dtype."""
+    pools = {pool, read_facts(layout).get("pool", pool)}
+    stale = [keys.node_spec(NODE), keys.node_status(NODE), keys.controller_pause]
+    for name in pools:
+        stale += [key(name) for key in (keys.pool_spec, keys.pool_status, keys.pool_rollout, keys.pool_answer)]
+        stale.append(keys.disruption(name))
+    for name, spec in (await read_prefixes(store, keys, ("groups",))).groups.items():
+        if spec.pool in pools and spec.template_hash:
+            stale += [key(name) for key in (keys.group_status, keys.group_hold, keys.endpoint, keys.group_spec)]
+    for first in range(0, len(stale), _OPS_PER_TXN):
+        await store.txn([], [Delete(key) for key in stale[first : first + _OPS_PER_TXN]])
+    _note(layout, pool=pool)
 
 
 async def _supervise(cluster: LocalCluster, groups: GroupWatch, say: Say) -> None:

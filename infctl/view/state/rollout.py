@@ -9,11 +9,10 @@ from dataclasses import dataclass
 
 from infctl.domain.errors import NotFound, UsageError
 from infctl.store.codec import BadRecord
-from infctl.store.controller_records import PoolStatus, RoleStatus
+from infctl.store.controller_records import PoolStatus
 from infctl.store.records import PoolSpec
 from infctl.store.spec_hash import template_hash
 from infctl.view.kinds import nearest
-from infctl.view.state.pool_problems import unplaced_text
 from infctl.view.state.snapshot import Snapshot
 
 FAILED = ("failed", "reverting", "reverted")
@@ -52,21 +51,22 @@ def templated(s: Snapshot, name: str) -> PoolSpec:
 
 def rollout_progress(s: Snapshot, name: str) -> Progress:
     """Judge whether all replicas are ready with the template of the pool's spec."""
-    pool = s.pools[name]
     if (status := _current(s, name)) is None:
         return _UNSEEN
-    done = status.state == "complete" and status.target == template_hash(pool) and _has_its_size(pool, status)
-    state = "progressing" if status.state == "complete" and not done else status.state
-    text = f"{state}: {_counts(status, updated=True)}"
-    return Progress(text, status.hint, status.state in FAILED, done or status.state in ("failed", "reverted"))
+    done = status.state == "complete" and status.target == template_hash(s.pools[name])
+    over = done or status.state in ("failed", "reverted")
+    return Progress(f"{status.state}: {status.message}", status.hint, status.state in FAILED, over)
 
 
 def scale_progress(s: Snapshot, name: str) -> Progress:
     """Judge whether the pool has its number of ready replicas, of any template."""
     if (status := _current(s, name)) is None:
         return _UNSEEN
+    if status.state == "complete" or _has_its_size(s.pools[name], status):
+        ready = sum(role.ready for role in status.roles.values())
+        return Progress(f"has {ready} ready replica{'' if ready == 1 else 's'}", over=True)
     failed = status.state == "failed" and any(role.ready < role.desired for role in status.roles.values())
-    return Progress(_counts(status, updated=False), status.hint, failed, failed or _has_its_size(s.pools[name], status))
+    return Progress(f"{status.state}: {status.message}", status.hint, failed, failed)
 
 
 _UNSEEN = Progress("waiting for the controller to see the latest change", "infctl controller status")
@@ -82,14 +82,3 @@ def _current(s: Snapshot, name: str) -> PoolStatus | None:
 def _has_its_size(pool: PoolSpec, status: PoolStatus) -> bool:
     found = [(status.roles.get(name), role.spares) for name, role in pool.roles.items()]
     return all(role and role.ready >= role.desired and role.groups <= role.desired + spares for role, spares in found)
-
-
-def _counts(status: PoolStatus, *, updated: bool) -> str:
-    def one(name: str, role: RoleStatus) -> str:
-        text = f"{role.desired} desired, {role.groups} total, {f'{role.updated} updated, ' if updated else ''}"
-        return f"{'' if name == 'unified' else f'{name}: '}{text}{role.ready} ready"
-
-    parts = [one(name, role) for name, role in status.roles.items()]
-    parts += [status.message] if status.message else []
-    parts += [unplaced_text(name, r.unplaced, r.why_unplaced) for name, r in status.roles.items() if r.unplaced]
-    return "; ".join(parts)

@@ -30,6 +30,7 @@ from infctl_daemon.engine.version import Version
 from infctl_daemon.engine.version import check as check_version
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch import kv_store
+from infctl_daemon.node.launch.cores import core_binding
 from infctl_daemon.node.launch.kv_feed import KvFeed
 from infctl_daemon.node.launch.state import Launch
 from infctl_daemon.node.launch.tokenizer import tokenizer_for
@@ -102,7 +103,8 @@ async def prepare(context: NodeContext, launch: Launch) -> command_line.EngineCo
     )
     await asyncio.to_thread(write_durably, launch.key_path, command_line.key_file(launch.api_key))
     attach_engine(context, launch, launch.model)
-    return replace(command, argv=(*command.argv, *events, *shared))
+    env = {**command.env, **core_binding(context, spec, launch.pool)}
+    return replace(command, argv=(*command.argv, *events, *shared), env=env)
 
 
 def _kv_events(context: NodeContext, launch: Launch, version: Version, warn: Callable[[str], None]) -> tuple[str, ...]:

@@ -30,14 +30,14 @@ def serve(capsys, monkeypatch, tmp_path):
 
 @pytest.fixture
 def plan(serve):
-    """Return the pool's spec, the groups' specs and the notes of a dry run, which `apply` must accept."""
+    """Return the pool's spec, its template and the notes of a dry run, which `apply` must accept."""
 
     def dry_run(line):
         code, out, err = serve(f"--dry-run -o yaml {line}")
         assert code == 0, err
         load_documents([("out.yaml", out)])
-        pool, *groups = (document["spec"] for document in yaml.safe_load_all(out))
-        return pool, groups, err
+        pool = yaml.safe_load(out)["spec"]
+        return pool, pool["template"], err
 
     return dry_run
 
@@ -63,7 +63,7 @@ def test_every_spelling_gives_the_same_group(plan, tmp_path, line):
     (tmp_path / "all.yaml").write_text(
         "tp: 8\nserved-model-name: chat\ncontext_length: 32768\nmax-running-requests: 8\n"
     )
-    pool, (group,), _ = plan(f"{line} --engine sim")
+    pool, group, _ = plan(f"{line} --engine sim")
     assert (pool["model"], group["modelPath"], group["engineArgs"]) == ("chat", "org/model", ["--dtype", "half"])
     assert (group["tensorParallel"], group["contextLength"], group["maxRunning"]) == (2, 32768, 8)
 
@@ -73,7 +73,7 @@ def test_a_config_file_comes_before_the_flags_that_override_it(plan, tmp_path):
         "dtype: half\ntrust-remote-code: true\nenable-lora: false\nlora-paths: [a=/x, b=/y]\n"
         "json-model-override-args: {n: 1}\nchunked-prefill-size: -1\n"
     )
-    _, (group,), _ = plan(f"{SIM} --dtype float32 --config=c.yaml")
+    _, group, _ = plan(f"{SIM} --dtype float32 --config=c.yaml")
     assert shlex.join(group["engineArgs"]) == (
         "--dtype=half --trust-remote-code --lora-paths a=/x b=/y '--json-model-override-args={\"n\": 1}' "
         "--chunked-prefill-size=-1 --dtype float32"
@@ -81,20 +81,20 @@ def test_a_config_file_comes_before_the_flags_that_override_it(plan, tmp_path):
 
 
 def test_data_parallel_limits_are_per_replica_as_in_sglang(plan):
-    _, (group,), _ = plan(f"{CPU} --dp 2 --max-running-requests 5 --max-queued-requests 7")
+    _, group, _ = plan(f"{CPU} --dp 2 --max-running-requests 5 --max-queued-requests 7")
     assert (group["dataParallel"], group["maxRunning"], group["maxQueued"]) == (2, 10, 14)
-    assert group["env"]["SGLANG_CPU_OMP_THREADS_BIND"].count("|") == 1
+    assert group["env"]["SGLANG_CPU_OMP_THREADS_BIND"] == "auto"
 
 
 def test_dp_attention_becomes_attn_dp_size(plan):
-    _, (group,), _ = plan(f"{SIM} --tp 8 --dp 4 --ep 8 --enable-dp-attention")
+    _, group, _ = plan(f"{SIM} --tp 8 --dp 4 --ep 8 --enable-dp-attention")
     assert (group["tensorParallel"], group["dataParallel"], group["expertParallel"]) == (8, 1, 8)
     assert group["engineArgs"] == ["--attn-dp-size", "4"]
 
 
 def test_defaults_of_unsupported_flags_are_accepted(plan):
     line = "--nnodes 1 --node-rank 0 --tokenizer-path org/model --tokenizer-worker-num 1 --nccl-port 5000"
-    _, (group,), notes = plan(f"{SIM} {line} --weight-version 20260101")
+    _, group, notes = plan(f"{SIM} {line} --weight-version 20260101")
     assert (group["engineArgs"], group["revision"]) == ([], "v20260101")
     assert "--nccl-port is ignored" in notes and "streams cannot survive a crash" in notes
 
@@ -140,7 +140,7 @@ def test_the_engine_gets_its_variables_but_no_secret(plan, monkeypatch):
     variables = {"NCCL_DEBUG": "INFO", "SGLANG_ADMIN_API_KEY": "secret", "HF_TOKEN": "secret", "EDITOR": "vi"}
     for name, value in (variables | {"HF_ENDPOINT": "https://me:secret@hub.example"}).items():
         monkeypatch.setenv(name, value)
-    pool, (group,), notes = plan(f"{SIM} --api-key secret --admin-api=secret")
+    pool, group, notes = plan(f"{SIM} --api-key secret --admin-api=secret")
     assert set(variables) & set(group["env"]) == {"NCCL_DEBUG"}
     assert "secret" not in f"{pool} {group}" and "SGLANG_ADMIN_API_KEY is not passed" in notes
 
@@ -153,18 +153,18 @@ def test_sglang_is_found_beside_its_command(plan, monkeypatch, tmp_path):
     (tmp_path / "sglang").symlink_to("env/sglang")
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.delenv("INFCTL_SGLANG_ENV", raising=False)
-    assert plan("org/model --device cpu")[1][0]["python"] == str(tmp_path / "env" / "python")
+    assert plan("org/model --device cpu")[1]["python"] == str(tmp_path / "env" / "python")
 
 
-def indexes(groups):
-    return [[int(uuid[-12:]) for uuid in group["hosts"][0]["gpus"]] for group in groups]
+def indexes(pool):
+    return [int(uuid[-12:]) for uuid in pool["placement"]["gpus"]]
 
 
-def test_free_gpus_are_divided_among_the_replicas(plan, gpus):
+def test_the_replicas_get_only_free_gpus(plan, gpus):
     gpus.gpu(1, owner=f"4242 {2**30}")
     gpus.gpu(2, ret=15)
-    _, groups, notes = plan("org/model --replicas 2 --tp 2")
-    assert indexes(groups) == [[0, 3], [4, 5]]
+    pool, _, notes = plan("org/model --replicas 2 --tp 2")
+    assert indexes(pool) == [0, 3, 4, 5, 6, 7]
     assert "GPU 1 is skipped: process 4242" in notes and "2 of 6 free GPUs stay idle" in notes
 
 
@@ -174,13 +174,13 @@ def test_small_processes_and_unified_memory_leave_a_gpu_free_and_mig_instances_c
     gpus.gpu(1, numa=1, used=40 << 30)
     for number in (10, 11):
         gpus.instance(2, f"MIG-00000000-0000-0000-0000-{number:012d}")
-    assert indexes(plan("org/model --replicas 4")[1]) == [[0], [1], [10], [11]]
+    assert indexes(plan("org/model --replicas 4")[0]) == [0, 1, 10, 11]
     assert "NCCL cannot connect MIG instances" in plan("org/model --tp 2")[2]
 
 
 def test_visible_devices_and_the_base_gpu_are_honoured(plan, gpus, monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "7,GPU-00000000-0000-0000-0000-000000000006,5,4")
-    assert indexes(plan("org/model --replicas 2 --base-gpu-id 1 --gpu-id-step 2")[1]) == [[6], [4]]
+    assert indexes(plan("org/model --replicas 2 --base-gpu-id 1 --gpu-id-step 2")[0]) == [6, 4]
 
 
 @pytest.mark.parametrize(("count", "message"), [(3, "4 needed (2 x 2 ranks), 3 found"), (0, "add --device cpu")])
