@@ -24,6 +24,7 @@ admin: "127.0.0.1:8081"             # operators, read only
 #   key: /etc/infctl/gateway-tls.key
 # sharePort: true                   # let several gateways on this host share the port; each needs its own name
 stopGraceSeconds: 5                 # time for streams to finish after SIGTERM; then other gateways take over
+restartGraceSeconds: 900            # time for the old process's streams to finish after a restart
 peer: "127.0.0.1:0"                 # for other gateways; with several hosts, use this host's private address
 # peerTls:                          # mutual TLS between gateways; set it on all of them or on none
 #   cert: /etc/infctl/gateway.pem   # with the DNS name gateway.infctl, which only gateways have

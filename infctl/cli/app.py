@@ -71,7 +71,7 @@ def build() -> LazyGroup:
                 "rollout": _in("rollout", "Follow, pause or undo the rollout of a pool's template."),
                 "controller": _in("controller", "Show, pause or resume the controller."),
                 "policy": _in("policy", "Show or edit the GPU fault policy and the SLOs."),
-                "drain": _in("drain", "Let a group or a node finish its streams, then stop it."),
+                "drain": _in("drain", "Let a group, a node or a gateway finish its streams."),
                 "undrain": _in("undrain", "Cancel a drain, or restart what was drained."),
                 "restart": _in("restart", "Drain a group, then start it again."),
                 "migrate": _in("migrate", "Move running streams to another group."),

@@ -13,6 +13,7 @@ from datetime import datetime, timedelta
 
 from infctl.cli import io
 from infctl.client.ops.drain_plan import DrainPlan
+from infctl.client.ops.gateway_drain import is_gateway
 from infctl.client.ops.intent_result import IntentResult, ended, node_of
 from infctl.client.ops.intents import WrittenIntent, follow, unheard
 from infctl.domain.errors import (
@@ -37,7 +38,8 @@ from infctl.view.state.drains import is_over
 SAY_AGAIN = 10.0
 SLACK = 60.0  # after its deadline, a drain only waits for processes that survive SIGKILL
 _KINDS = {"group": "group", "groups": "group", "g": "group", "node": "node", "nodes": "node", "no": "node",
-          "pool": "pool", "pools": "pool", "p": "pool"}  # fmt: skip
+          "pool": "pool", "pools": "pool", "p": "pool",
+          "gateway": "gateway", "gateways": "gateway", "gw": "gateway"}  # fmt: skip
 _UNITS = {"s": 1.0, "m": 60.0, "h": 3600.0}
 
 
@@ -92,6 +94,14 @@ def show_plan(plan: DrainPlan, verb: str, *, at_once: bool = False, later: bool 
         if group.fate and not at_once and not later:
             io.err(f"    {_fate(group.fate, at(plan.instants.hand_over))}")
     warn_unresponsive(plan.unheard, plan.executors)
+
+
+def show_gateway_plan(target: str, deadline: float, requests: int, others: int) -> None:
+    """`others` counts the gateways that stay ready."""
+    io.err(f"drain {target}: {_count(requests, 'request')} in flight")
+    io.err(f"  /ready fails now; what still arrives is served, and nothing is cut (deadline: {duration(deadline)})")
+    if not others:
+        io.err("  warning: no other gateway is ready, so a load balancer has nowhere to send requests")
 
 
 def _fate(fate: Forecast, hand_over: str) -> str:
@@ -158,6 +168,14 @@ async def _until_closed(store: Store, keys: Keys, written: WrittenIntent, deadli
                 if (due and not line.outcome) or text != said.get(line.group):
                     said[line.group], said_at = text, now
                     print_progress(text)
+            if is_gateway(written.intent.target):
+                for status in last.values():
+                    if due or status.message != said.get(status.executor):
+                        said[status.executor], said_at = status.message, now
+                        print_progress(f"{status.executor} draining: {status.message}")
+                if not done:
+                    await _check_gateway(store, keys, written, overdue=now - began > deadline + SLACK)
+                continue
             silent = [] if not written.intent.executors and last else [n for n in written.executors if n not in last]
             if silent and now - asked_at >= SAY_AGAIN:
                 asked_at = now
@@ -186,6 +204,16 @@ async def _until_closed(store: Store, keys: Keys, written: WrittenIntent, deadli
             pending.cancel()
             await asyncio.gather(pending, return_exceptions=True)
         await _close(statuses)
+
+
+async def _check_gateway(store: Store, keys: Keys, written: WrittenIntent, *, overdue: bool) -> None:
+    """Raise if the gateway has stopped, or if its intent is `overdue`."""
+    target = written.intent.target
+    with contextlib.suppress(StoreUnavailable):  # `follow` reports the outage
+        if await store.get(keys.gateway(written.executors[0])) is None:
+            raise InfctlError(f"{target} has stopped or lost its lease", reason="Failed", hint="infctl get gateways")
+    if overdue:
+        raise DeadlineExceeded(f"{target} has not reported by the deadline", hint=f"infctl describe {target}")
 
 
 def _nobody(silent: Sequence[str], heard: Sized) -> str:
@@ -224,6 +252,9 @@ def _print_outcome(target: str, verb: str, status: IntentResult) -> None:
         raise Conflict(why, reason="Expired", hint="check the current state and run the command again")
     if status.outcome == "refused":
         raise Conflict(f"{target}: {status.message}", reason="Refused")
+    if status.outcome == "timeout":
+        why = f"{target} still had {status.message} at the deadline; it keeps serving them, and /ready keeps failing"
+        raise DeadlineExceeded(why, hint=f"check the load balancer, or wait: infctl wait {target} --for drained")
     if status.state == State.FAILED:
         kind = Conflict if status.guarded else InfctlError
         hint = "wait for another group, or pass --allow-below-min" if status.guarded else f"infctl describe {target}"

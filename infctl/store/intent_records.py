@@ -66,7 +66,7 @@ class IntentStatus(Record, frozen=True, kw_only=True):
     """`intents/<id>/status/<executor>`: `state` is running, done, failed or expired; the last three never change.
 
     `outcome` is a stable word: drained, undrained, restarted, cordoned, uncordoned, cleared, unchanged,
-    refused, failed, expired, cancelled, unconfirmed, migrated, drilled.
+    refused, failed, expired, cancelled, unconfirmed, migrated, drilled, timeout.
     """
 
     intent: str

@@ -451,6 +451,8 @@ class GatewayRecord(Record, frozen=True, kw_only=True):
     version: str = ""
     streams: int = 0
     queued: int = 0
+    drained: bool | None = None  # None: its release cannot be drained
+    replaced_by: str = ""  # the gateway that took its ports; it only finishes its streams
     queued_by_model: dict[str, int] = msgspec.field(default_factory=dict)
     snapshot_revision: int = 0
     snapshot_age_ms: float = 0.0

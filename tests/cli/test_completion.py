@@ -75,7 +75,7 @@ def offered(*words: str, bash: bool = False) -> list[str]:
         (["completion", ""], ["bash", "zsh", "fish"]),
         (["drain", "group/"], ["group/a", "group/new"]),
         (["logs", "group/a", "--host", ""], ["n1"]),
-        (["drain", ""], ["node/", "group/"]),
+        (["drain", ""], ["node/", "group/", "gateway/"]),
         (["cordon", "n"], ["node/"]),
         (["cordon", "group/"], []),
         (["restart", "--deadline", "5m", "g"], ["group/a", "group/new"]),

@@ -28,6 +28,8 @@ WHERE = {"INFCTL_CLUSTER": "golden"}
         (("restart", "group/a", "group/nobody", "--yes"), 5, "group/nobody not found"),
         (("drain", "node/nobody", "--yes"), 5, "node/nobody not found"),
         (("undrain", "group/nobody"), 5, "group/nobody not found"),
+        (("drain", "gateway/nobody", "--yes"), 5, "gateway/nobody not found"),
+        (("undrain", "gateway/nobody"), 5, "gateway/nobody not found"),
         (("cordon", "node/nobody"), 5, "node/nobody not found"),
         (("drain", "a", "--yes"), 2, "is not an address"),
         (("drain", "pool/p", "--yes"), 2, "is not an address"),

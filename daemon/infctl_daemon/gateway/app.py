@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-import re
+import asyncio
+import contextlib
+import socket
 import ssl
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from typing import TYPE_CHECKING, Any
 
 import aiohttp
 import structlog
 
 from infctl.config.host_address import only_this_host
+from infctl.domain.errors import Conflict, NotReady
 from infctl.domain.model import Limits
 from infctl.ports.store import Store
 from infctl.ports.tls import TlsFiles
@@ -18,6 +21,7 @@ from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from infctl.store.records import EventRecord, FaultNotice
 from infctl_daemon.gateway.admin.abort_check import AbortCheck
+from infctl_daemon.gateway.admin.drain import GatewayDrain
 from infctl_daemon.gateway.admin.intents import StreamIntentRunner
 from infctl_daemon.gateway.admin.metrics_collector import GatewayMetricsCollector
 from infctl_daemon.gateway.admin.routes import AdminRoutes
@@ -25,9 +29,10 @@ from infctl_daemon.gateway.admin.status import GatewayStatus
 from infctl_daemon.gateway.admin.stream_routes import StreamRoutes
 from infctl_daemon.gateway.auth.middleware import AuthMiddleware
 from infctl_daemon.gateway.cli import GatewaySettings
-from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.context import GatewayContext, replaced_name
 from infctl_daemon.gateway.cors import allow_origins
 from infctl_daemon.gateway.delivery.respond import Responder
+from infctl_daemon.gateway.handover import Address, Offer, Predecessor, Released
 from infctl_daemon.gateway.health.detector import FailureDetector
 from infctl_daemon.gateway.journal.leases import HeldLease, LeasePool, RotatingLease
 from infctl_daemon.gateway.journal.ownership import OwnershipCheck
@@ -64,7 +69,7 @@ from infctl_daemon.gateway.server.model_names import ModelNames
 from infctl_daemon.gateway.server.pipeline import Pipeline
 from infctl_daemon.gateway.server.responses_routes import ResponsesRoutes
 from infctl_daemon.gateway.server.routes import ClientRoutes
-from infctl_daemon.gateway.shutdown import DRAIN, drain_streams
+from infctl_daemon.gateway.shutdown import DRAIN, drain_streams, streams_ended
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.streams.request_registry import RequestRegistry
 from infctl_daemon.gateway.streams.stream import Stream
@@ -95,6 +100,8 @@ log = structlog.get_logger()
 RECORD_TTL = 900.0
 LEASE_ROTATION = 60.0
 ADMIN_CONNECTIONS = 256
+TABLE_WAIT = 30.0  # seconds that a successor waits for its routing table
+ROUTES_WAIT = 5.0  # and then for its leases and tokenizers
 
 
 class Gateway:
@@ -107,7 +114,7 @@ class Gateway:
         self._log = logging.get("gateway", gateway=settings.name)
         self._sessions: list[aiohttp.ClientSession] = []
         self._exporter: OtlpExporter | None = None
-        self._admin_url = ""
+        self._opened, self._replaced = asyncio.Event(), asyncio.Event()
         self._build_routing(tokenizers)
         self._build_journal()
         self._build_scheduler()
@@ -126,8 +133,7 @@ class Gateway:
         self._engine_tls = ClientTls(TlsFiles(ca=ca), self._log, "engines") if ca else None
         self._engine_ssl = self._engine_tls.context if self._engine_tls else None
         http = self._session(256, tls=self._engine_ssl)
-        path = settings.state_dir / f"{re.sub('[^a-zA-Z0-9.-]', '_', settings.name)}.snapshot.json"
-        self._snapshot = SnapshotFile(path, settings.cluster, settings.snapshot_max_age)
+        self._snapshot = SnapshotFile(settings.state_file("snapshot.json"), settings.cluster, settings.snapshot_max_age)
         table = self.table = RoutingWatcher(
             self.store, context.keys, tokenizers, 2 * context.limits.lease_ttl, self._snapshot
         )
@@ -208,6 +214,10 @@ class Gateway:
         )
         aborts = AbortCheck(context, table, self.engines, self.records, self.load.latency, store)
         self._intents = StreamIntentRunner(context, table, registry, self.records, store, self.migrator, aborts)
+        self._drain = GatewayDrain(
+            context, store, registry, self.records, lambda: self.admission.stats()["waiting"], self._set_drained
+        )
+        registry.observers.append(self._drain)
 
         self._peer_key, self._peer_tls = PeerKey(store, context.keys), PeerTls(access.peer_tls, self._log)
         limiter = ConnectionLimiter(bounds.most, bounds.head, self._peer_tls.server, slow_client=bounds.slow_client)
@@ -263,6 +273,11 @@ class Gateway:
             self.status, self.collector, streams, BearerTokens(access.admin_token_file, self._log), limiter
         )
         self._admin_port = Listener(admin.app(), limiter, tls, bounds.idle)
+        self._ports = {
+            "--peer": (self._peer_port, Address(*settings.peer)),
+            "--admin": (self._admin_port, Address(*settings.admin)),
+            "--listen": (self._client_port, Address(*settings.listen, settings.share_port)),
+        }
 
     def _record_all(self) -> None:
         """Write the records of running streams again, because they expired with their lease."""
@@ -285,41 +300,120 @@ class Gateway:
         self.context.set_limits(limits)
         self._lease_grace.timeout = limits.probe
 
-    async def open(self) -> None:
-        """Start listening. Raises Conflict if a port is taken."""
+    def _set_drained(self, drained: bool) -> None:
+        self.context.drained = drained
+        self._client_port.keep_alive = not drained and not self.context.replaced_by
+        self.table.endpoints_changed.set()  # publishes our record
+
+    async def _listen(self, flag: str, address: Address, inherited: Sequence[socket.socket] = ()) -> None:
+        at, context = (address.host, address.port), self.context
+        url = await self._ports[flag][0].open(at, flag, share=address.share, inherited=inherited)
+        setattr(context, {"--listen": "url", "--peer": "peer", "--admin": "admin"}[flag], url)
+
+    async def warm_up(self, routable: int) -> None:
+        """Wait until we can serve as well as a predecessor that routes to `routable` groups. Raises NotReady."""
+        leases = (self.own_lease, self._live_lease, self.expiring_lease)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(TABLE_WAIT if routable else ROUTES_WAIT) as deadline:
+                await self.table.ready.wait()
+                deadline.reschedule(self.context.now() + ROUTES_WAIT)
+                while len(self.table.endpoints()) < routable or not all(lease.current() for lease in leases):  # noqa: ASYNC110
+                    await asyncio.sleep(0.05)
+        if routable and not self.table.ready.is_set():
+            message = f"no routing table after {TABLE_WAIT:g} s, so the running gateway keeps its ports"
+            raise NotReady(message, hint="check the etcd endpoints and certificates")
+
+    async def open(self, predecessor: Predecessor | None = None) -> None:
+        """Start listening, on the predecessor's sockets where it has them. Raises Conflict if a port is taken."""
         settings, context = self.settings, self.context
-        context.url = await self._client_port.open(settings.listen, "--listen", share=settings.share_port)
-        context.peer = await self._peer_port.open(settings.peer, "--peer")
+        taken = {}
+        for flag, (_, address) in self._ports.items():  # whatever may fail comes before the predecessor lets go
+            if predecessor is not None and address.port in predecessor.ports:
+                taken[flag] = address
+                _check_host(flag, address.host)
+            else:
+                await self._listen(flag, address)
+        if predecessor is not None:
+            released, sockets = await predecessor.take(context.name, list(taken.values()))
+            self._set_drained(released.drained)
+            for flag, address in taken.items():
+                await self._listen(flag, address, sockets.get(address, ()))
+        self._opened.set()
         if only_this_host(settings.peer[0]) and not only_this_host(settings.listen[0]):
             hint = "gateways on other hosts cannot reach this one: set --peer to this host's private address"
             log.warning("gateway.peer_is_local", peer=context.peer, hint=hint)
         if settings.media_hosts is None:
             hint = "clients can make workers fetch any URL: set mediaUrlHosts in gateway.yaml ([] allows none)"
             log.warning("gateway.media_urls_open", hint=hint)
-        self._admin_url = await self._admin_port.open(settings.admin, "--admin")
         endpoints = list(settings.etcd.endpoints)
-        log.info("gateway.listening", gateway=context.name, url=context.url, admin=self._admin_url, endpoints=endpoints)
+        log.info("gateway.listening", gateway=context.name, url=context.url, admin=context.admin, endpoints=endpoints)
+
+    def offer(self) -> tuple[Offer, list[int]]:
+        """Return what a successor may take: the sockets of every fixed port."""
+        held = [(address, one) for port, address in self._ports.values() if address.port for one in port.descriptors]
+        return Offer([address for address, _ in held], len(self.table.endpoints())), [one for _, one in held]
+
+    async def release(self, successor: str) -> Released:
+        """Leave the ports and the name to a successor, and stay reachable for gateways and operators.
+
+        etcd learns the new name first, so that our streams never appear to be orphans, and drains still wait for them.
+        """
+        context = self.context
+        context.replaced_by = successor
+        self._replaced.set()
+        for flag, (port, address) in self._ports.items():
+            port.keep_alive = False
+            if address.port and port is not self._client_port:
+                port.stop_accepting()
+                with contextlib.suppress(Conflict):  # streams need neither port
+                    await self._listen(flag, Address(address.host, 0))
+        if successor == context.name:
+            context.name = replaced_name(context.name, context.incarnation)
+            logging.bind_global(gateway_id=context.name)
+        self.status.report()
+        self._record_all()
+        await self.journal.drain(DRAIN)
+        self._client_port.stop_accepting()
+        log.info("gateway.replaced", gateway=context.name, by=successor, streams=len(self.registry.streams))
+        return Released(context.drained)
+
+    async def finished(self) -> None:
+        """Wait, after `release`, until no client can need this process any more."""
+        await self._client_port.connections_closed()
+        await streams_ended(self.registry)
+
+    async def _once_open(self, run: Callable[[], Coroutine[Any, Any, None]], *, until_replaced: bool = False) -> None:
+        """Run work that acts under the gateway's name, which may still be a predecessor's before `open`."""
+        await self._opened.wait()
+        async with asyncio.TaskGroup() as group:
+            work = group.create_task(run())
+            if until_replaced:
+                await self._replaced.wait()
+                work.cancel()
 
     def tasks(self) -> list[Coroutine[Any, Any, None]]:
         """Return the background work, which runs until it is cancelled."""
         components = (
             self.own_lease, self._live_lease, self.expiring_lease, self._impact_lease, self.journal, self.table,
-            self.detector.stalls, self._lease_grace, self._intents, self.token_log, self._peer_key, self.ownership,
-            self._auth.api_keys, SnapshotWriter(self.table, self._snapshot), self._peer_state, self._peer_tls.client,
+            self.detector.stalls, self._lease_grace, self.token_log, self._peer_key, self.ownership,
+            self._auth.api_keys, self._peer_state, self._peer_tls.client,
             self._engine_tls, self.kv_feeds, self.token_log.space, self.response_store, self.response_store.lease,
             self.renewal,
         )  # fmt: skip
         return [
             *(component.run() for component in components if component is not None),
-            self.status.publish(self._admin_url, self._peer_state),
+            self._once_open(lambda: self.status.publish(self._peer_state)),
+            self._once_open(self._intents.run),
+            self._once_open(self._drain.run, until_replaced=True),
+            self._once_open(SnapshotWriter(self.table, self._snapshot).run, until_replaced=True),
             self.stream_metrics.impacts.run(self._write_impact),
         ]
 
-    async def stop(self) -> None:
-        """Let streams finish within the grace period, and hand over the rest."""
+    async def stop(self, grace: float) -> None:
+        """Let streams finish within `grace` seconds, and hand over the rest."""
         self.context.stopping = True
         self._client_port.stop_accepting()
-        await drain_streams(self.registry, self.token_log, self.journal, self.settings.stop_grace)
+        await drain_streams(self.registry, self.token_log, self.journal, grace)
         await self.response_store.drain(DRAIN / 2)
 
     async def close(self) -> None:
@@ -328,6 +422,18 @@ class Gateway:
             if component is not None:
                 await component.close()
         self.context.recorder.close()
+
+
+def _check_host(flag: str, host: str) -> None:
+    """Raise Conflict unless this machine can listen on `host`."""
+    try:
+        family, kind, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
+        with socket.socket(family, kind) as sock:
+            sock.bind(address)
+    except OSError as error:
+        raise Conflict(
+            f"{flag} {host}: {error.strerror}", reason="PortTaken", hint="use an address of this host"
+        ) from None
 
 
 def _retention(limits: Limits) -> float:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import argparse
+import os
+import re
 import socket
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -32,6 +34,8 @@ if TYPE_CHECKING:
     from infctl.config.daemons.gateway import GatewayConfig
 
 STOP_GRACE = 5.0
+RESTART_GRACE = 900.0
+HANDOVER_SOCKET = "INFCTL_HANDOVER_SOCKET"  # set by the systemd unit
 COMMANDS = """\
 commands:
   run                   start the gateway (default)
@@ -62,6 +66,11 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--admin", help="HOST:PORT of the read-only admin API (default 127.0.0.1:8081)")
     add_access_options(parser)
     parser.add_argument("--share-port", action="store_true", help="share --listen with other gateways; needs --name")
+    parser.add_argument(
+        "--replace",
+        action="store_true",
+        help="take over the ports of the running gateway with this name, which finishes its streams",
+    )
     parser.add_argument("--peer", help="HOST:PORT for other gateways (default 127.0.0.1, any port)")
     parser.add_argument("--state-dir", type=Path, help="directory for the routing snapshot and cached tokenizers")
     parser.add_argument(
@@ -108,6 +117,8 @@ class GatewaySettings:
     tools: ToolSettings
     share_port: bool
     stop_grace: float
+    restart_grace: float
+    replace: bool
     limits: Limits
     admission: AdmissionLimits
     max_body: int | None
@@ -121,6 +132,14 @@ class GatewaySettings:
     state_dir: Path
     snapshot_max_age: float
     traces: TraceSettings | None
+
+    def state_file(self, suffix: str) -> Path:
+        return self.state_dir / f"{re.sub('[^a-zA-Z0-9.-]', '_', self.name)}.{suffix}"
+
+    @property
+    def handover_socket(self) -> Path:
+        """The unit's path comes first, so that a restart may change the name and the state directory."""
+        return Path(os.environ.get(HANDOVER_SOCKET) or self.state_file("sock"))
 
 
 def find_settings(arguments: argparse.Namespace) -> GatewaySettings:
@@ -149,6 +168,8 @@ def find_settings(arguments: argparse.Namespace) -> GatewaySettings:
         tools=tool_ledger(config),
         share_port=shares_port(arguments, config),
         stop_grace=config.stop_grace_seconds if config else STOP_GRACE,
+        restart_grace=config.restart_grace_seconds if config else RESTART_GRACE,
+        replace=arguments.replace or bool(os.environ.get(HANDOVER_SOCKET)),
         limits=config.limits if config else Limits(),
         admission=config.admission.to_bounds() if config else AdmissionLimits(),
         max_body=config.max_body_bytes if config else None,

@@ -20,6 +20,11 @@ CAP, NO_PROGRESS = "limits.requestDeadlineSeconds", "limits.noProgressSeconds"
 LONGEST = 365 * 86400.0  # keeps a deadline within what timers and dates can hold
 
 
+def replaced_name(name: str, incarnation: int) -> str:
+    """Return the name under which a process finishes its streams, once a new process has taken `name`."""
+    return f"{name[:54]}-old-{incarnation:04x}"
+
+
 class GatewayContext:
     """`incarnation` distinguishes this process from earlier ones with the same name."""
 
@@ -28,7 +33,7 @@ class GatewayContext:
         self.keys = keys
         self.limits = limits
         self.recorder = recorder
-        self.url = self.peer = ""  # where clients and other gateways reach us, once we listen
+        self.url = self.peer = self.admin = ""  # where clients, gateways and operators reach us, once we listen
         self.loopback = loopback_id()
         self.incarnation = int.from_bytes(os.urandom(2), "big")
         self.counters: dict[str, int] = defaultdict(int)
@@ -36,6 +41,8 @@ class GatewayContext:
         self.now = asyncio.get_running_loop().time
         self.call_soon = asyncio.get_running_loop().call_soon
         self.stopping = False
+        self.drained = False
+        self.replaced_by = ""  # the name of the process that has taken our ports
         self._tasks: set[asyncio.Task[None]] = set()
 
     def set_limits(self, limits: Limits) -> None:

@@ -1,7 +1,8 @@
 """`infctl-gateway`: the start, signals and exit of a gateway process.
 
 It listens at once and keeps retrying etcd; `/ready` returns 200 once the routing table is loaded and a group is ready.
-SIGTERM and SIGINT start a graceful shutdown, and SIGHUP reloads the settings that can change while it runs.
+SIGTERM and SIGINT start a graceful shutdown, and SIGHUP reloads the settings that can change while it runs. A
+process that is replaced by a new one finishes its streams and exits (`handover`).
 """
 
 from __future__ import annotations
@@ -10,17 +11,21 @@ import argparse
 import asyncio
 import contextlib
 import faulthandler
+import os
 import signal
 import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+import structlog
 import uvloop
 
 from infctl.adapters.etcd import EtcdStore
 from infctl.domain.errors import InfctlError
+from infctl_daemon.gateway import handover
 from infctl_daemon.gateway.app import Gateway
-from infctl_daemon.gateway.cli import GatewaySettings, add_options, find_settings, read_arguments
+from infctl_daemon.gateway.cli import HANDOVER_SOCKET, GatewaySettings, add_options, find_settings, read_arguments
+from infctl_daemon.gateway.parent import fork
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.shutdown import DRAIN
 from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
@@ -33,6 +38,8 @@ if TYPE_CHECKING:
     from infctl.config.daemons.gateway import GatewayConfig
 
 SERVING = "routing table loaded"
+SUCCESSOR_WAIT = 900.0  # seconds that a restarted gateway keeps serving while no new process starts
+log = structlog.get_logger()
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -43,13 +50,15 @@ def main(argv: Sequence[str] | None = None) -> int:
         case ["run"]:
             args = args[1:]
     arguments = read_arguments(args)
+    notify = Notifier.from_environment()
+    parent = fork() if os.environ.get(HANDOVER_SOCKET) else None
     # if the watchdog aborts us (SIGABRT), the log shows where the loop was stuck
     faulthandler.enable()
     logging.configure(arguments.log_level or "info")
     try:
         # uvloop costs about 10 % less CPU per token than asyncio's loop
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            runner.run(_run(arguments, Notifier.from_environment(), find_settings(arguments)))
+            runner.run(_run(arguments, notify, find_settings(arguments), parent))
     except InfctlError as error:
         return print_error(error)
     return 0
@@ -76,30 +85,69 @@ def _check_config(args: Sequence[str]) -> int:
         return print_error(error)
 
 
-async def _run(arguments: argparse.Namespace, notify: Notifier, settings: GatewaySettings) -> None:
-    stop = asyncio.Event()
+async def _run(arguments: argparse.Namespace, notify: Notifier, settings: GatewaySettings, parent: int | None) -> None:
+    """`parent` becomes readable when the unit's main process has exited."""
+    loop, stop, restarting = asyncio.get_running_loop(), asyncio.Event(), asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, stop.set)
+        loop.add_signal_handler(number, stop.set)
+
+    def detach(descriptor: int) -> None:
+        loop.remove_reader(descriptor)
+        notify.detach()
+        restarting.set()
+
+    if parent is not None:
+        loop.add_reader(parent, detach, parent)
     logging.bind_global(gateway_id=settings.name)
     store = EtcdStore(settings.etcd.endpoints, tls=settings.etcd.tls)
     gateway = Gateway(settings, store, TokenizerCache(settings.state_dir / "tokenizers"))
     try:
         prepare()
-        await gateway.open()
+        feed_watchdog(notify, alarm=parent is not None)
         async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(work) for work in (*gateway.tasks(), _notify(gateway.table, notify))]
-            tasks.append(_follow_sighup(arguments, gateway, notify))
-            feed_watchdog(notify)
+            serving = group.create_task(_serve(gateway, notify, restarting))
+            serving.add_done_callback(lambda _: stop.set())
+            tasks = [*map(group.create_task, gateway.tasks()), _follow_sighup(arguments, gateway, notify)]
             await stop.wait()
-            notify.stopping(settings.stop_grace + 2 * DRAIN + 1)
-            await gateway.stop()
+            grace = settings.stop_grace if serving.cancel() else 0.0
+            notify.stopping(grace + 2 * DRAIN + 1)
+            await gateway.stop(grace)
             for task in tasks:
                 task.cancel()
         with contextlib.suppress(InfctlError):
             await gateway.own_lease.release()
+    except ExceptionGroup as errors:
+        if isinstance(first := errors.exceptions[0], InfctlError):
+            raise first from None
+        raise
     finally:
         await gateway.close()
         await store.close()
+
+
+async def _serve(gateway: Gateway, notify: Notifier, restarting: asyncio.Event) -> None:
+    """Open the ports and serve. Return once a restart is over or past its deadline. Raises Conflict and NotReady."""
+    settings = gateway.settings
+    predecessor = await handover.Predecessor.find(settings.handover_socket) if settings.replace else None
+    if predecessor is not None:
+        await gateway.warm_up(predecessor.routable)
+    await gateway.open(predecessor)
+    server = handover.listen(settings.handover_socket)
+
+    async def wait_for_successor(deadline: asyncio.Timeout) -> None:
+        await restarting.wait()
+        seconds = SUCCESSOR_WAIT if server else 0.0  # without the socket, we would only be in its way
+        log.info("gateway.restarting", waits_for_successor_s=seconds)
+        deadline.reschedule(gateway.context.now() + seconds)
+
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(None) as deadline, asyncio.TaskGroup() as group:
+            waits = [group.create_task(_notify(gateway.table, notify)), group.create_task(wait_for_successor(deadline))]
+            await (handover.hand_over(server, gateway.offer, gateway.release) if server else asyncio.Event().wait())
+            for wait in waits:
+                wait.cancel()
+        async with asyncio.timeout(settings.restart_grace):
+            await gateway.finished()
 
 
 async def _notify(table: RoutingWatcher, notify: Notifier) -> None:

@@ -21,13 +21,17 @@ DRAIN = 1.0  # seconds for the last writes
 log = structlog.get_logger()
 
 
+async def streams_ended(registry: StreamRegistry) -> None:
+    while registry.streams:
+        await next(iter(registry.streams.values())).ended.wait()
+
+
 async def drain_streams(registry: StreamRegistry, token_log: TokenLog, journal: JournalWriter, grace: float) -> None:
     """Wait up to `grace` seconds for running streams, then hand over or end the rest."""
     log.info("gateway.stopping", streams=len(registry.streams))
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(grace):
-            while registry.streams:
-                await next(iter(registry.streams.values())).ended.wait()
+            await streams_ended(registry)
     await asyncio.sleep(0)  # lets streams that have just ended close (`Stream._close_after_end`)
     left = [stream for stream in token_log.streams if not stream.ended.is_set()]
     for stream in left:

@@ -199,7 +199,7 @@ def create_user(sysusers: Path) -> bool:
 
 def next_steps(gateway: bool, config: Path) -> list[str]:
     program = "infctl-gateway" if gateway else "infctl-noded"
-    ends = "ends running streams after 5 s" if gateway else "engines keep running"
+    ends = "streams finish, unless it is 0.1.0" if gateway else "engines keep running"
     return [
         f"{program} check-config {config}",
         "systemctl daemon-reload",

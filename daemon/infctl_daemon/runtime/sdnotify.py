@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import signal
 import socket
 import time
 from collections.abc import MutableMapping
@@ -45,6 +46,10 @@ class Notifier:
         """Report shutdown and ask systemd to wait `seconds` for it."""
         self._send(f"STOPPING=1\nEXTEND_TIMEOUT_USEC={int(seconds * 1e6)}")
 
+    def detach(self) -> None:
+        """Send nothing more: the unit belongs to another process now."""
+        self._address = ""
+
     def _send(self, text: str) -> None:
         if not self._address:
             return
@@ -53,10 +58,11 @@ class Notifier:
             sock.sendto(text.encode(), self._address)
 
 
-def feed_watchdog(notifier: Notifier) -> None:
+def feed_watchdog(notifier: Notifier, *, alarm: bool = False) -> None:
     """Ping the watchdog from the running loop, so that a stalled loop stops the pings.
 
-    Pings go out three times per timeout, so one late or lost ping is harmless.
+    Pings go out three times per timeout, so one late or lost ping is harmless. With `alarm`, a stalled process also
+    dies of SIGALRM soon after the timeout, in case systemd no longer watches it.
     """
     if not notifier.watchdog:
         return
@@ -64,6 +70,8 @@ def feed_watchdog(notifier: Notifier) -> None:
 
     def beat() -> None:
         notifier.alive()
+        if alarm:
+            signal.setitimer(signal.ITIMER_REAL, 1.5 * notifier.watchdog)
         loop.call_later(notifier.watchdog / 3, beat)
 
     beat()

@@ -1,4 +1,4 @@
-"""`infctl drain`: let a group or a node finish its streams, then stop it."""
+"""`infctl drain`: let a group, a node or a gateway finish its streams."""
 
 from __future__ import annotations
 
@@ -24,12 +24,16 @@ the pool if they can, and SIGTERM comes 30 seconds before the deadline; a short 
 neither finish nor migrate fail with an explicit error. The deadline includes waits for the pool's minReady and
 disruption budget. Draining a node also cordons it.
 
+A drained gateway is not stopped and cuts nothing: it fails /ready, so that load balancers move on, and serves whatever
+still arrives. The command ends when it is idle, or with exit code 4 at the deadline.
+
 \b
 Examples:
   infctl drain group/llama-a --reason "new driver"
   infctl drain node/gpu-07 -m "fan noise" --deadline 5m --yes
   infctl drain node/gpu-07 node/gpu-08 -m "new switch"
   infctl drain -l rack=r07 -m "new switch" --dry-run
+  infctl drain gateway/gw-01 --deadline 30m
   infctl drain group/llama-a --detach --yes
   infctl drain group/llama-a --monitor
 """
@@ -40,7 +44,9 @@ def command() -> Any:
 
 
 def drain(
-    what: Annotated[list[str] | None, typer.Argument(metavar="group/NAME|node/NAME...", show_default=False)] = None,
+    what: Annotated[
+        list[str] | None, typer.Argument(metavar="group/NAME|node/NAME|gateway/NAME...", show_default=False)
+    ] = None,
     labels: Labels = "",
     deadline: Annotated[
         str,
@@ -64,7 +70,7 @@ def drain(
     from infctl.cli.progress import seconds_of
     from infctl.cli.runner import run_async
 
-    targets, seconds = targets_of(what or [], "group", "node"), seconds_of(deadline) if deadline else 0.0
+    targets, seconds = targets_of(what or [], "group", "node", "gateway"), seconds_of(deadline) if deadline else 0.0
     if monitor:
         run_async(_monitor(targets, labels, endpoints, context, cluster))
         return
@@ -111,20 +117,24 @@ async def _drain(
     from infctl.cli import io
     from infctl.cli.confirmation import Risk, confirm_change
     from infctl.cli.multi_target import chosen, run_each, together
-    from infctl.cli.progress import show_plan
+    from infctl.cli.progress import show_gateway_plan, show_plan
     from infctl.client.connect import find_cluster, open_cluster
     from infctl.client.ops.drain_plan import make_plan
+    from infctl.client.ops.gateway_drain import is_gateway, plan_gateway_drain, write_gateway_intent
     from infctl.client.ops.intents import write_intent
     from infctl.domain.errors import InfctlError
+    from infctl.domain.model import Limits
     from infctl.domain.operations.intents import IntentKind
 
     place = find_cluster(endpoints, context, cluster)
     async with open_cluster(place) as (store, keys):
         targets = await chosen(store, keys, targets, labels)
-        plans = {
-            target: await make_plan(store, keys, target, deadline, below_min=below_min, beside=targets)
-            for target in targets
-        }
+        gateways = {one: await plan_gateway_drain(store, keys, one, targets) for one in targets if is_gateway(one)}
+        others = [one for one in targets if one not in gateways]
+        plans = {one: await make_plan(store, keys, one, deadline, below_min=below_min, beside=others) for one in others}
+        gateway_deadline = deadline or Limits().drain_deadline
+        for target, counts in gateways.items():
+            show_gateway_plan(target, gateway_deadline, *counts)
         for plan in plans.values():
             show_plan(plan, "drain")
         if dry_run:
@@ -133,10 +143,14 @@ async def _drain(
         drains: list[WrittenIntent] = []
 
         async def begin(target: str) -> None:
-            parameters = {"deadline_s": plans[target].instants.kill, "below_min": below_min}
-            drains.append(
-                await write_intent(store, keys, IntentKind.DRAIN, target, reason=reason, parameters=parameters)
-            )
+            if target in gateways:
+                written = await write_gateway_intent(store, keys, IntentKind.DRAIN, target, reason, gateway_deadline)
+            else:
+                parameters = {"deadline_s": plans[target].instants.kill, "below_min": below_min}
+                written = await write_intent(
+                    store, keys, IntentKind.DRAIN, target, reason=reason, parameters=parameters
+                )
+            drains.append(written)
             if not wait:
                 io.out(f"{target} drain requested (intent {drains[-1].intent.intent})")
 

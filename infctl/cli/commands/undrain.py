@@ -14,7 +14,8 @@ if TYPE_CHECKING:
 
 HELP = """Cancel a drain, or restart what was drained. Undraining a node also uncordons it.
 
-If the engine has not received SIGTERM yet, it simply gets new requests again. Otherwise the group is restarted.
+If the engine has not received SIGTERM yet, it simply gets new requests again. Otherwise the group is restarted. A
+gateway passes /ready again.
 
 \b
 Examples:
@@ -28,7 +29,7 @@ def command() -> Any:
 
 
 def undrain(
-    target: Annotated[str, typer.Argument(metavar="group/NAME|node/NAME", show_default=False)],
+    target: Annotated[str, typer.Argument(metavar="group/NAME|node/NAME|gateway/NAME", show_default=False)],
     reason: Reason = "",
     wait: Annotated[bool, typer.Option("--wait/--no-wait", " /--detach", help="Wait until it finishes.")] = True,
     yes: Yes = False,
@@ -40,9 +41,8 @@ def undrain(
     from infctl.cli.progress import target_of
     from infctl.cli.runner import run_async
 
-    run_async(
-        _undrain(target_of(target, "group", "node"), ConfirmFlags(reason, yes), wait, endpoints, context, cluster)
-    )
+    target = target_of(target, "group", "node", "gateway")
+    run_async(_undrain(target, ConfirmFlags(reason, yes), wait, endpoints, context, cluster))
 
 
 async def _undrain(target: str, given: ConfirmFlags, wait: bool, endpoints: str, context: str, cluster: str) -> None:
@@ -50,6 +50,7 @@ async def _undrain(target: str, given: ConfirmFlags, wait: bool, endpoints: str,
     from infctl.cli.confirmation import Risk, confirm_change
     from infctl.cli.progress import warn_unresponsive, watch_it
     from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.ops.gateway_drain import is_gateway, write_gateway_intent
     from infctl.client.ops.intents import unheard, write_intent
     from infctl.domain.model import Limits
     from infctl.domain.operations.intents import IntentKind
@@ -57,8 +58,11 @@ async def _undrain(target: str, given: ConfirmFlags, wait: bool, endpoints: str,
     place = find_cluster(endpoints, context, cluster)
     async with open_cluster(place) as (store, keys):
         reason = confirm_change(f"Undrain {target}?", Risk.LOW, target, given, place)
-        written = await write_intent(store, keys, IntentKind.UNDRAIN, target, reason=reason, parameters={})
-        warn_unresponsive(await unheard(store, keys, written.executors), written.executors)
+        if is_gateway(target):
+            written = await write_gateway_intent(store, keys, IntentKind.UNDRAIN, target, reason)
+        else:
+            written = await write_intent(store, keys, IntentKind.UNDRAIN, target, reason=reason, parameters={})
+            warn_unresponsive(await unheard(store, keys, written.executors), written.executors)
         if not wait:
             io.out(f"{target} undrain requested (intent {written.intent.intent})")
             return

@@ -90,6 +90,7 @@ class GatewayConfig(Part):
     allow none, and `/generate` any, with a warning.
     With `stream_ids` set to `on-request`, only clients that ask get event ids and comments.
     `default_model` serves requests that name no model, and with `accept_any_model` those that name an unknown one.
+    Streams get `stop_grace_seconds` to finish after a stop, and `restart_grace_seconds` after a restart.
     `cors_origins` lists the web origins whose pages may call the gateway; `*` allows all.
     """
 
@@ -110,6 +111,7 @@ class GatewayConfig(Part):
     admin_tls: ServerTlsPart = Field(default_factory=ServerTlsPart)
     share_port: bool = False
     stop_grace_seconds: float = Field(default=5.0, ge=0, le=3600)
+    restart_grace_seconds: float = Field(default=900.0, ge=0, le=86400)
     peer: Listen = "127.0.0.1:0"
     peer_tls: PeerTlsPart = Field(default_factory=PeerTlsPart)
     journal: JournalPart = Field(default_factory=JournalPart)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from infctl.view.describe.context import GATEWAY_SILENT, STREAM_HEADS, PageContext, count, stream_rows
 from infctl.view.describe.page import Page
 from infctl.view.humanize import duration
+from infctl.view.state.drains import gateway_phase
 from infctl.view.tones import Tone
 
 # seconds after which the routing table counts as stale
@@ -17,6 +18,11 @@ def describe(ctx: PageContext, name: str) -> Page:
     table_age = g.snapshot_age_ms / 1000.0
     overdue = silent is not None and silent > GATEWAY_SILENT
     page = Page(f"gateway/{name}", "Ready", Tone.GOOD, f"serving {count(g.streams, 'stream')}")
+    if g.replaced_by:
+        page.state, page.why = "Replaced", f"by gateway/{g.replaced_by}; finishing {count(g.streams, 'stream')}"
+    elif g.drained:
+        page.state, page.tone = gateway_phase(ctx.snapshot, name), Tone.WARN
+        page.step("It fails /ready, and serves what still arrives.", "infctl undrain", f"gateway/{name}")
     if overdue:
         page.state, page.tone = "Silent", Tone.WARN
         page.why = f"no report for {duration(silent or 0.0)}, although its lease is alive"

@@ -16,7 +16,16 @@ from infctl.view.models.base import View
 from infctl.view.models.gpu import GpuStatusView
 from infctl.view.models.resources import ConditionView, FaultView, HostPartView
 from infctl.view.models.specs import group_spec, pool_spec
-from infctl.view.state.drains import group_created, group_phase, group_restarts, is_there, node_phase, placed, why_held
+from infctl.view.state.drains import (
+    gateway_phase,
+    group_created,
+    group_phase,
+    group_restarts,
+    is_there,
+    node_phase,
+    placed,
+    why_held,
+)
 from infctl.view.state.gpus import Gpu, action_name, every_gpu, finding_view, gpus_of, node_gpu
 from infctl.view.state.hosts import HostPart, host_parts
 from infctl.view.state.replicas import awaits_controller, is_managed, is_outdated, is_spare
@@ -305,7 +314,7 @@ def _gateways(s: Snapshot) -> list[m.GatewayView]:
             metadata=_meta(name, g.started_at),
             spec=None,
             status=m.GatewayStatusView(
-                phase="Ready",
+                phase=gateway_phase(s, name),
                 incarnation=g.incarnation,
                 url=g.url,
                 peer=g.peer or None,

@@ -9,14 +9,14 @@ from infctl.domain.errors import UsageError
 from infctl.domain.operations.disruption import strength
 from infctl.view.explain.endpoint import signals
 from infctl.view.kinds import Kind, nearest
-from infctl.view.state.drains import AT_REST, group_phase, node_phase
+from infctl.view.state.drains import AT_REST, gateway_phase, group_phase, node_phase
 from infctl.view.state.gpus import every_gpu
 from infctl.view.state.snapshot import Snapshot
 
 READY = "Ready"
 # the other group conditions that daemons report (docs/concepts/health.md)
 OF_GROUPS = ("Live", "Progressing", "ModelServed", "AnswersRight")
-_DRAINED = (Kind.GROUP, Kind.NODE)
+_DRAINED = (Kind.GROUP, Kind.NODE, Kind.GATEWAY)
 _WITHOUT_READY = (Kind.STREAM, Kind.EVENT)
 
 
@@ -77,6 +77,8 @@ def standing(s: Snapshot, kind: Kind, name: str, want: WaitCondition) -> WaitRes
     """Evaluate the condition."""
     if want.what == "deleted":
         return _deleted(s, kind, name)
+    if want.what == "drained" and kind is Kind.GATEWAY:
+        return WaitResult((phase := gateway_phase(s, name)) == "Drained", f"it is {phase.lower()}")
     if want.what == "drained":
         phase = group_phase(s, name) if kind is Kind.GROUP else (node_phase(s, name) if name in s.node_leases else "")
         return WaitResult(phase.lower() == "drained", f"it is {phase.lower() or 'not responding'}")
@@ -113,7 +115,7 @@ def _ready(s: Snapshot, kind: Kind, name: str, generation: int) -> WaitResult:
             gpu = next(gpu for gpu in every_gpu(s) if gpu.name == name)
             return WaitResult(gpu.state == "ok", f"it is {gpu.state}{f': {gpu.reason}' if gpu.reason else ''}")
         case _:
-            return WaitResult(True)  # a registered gateway is ready
+            return WaitResult((phase := gateway_phase(s, name)) == READY, f"it is {phase}")
 
 
 def _serves(s: Snapshot, group: str, generation: int) -> WaitResult:

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 
 from infctl.domain.operations.intents import CLOSED
 from infctl.store.intent_records import Intent, IntentStatus
+from infctl.store.records import GatewayRecord
 from infctl.view.state.snapshot import Snapshot
 
 AT_REST = frozenset({"idle", "drained", "failed"})  # no process runs on any host
@@ -103,6 +104,20 @@ def why_held(s: Snapshot, name: str) -> str:
     """Say who holds the group and why, or return ""."""
     hold = s.holds.get(name)
     return f"by {hold.actor}{f': {hold.reason}' if hold.reason else ''}" if hold else ""
+
+
+def gateway_requests(gateways: Iterable[GatewayRecord], name: str) -> int:
+    """Count the requests in flight at a gateway, including those of the processes that it replaced."""
+    return sum(one.streams + one.queued for one in gateways if name in (one.gateway, one.replaced_by))
+
+
+def gateway_phase(s: Snapshot, name: str) -> str:
+    """Return Ready, Draining, Drained or Replaced."""
+    if s.gateways[name].replaced_by:
+        return "Replaced"
+    if not s.gateways[name].drained:
+        return "Ready"
+    return "Draining" if gateway_requests(s.gateways.values(), name) else "Drained"
 
 
 def open_intents(s: Snapshot, *targets: str) -> list[tuple[Intent, list[IntentStatus]]]:

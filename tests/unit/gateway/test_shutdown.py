@@ -20,9 +20,9 @@ async def test_an_answer_that_only_this_gateway_could_give_ends_with_an_error_th
     stream.show(reader.part)
     say(stream, [5])
 
-    async with in_process(stop_grace=0.01) as gateway:
+    async with in_process() as gateway:
         gateway.registry.add(stream)
-        await gateway.stop()
+        await gateway.stop(0.01)
     assert reader.answer.error is not None and reader.answer.error[0] is ErrorType.UNAVAILABLE
 
 

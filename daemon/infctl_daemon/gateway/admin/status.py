@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from infctl import __version__
@@ -48,6 +48,8 @@ class GatewayStatus:
     clients: ConnectionLimiter
     load: LoadReport
     aborts: AbortCheck
+    _incarnation: str = field(default_factory=lambda: base32(os.urandom(5), 8))
+    _started: str = ""
 
     def document(self) -> dict[str, Any]:
         """Return the body of `/v1/status`."""
@@ -75,40 +77,46 @@ class GatewayStatus:
             "quarantined": self.table.quarantined(),
         }
 
-    async def publish(self, admin_url: str, peers: PeerState) -> None:
+    async def publish(self, peers: PeerState) -> None:
         """Keep the etcd record fresh. A changed endpoint is acknowledged at once, because drains wait for that."""
-        context, table = self.context, self.table
-        incarnation, started = base32(os.urandom(5), 8), stamp.now_text()
+        table, self._started = self.table, stamp.now_text()
         while True:
             table.endpoints_changed.clear()
             peers.refresh()
-            record = GatewayRecord(
-                gateway=context.name,
-                incarnation=incarnation,
-                url=context.url,
-                peer=context.peer,
-                version=__version__,
-                streams=len(self.registry.streams),
-                snapshot_revision=table.revision,
-                snapshot_age_ms=round((context.now() - table.fresh_at) * 1000.0, 1),
-                endpoints_revision=table.endpoints_revision,
-                queued=self.admission.stats()["waiting"],
-                queued_by_model=self.admission.queued_by_model(),
-                launches=self.load.loads(),
-                trials=self.replays.trials(),
-                started_at=started,
-                updated_at=stamp.now_text(),
-                stats={
-                    "admin": admin_url,
-                    "compacts": self.space.compacts,
-                    "journal_lag": self.journal.lag,
-                    "cancel_to_idle": self.aborts.stats(),
-                    **self._stats(),
-                },
-            )
-            self.journal.put(context.keys.gateway(context.name), encode(record), self.lease.current)
+            self.report()
             await asyncio.sleep(PUBLISH_AGAIN)
             with contextlib.suppress(TimeoutError):
                 # `wait_for` would swallow a cancellation that coincides with the event
                 async with asyncio.timeout(PUBLISH_EVERY - PUBLISH_AGAIN if self.lease.id else 0.0):
                     await table.endpoints_changed.wait()
+
+    def report(self) -> None:
+        """Queue a write of the etcd record."""
+        context, table = self.context, self.table
+        record = GatewayRecord(
+            gateway=context.name,
+            incarnation=self._incarnation,
+            url=context.url,
+            peer=context.peer,
+            version=__version__,
+            streams=len(self.registry.streams),
+            snapshot_revision=table.revision,
+            snapshot_age_ms=round((context.now() - table.fresh_at) * 1000.0, 1),
+            endpoints_revision=table.endpoints_revision,
+            queued=self.admission.stats()["waiting"],
+            queued_by_model=self.admission.queued_by_model(),
+            drained=context.drained,
+            replaced_by=context.replaced_by,
+            launches=self.load.loads(),
+            trials=self.replays.trials(),
+            started_at=self._started,
+            updated_at=stamp.now_text(),
+            stats={
+                "admin": context.admin,
+                "compacts": self.space.compacts,
+                "journal_lag": self.journal.lag,
+                "cancel_to_idle": self.aborts.stats(),
+                **self._stats(),
+            },
+        )
+        self.journal.put(context.keys.gateway(context.name), encode(record), self.lease.current)

@@ -123,6 +123,11 @@ class Peers:
         if not self._tls.proves(request):
             self._context.counters["refused_no_gateway"] += 1
             return web.Response(status=403)
+        if self._context.replaced_by and request.transport is not None:
+            port = request.transport.get_extra_info("sockname")[1]
+            if not self._context.peer.endswith(f":{port}"):  # a pooled connection: the caller means our successor
+                request.transport.abort()
+                return web.Response(status=503)
         self._limiter.request_received(request.protocol)
         set_principal(request, Principal(request.headers.get(PRINCIPAL, ""), OPERATOR in request.headers))
         return await handler(request)

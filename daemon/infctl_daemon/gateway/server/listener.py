@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
 import structlog
 from aiohttp import web
+from aiohttp.http import RawRequestMessage
 
 from infctl.config.host_address import in_url, only_this_host
 from infctl.domain.errors import Conflict
@@ -19,12 +22,18 @@ from infctl_daemon.runtime.server_tls import ServerTls
 
 BACKLOG = 1024
 ACCEPTORS = 4  # libuv accepts one connection per descriptor and loop iteration, however many are waiting
+HANDSHAKE = 10.0  # seconds for a TLS handshake
 LINGER = 2.0  # seconds spent reading the rest of a body that is not needed
+POLL_INTERVAL = 0.2
 log = structlog.get_logger()
 
 
 class Listener:
-    """Serves one application on one address. `idle` is the keep-alive timeout in seconds."""
+    """Serves one application on one address. `idle` is the keep-alive timeout in seconds.
+
+    Without `keep_alive`, each response closes its connection and says so. Idle connections are left to their timeout,
+    because closing one could coincide with its client's next request.
+    """
 
     def __init__(self, app: web.Application, limiter: ConnectionLimiter, tls: ServerTls | None, idle: float) -> None:
         self._runner = web.AppRunner(app, handler_cancellation=True, shutdown_timeout=1.0)
@@ -32,15 +41,32 @@ class Listener:
         self._tls = tls
         self._idle = idle
         self._servers: list[asyncio.Server] = []
+        self.descriptors: list[int] = []  # of the listening sockets
+        self.keep_alive = True
 
-    async def open(self, at: tuple[str, int], flag: str, *, share: bool = False) -> str:
-        """Start listening and return the URL. With `share`, other processes may use the port too. Raises Conflict."""
+    async def _set_up(self) -> web.Server:
         await self._runner.setup()
+        server = self._runner.server
+        assert server is not None
+        make_request = server.request_factory
+
+        def request_factory(message: RawRequestMessage, *rest: Any) -> web.BaseRequest:
+            return make_request(message if self.keep_alive else message._replace(should_close=True), *rest)
+
+        server.request_factory = request_factory
+        return server
+
+    async def open(
+        self, at: tuple[str, int], flag: str, *, share: bool = False, inherited: Sequence[socket.socket] = ()
+    ) -> str:
+        """Listen at `at`, or on the `inherited` sockets, and return the URL. Raises Conflict.
+
+        With `share`, other processes may use the port too.
+        """
         loop, tls = asyncio.get_running_loop(), self._tls
-        assert self._runner.server is not None
         connection = partial(
             _Connection,
-            self._runner.server,
+            self._runner.server or await self._set_up(),
             loop=loop,
             keepalive_timeout=self._idle,
             lingering_time=LINGER,
@@ -52,20 +78,24 @@ class Listener:
             self._limiter.opened(connection),
             ssl=tls.context if tls else None,
             backlog=BACKLOG,
-            ssl_handshake_timeout=10.0 if tls else None,
+            ssl_handshake_timeout=HANDSHAKE if tls else None,
             ssl_shutdown_timeout=2.0 if tls else None,
         )
         try:
-            server = await listen(*at, reuse_port=share or None, start_serving=False)
-            self._servers.append(server)
-            for sock in server.sockets:
+            servers = [await listen(sock=sock, start_serving=False) for sock in inherited]
+            servers = servers or [await listen(*at, reuse_port=share or None, start_serving=False)]
+            self._servers += servers
+            sockets = [sock for server in servers for sock in server.sockets]
+            for sock in sockets:
                 self._limiter.prepare(sock)
-            await server.start_serving()
-            self._servers += [await listen(sock=sock.dup()) for sock in server.sockets for _ in range(ACCEPTORS - 1)]
+            for server in servers:
+                await server.start_serving()
+            self._servers += [await listen(sock=sock.dup()) for sock in sockets for _ in range(ACCEPTORS - 1)]
         except OSError as error:
             hint = "choose another port, or 0 for a free one"
             raise Conflict(f"{flag} {at[0]}:{at[1]}: {error.strerror}", reason="PortTaken", hint=hint) from None
-        host, port = server.sockets[0].getsockname()[:2]
+        self.descriptors = [sock.fileno() for sock in sockets]
+        host, port = sockets[0].getsockname()[:2]
         url = f"{'https' if tls else 'http'}://{in_url(host)}:{port}"
         if tls is None and not only_this_host(at[0]):
             hint = (
@@ -75,9 +105,16 @@ class Listener:
         return url
 
     def stop_accepting(self) -> None:
-        """Close the port; open connections stay."""
+        """Close the port, unless another process has its sockets too; open connections stay."""
+        self.descriptors = []
         while self._servers:
             self._servers.pop().close()
+
+    async def connections_closed(self) -> None:
+        """Wait, after `stop_accepting`, until no connection is left. One counts only after its TLS handshake."""
+        await asyncio.sleep(HANDSHAKE if self._tls else POLL_INTERVAL)
+        while self._limiter.open:  # noqa: ASYNC110
+            await asyncio.sleep(POLL_INTERVAL)
 
     async def close(self) -> None:
         """Close the port and every connection."""

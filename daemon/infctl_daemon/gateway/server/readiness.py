@@ -14,8 +14,11 @@ def store_state(table: RoutingWatcher) -> str:
     return "away" if table.away or table.source != "store" else "ok"
 
 
-def readiness(table: RoutingWatcher, now: float, *, leaving: bool = False) -> tuple[dict[str, Any], int]:
-    """Return the body and status: 200 if the table is loaded and a group is ready, else 503 with the reason."""
+def readiness(table: RoutingWatcher, now: float, *, leaving: str = "") -> tuple[dict[str, Any], int]:
+    """Return the body and status: 200 if the table is loaded and a group is ready, else 503 with the reason.
+
+    `leaving` is why load balancers should move on anyway.
+    """
     groups = sorted(e.group for e in complete(table.endpoints()))
     known = table.ready.is_set()
     reason = (
@@ -25,8 +28,6 @@ def readiness(table: RoutingWatcher, now: float, *, leaving: bool = False) -> tu
     )
     if not groups and table.source == "snapshot":
         reason = "from snapshot: no worker in it has answered a probe"
-    if leaving:
-        reason = "gateway is shutting down"
     body = {
         "ready": bool(known and groups and not leaving),
         "groups": groups,
@@ -34,7 +35,7 @@ def readiness(table: RoutingWatcher, now: float, *, leaving: bool = False) -> tu
         "from_snapshot": table.source == "snapshot",
         "snapshot_revision": table.revision,
         "snapshot_age_ms": round((now - table.fresh_at) * 1000.0, 1) if known else None,
-        "reason": reason,
+        "reason": leaving or reason,
     }
     if table.replaced:
         body["store_replaced"] = table.replaced

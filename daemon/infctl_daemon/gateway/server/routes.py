@@ -135,7 +135,9 @@ class ClientRoutes:
 
     async def ready(self, request: web.Request) -> web.Response:
         """Return 200 once the routing table is loaded and a group is ready, else 503 with what is missing."""
-        return json_response(*readiness(self.table, self.context.now(), leaving=self.context.stopping))
+        context = self.context
+        leaving = "gateway is shutting down" if context.stopping else "gateway is drained" if context.drained else ""
+        return json_response(*readiness(self.table, context.now(), leaving=leaving))
 
     async def cancel(self, request: web.Request) -> web.Response:
         """End a stream, whichever gateway has it."""

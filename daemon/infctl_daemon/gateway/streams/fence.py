@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from infctl.ports.store import Compare, KeyValue, Relation, Target
 from infctl.store.codec import BadRecord, decode
 from infctl.store.records import StreamRecord
+from infctl_daemon.gateway.context import replaced_name
 
 
 @dataclass(slots=True, eq=False)
@@ -40,7 +41,8 @@ class Fence:
         except BadRecord:
             self.revision = kv.mod_revision  # an unreadable record names no owner
             return
-        if (record.owner, record.incarnation) == (self.owner, self.incarnation) and record.term <= self.term:
+        names = (self.owner, replaced_name(self.owner, self.incarnation))
+        if record.owner in names and record.incarnation == self.incarnation and record.term <= self.term:
             self.revision = kv.mod_revision
             return
         self.gone = True

@@ -49,6 +49,14 @@ async def test_after_a_takeover_the_old_owner_overwrites_nothing() -> None:
     assert await store.get("/tokens") is None and (await store.get("/other")).value == b"1"
 
 
+@pytest.mark.parametrize(("owner", "gone"), [("a-old-0007", False), ("a-old-0008", True)])
+async def test_a_replaced_process_knows_its_own_write_under_its_new_name(owner: str, gone: bool) -> None:
+    store, fence = MemoryStore(), fence_of([])
+    await store.put(KEY, record(owner, 1))
+    fence.observe(await store.get(KEY))
+    assert fence.gone is gone
+
+
 async def test_a_write_that_was_applied_without_a_word_fences_nobody() -> None:
     store, lost = MemoryStore(), []
     lease = (await store.grant(60)).id

@@ -13,6 +13,7 @@ import aiohttp
 import pytest
 import pytest_asyncio
 
+from infctl.adapters.free_port import free_port
 from infctl.domain.request.takeover import OwnerProbe
 from infctl.ports.tls import TlsFiles
 from infctl.store.keys import Keys
@@ -77,7 +78,7 @@ class Gateway:
         key = PeerKey(cast("Any", None), Keys("test"))
         key.text = "secret"
         calls = SimpleNamespace(find=lambda _: None)
-        self.core = SimpleNamespace(incarnation=7, calls=calls, counters={"refused_no_gateway": 0})
+        self.core = SimpleNamespace(incarnation=7, replaced_by="", calls=calls, counters={"refused_no_gateway": 0})
         self.said = Said()
         self.tls = PeerTls(files, cast("Any", self.said))
         self.limiter = ConnectionLimiter(10, 5.0, self.tls.server)
@@ -94,6 +95,17 @@ class Gateway:
 
     async def probe_owner(self, other: Gateway) -> OwnerProbe:
         return await self.peers.probe_owner(other.url, 7, "r" * 27)
+
+
+async def test_a_pooled_connection_to_a_port_that_was_handed_over_is_not_answered(http: aiohttp.ClientSession) -> None:
+    """Otherwise the old incarnation would answer for the new one, whose streams would then be taken over."""
+    async with Gateway(http, None) as old, Gateway(http, None) as other:
+        assert await other.probe_owner(old) == OwnerProbe.WITHOUT
+        old.listener.stop_accepting()
+        old.core.replaced_by, old.core.peer = "new", await old.listener.open(("127.0.0.1", free_port()), "--peer")
+        assert await other.probe_owner(old) in (OwnerProbe.REFUSED, OwnerProbe.SILENCE)
+        old.url = old.core.peer
+        assert await other.probe_owner(old) == OwnerProbe.WITHOUT
 
 
 async def test_gateways_hear_one_another_and_a_renewed_certificate_needs_no_restart(

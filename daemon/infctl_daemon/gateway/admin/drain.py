@@ -1,0 +1,182 @@
+"""Executes `infctl drain gateway/NAME` and `undrain`.
+
+A drained gateway fails `/ready` and closes each connection after its response, but serves whatever arrives. Invariant:
+a drain never ends a stream. It stays in effect after its deadline, until an undrain or a start without a predecessor.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import structlog
+from msgspec.structs import replace
+
+from infctl.domain.errors import StoreError
+from infctl.domain.operations.intents import CLOSED, Expire, IntentKind, State, judge
+from infctl.ports.store import Compare, KeyValue, Put, Store, WatchEvent
+from infctl.store.codec import BadRecord, decode, encode
+from infctl.store.intent_records import Intent, IntentStatus
+from infctl.store.intent_timer import start_deadline_ms
+from infctl.store.records import GatewayRecord
+from infctl.store.stamp import now_ms, now_text, text_of
+from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.journal.records import RecordPublisher
+from infctl_daemon.gateway.journal.watch import follow
+from infctl_daemon.gateway.streams.registry import StreamObserver, StreamRegistry
+from infctl_daemon.gateway.streams.stream import Stream
+
+POLL_INTERVAL = 0.5
+QUIET = 3.0  # seconds without a request, after which load balancers count as having moved on
+log = structlog.get_logger()
+
+
+@dataclass(slots=True)
+class _Open:
+    """An unfinished intent, its lease, and our status of it once it has started."""
+
+    intent: Intent
+    lease: int
+    status: IntentStatus | None = None
+
+
+class GatewayDrain(StreamObserver):
+    """`queued` returns the number of requests that wait for admission; `set_drained` applies a drain or an undrain."""
+
+    def __init__(
+        self,
+        context: GatewayContext,
+        store: Store,
+        registry: StreamRegistry,
+        records: RecordPublisher,
+        queued: Callable[[], int],
+        set_drained: Callable[[bool], None],
+    ) -> None:
+        self._context = context
+        self._name = context.name
+        self._store = store
+        self._registry = registry
+        self._records = records
+        self._queued = queued
+        self._set_drained = set_drained
+        self._open: dict[str, _Open] = {}  # in the order in which they were written
+        self._wake = asyncio.Event()
+        self._busy_at = 0.0
+
+    def closed(self, stream: Stream) -> None:
+        self._busy_at = self._context.now()
+
+    async def run(self) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(follow(self._store, self._context.keys.intents, self._replace, self._on_events))
+            while True:
+                await self._wake.wait()
+                with contextlib.suppress(StoreError):  # the next pass tries again
+                    await self._advance()
+                if not self._open:
+                    self._wake.clear()
+                await asyncio.sleep(POLL_INTERVAL)
+
+    def _replace(self, kvs: tuple[KeyValue, ...]) -> None:
+        self._open.clear()
+        for kv in sorted(kvs, key=lambda kv: kv.create_revision):
+            self._changed(kv.key, kv.value, kv.lease)
+
+    def _on_events(self, events: tuple[WatchEvent, ...]) -> None:
+        for event in events:
+            self._changed(event.key, event.value, event.lease)
+
+    def _changed(self, key: str, value: bytes | None, lease: int) -> None:
+        with contextlib.suppress(BadRecord):
+            match self._context.keys.parts(key):
+                case ("intents", name) if value is None:
+                    self._open.pop(name, None)
+                case ("intents", name) if value is not None:
+                    intent = decode(Intent, value)
+                    if intent.target == f"gateway/{self._name}" and intent.kind in (
+                        IntentKind.DRAIN,
+                        IntentKind.UNDRAIN,
+                    ):
+                        self._open.setdefault(name, _Open(intent, lease))
+                        self._wake.set()
+                case ("intents", name, "status", self._name) if value is not None and name in self._open:
+                    status = self._open[name].status = decode(IntentStatus, value)
+                    if status.state in CLOSED:
+                        del self._open[name]
+
+    async def _advance(self) -> None:
+        """Take one step of every open intent. Raises StoreError."""
+        drains: list[_Open] = []
+        for one in list(self._open.values()):
+            if why := await self._expired(one):
+                await self._write(one, State.EXPIRED, "expired", why)
+            elif one.intent.kind == IntentKind.DRAIN:
+                drains.append(one)
+            else:
+                outcome = ("undrained", "") if self._context.drained or drains else ("unchanged", "is not drained")
+                while drains:
+                    await self._write(drains.pop(), State.DONE, "undrained", f"by {one.intent.actor}")
+                self._set_drained(False)
+                await self._write(one, State.DONE, *outcome)
+        if not drains:
+            return
+        if not self._context.drained:
+            self._set_drained(True)
+            self._busy_at = self._context.now()
+        if left := await self._requests():
+            self._busy_at = self._context.now()
+        running = f"{left or 'no'} request{'' if left == 1 else 's'} in flight"
+        for one in drains:
+            if self._context.now() - self._busy_at >= QUIET:
+                await self._write(one, State.DONE, "drained", "")
+            elif now_ms() >= _deadline_ms(one):
+                await self._write(one, *((State.FAILED, "timeout", running) if left else (State.DONE, "drained", "")))
+            else:
+                await self._write(one, State.RUNNING, "", running)
+
+    async def _expired(self, one: _Open) -> str:
+        """Return why an intent that is not in effect must not be executed any more, or "". Raises StoreError."""
+        if one.status is not None and self._context.drained:
+            return ""
+        verdict = judge(
+            generation=0, current=0, not_after_ms=await start_deadline_ms(self._store, one.intent), now_ms=now_ms(),
+            state=State.RUNNING if one.status else "", deadline_ms=_deadline_ms(one),
+        )  # fmt: skip
+        return verdict.why if isinstance(verdict, Expire) else ""
+
+    async def _requests(self) -> int:
+        """Count our requests, and those of the processes that we replaced. Raises StoreError."""
+        count = len(self._registry.streams) + self._queued()
+        for kv in (await self._store.range(self._context.keys.gateways)).kvs:
+            with contextlib.suppress(BadRecord):
+                if (record := decode(GatewayRecord, kv.value)).replaced_by == self._name:
+                    count += record.streams + record.queued
+        return count
+
+    async def _write(self, one: _Open, state: State, outcome: str, message: str) -> None:
+        """Write the intent's status, if it has changed. Raises StoreError."""
+        keys, intent = self._context.keys, one.intent
+        if one.status is not None and (one.status.state, one.status.message) == (state, message):
+            return
+        began = one.status or IntentStatus(
+            intent=intent.intent, executor=intent.target, state="", began_at=now_text(), began_ms=now_ms(),
+            deadline_at=text_of(_deadline_ms(one)),
+        )  # fmt: skip
+        status = replace(began, state=str(state), outcome=outcome, message=message, updated_at=now_text())
+        put = Put(keys.intent_status(intent.intent, self._name), encode(status), one.lease)
+        await self._store.txn([Compare.present(keys.intent(intent.intent))], [put])
+        one.status = status
+        if state in CLOSED:
+            self._open.pop(intent.intent, None)
+            summary = f"{intent.kind} by {intent.actor}: {outcome}{f' ({message})' if message else ''}"
+            fields = {"intent": intent.intent, "outcome": outcome}
+            self._records.announce(f"intent.{state}", intent.target, "", summary, fields)
+            log.info("intent.closed", kind=intent.kind, target=intent.target, actor=intent.actor, **fields)
+
+
+def _deadline_ms(one: _Open) -> float:
+    seconds = one.intent.parameters.get("deadline_s")
+    began = one.status.began_ms if one.status else now_ms()
+    return began + 1000.0 * (min(seconds, 86400.0) if isinstance(seconds, int | float) and seconds > 0 else 0.0)

@@ -1,0 +1,170 @@
+"""Passes a gateway's listening sockets to the process that replaces it, over a Unix socket (ADR 15).
+
+The old process sends an `Offer` with its sockets, and keeps serving. When the new one is ready it sends `Take`; the old
+one stops accepting and replies `Released`. Invariants: the sockets are never closed in between, so no connection is
+refused or dropped from the accept queue; a successor that exits before `Take` changes nothing. Both processes may be of
+different releases, so fields may only be added, with defaults.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import socket
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+import structlog
+
+T = TypeVar("T")
+
+REPLY_TIMEOUT = 15.0
+TAKE_TIMEOUT = 120.0  # seconds; longer than a successor needs to start
+MAX_BYTES = 65536
+MAX_SOCKETS = 64
+FAILURES = (OSError, msgspec.MsgspecError)  # including timeouts and a closed connection
+log = structlog.get_logger()
+
+
+class Address(msgspec.Struct, frozen=True):
+    """What a listener was configured with. A host name may stand for several sockets."""
+
+    host: str
+    port: int
+    share: bool = False
+
+
+class Offer(msgspec.Struct, frozen=True):
+    """`addresses` has an entry for each socket; `routable` counts the groups that the old process routes to."""
+
+    addresses: list[Address]
+    routable: int
+
+
+class Take(msgspec.Struct, frozen=True):
+    name: str
+
+
+class Released(msgspec.Struct, frozen=True):
+    drained: bool = False
+
+
+class Predecessor:
+    """The running gateway, as its successor sees it."""
+
+    def __init__(self, connection: socket.socket, offer: Offer, sockets: list[socket.socket]) -> None:
+        self._connection = connection
+        self._sockets = list(zip(offer.addresses, sockets, strict=True))
+        self.ports = {address.port for address in offer.addresses}
+        self.routable = offer.routable
+
+    @classmethod
+    async def find(cls, path: Path) -> Predecessor | None:
+        """Return the gateway that listens at `path`, or None if there is none or it does not respond."""
+        connection = _socket()
+        try:
+            if path.lstat().st_uid != os.geteuid():
+                raise PermissionError("it belongs to another user")
+            with _short(path) as name:
+                connection.connect(name)
+            return cls(connection, *await _receive(connection, Offer, REPLY_TIMEOUT))
+        except (FileNotFoundError, ConnectionRefusedError):
+            pass
+        except FAILURES as error:
+            log.warning("handover.failed", socket=str(path), why=str(error) or "the running gateway did not respond")
+        connection.close()
+        return None
+
+    async def take(self, name: str, wanted: Sequence[Address]) -> tuple[Released, dict[Address, list[socket.socket]]]:
+        """Make it stop accepting. Return its sockets for the `wanted` addresses, and close the others."""
+        released = Released()
+        with self._connection, contextlib.suppress(*FAILURES):  # if it has exited, the sockets are ours anyway
+            self._connection.send(msgspec.json.encode(Take(name)))
+            released, _ = await _receive(self._connection, Released, REPLY_TIMEOUT)
+        sockets: dict[Address, list[socket.socket]] = {}
+        for address, sock in self._sockets:
+            if address in wanted:
+                sockets.setdefault(address, []).append(sock)
+            else:
+                sock.close()
+        return released, sockets
+
+
+def listen(path: Path) -> socket.socket | None:
+    """Listen for a successor at `path`, for our own user only. Return None, with a warning, if that is impossible."""
+    server = _socket()
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+        if path.is_socket():
+            path.unlink()
+        with _short(path) as name:
+            server.bind(name)
+        path.chmod(0o600)
+        server.listen()
+    except OSError as error:
+        hint = "no new process can replace this one without closing its ports; check stateDir"
+        log.warning("handover.unavailable", socket=str(path), why=error.strerror or str(error), hint=hint)
+        server.close()
+        return None
+    return server
+
+
+async def hand_over(
+    server: socket.socket,
+    offer: Callable[[], tuple[Offer, list[int]]],
+    release: Callable[[str], Awaitable[Released]],
+) -> None:
+    """Make the offer to one successor at a time, and return once one has taken it. `release` gets its name."""
+    with server:
+        while True:
+            await _readable(server)
+            try:
+                with server.accept()[0] as connection:
+                    connection.setblocking(False)
+                    message, descriptors = offer()
+                    socket.send_fds(connection, [msgspec.json.encode(message)], descriptors)
+                    take, _ = await _receive(connection, Take, TAKE_TIMEOUT)
+                    released = await release(take.name)
+                    with contextlib.suppress(OSError):
+                        connection.send(msgspec.json.encode(released))
+                    return
+            except FAILURES as error:
+                log.warning("handover.abandoned", why=str(error) or "timed out", hint="this process keeps serving")
+                await asyncio.sleep(0.1)  # `accept` fails at once while there are no free descriptors
+
+
+def _socket() -> socket.socket:
+    return socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
+
+
+@contextlib.contextmanager
+def _short(path: Path) -> Iterator[str]:
+    """Yield a name for `path` that fits the 108 bytes of a socket address, however deep its directory is."""
+    folder = os.open(path.parent, os.O_PATH | os.O_DIRECTORY)
+    try:
+        yield f"/proc/self/fd/{folder}/{path.name}"
+    finally:
+        os.close(folder)
+
+
+async def _readable(sock: socket.socket) -> None:
+    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(sock.fileno(), readable.set)
+    try:
+        await readable.wait()
+    finally:
+        loop.remove_reader(sock.fileno())
+
+
+async def _receive(connection: socket.socket, kind: type[T], seconds: float) -> tuple[T, list[socket.socket]]:
+    """Return the next message and the sockets that came with it. Raises FAILURES."""
+    async with asyncio.timeout(seconds):
+        await _readable(connection)
+    data, descriptors, _, _ = socket.recv_fds(connection, MAX_BYTES, MAX_SOCKETS)
+    sockets = [socket.socket(fileno=descriptor) for descriptor in descriptors]
+    if not data:
+        raise ConnectionResetError("the other process has exited")
+    return msgspec.json.decode(data, type=kind), sockets

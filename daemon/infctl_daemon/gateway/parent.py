@@ -1,0 +1,39 @@
+"""The main process of the systemd unit: a parent that lets the gateway outlive `systemctl restart` (ADR 15).
+
+systemd starts the next process only once the main one has exited. So the gateway runs as a child, and on SIGWINCH,
+which the unit sends for a restart, its parent exits at once. Other signals are forwarded, and the parent exits with its
+child. SIGWINCH is ignored by default, so the unit also works with a release that does not know it.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+from typing import NoReturn
+
+FORWARDED = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGABRT}
+AWAITED = FORWARDED | {signal.SIGWINCH, signal.SIGCHLD}
+
+
+def fork() -> int:
+    """Fork, before any thread exists. Only the child returns, with a pipe that closes when the parent exits."""
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, AWAITED)
+    reader, writer = os.pipe()
+    if child := os.fork():
+        _wait(child)
+    os.close(writer)
+    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    return reader
+
+
+def _wait(child: int) -> NoReturn:
+    while True:
+        number = signal.sigwait(AWAITED)
+        if signal.SIGWINCH in {number, *signal.sigpending()}:  # the SIGTERM that follows it may be delivered first
+            os._exit(0)
+        if number in FORWARDED:
+            os.kill(child, number)
+            os.kill(child, signal.SIGCONT)  # as systemd does, so that a stopped process acts on it
+        elif (ended := os.waitpid(child, os.WNOHANG))[0]:
+            code = os.waitstatus_to_exitcode(ended[1])
+            os._exit(code if code >= 0 else 128 - code)

@@ -1,0 +1,61 @@
+"""Plans a gateway's drain, and writes its drain and undrain intents. The gateway executes them itself."""
+
+from __future__ import annotations
+
+from infctl.client.connect import actor
+from infctl.client.ops.intents import KEPT, WrittenIntent
+from infctl.client.ops.uncertain_write import uncertain_write
+from infctl.client.state.read import read_prefixes
+from infctl.domain.errors import Conflict, NotFound
+from infctl.domain.operations.intents import IntentKind
+from infctl.ports.store import Store
+from infctl.store.codec import encode
+from infctl.store.intent_records import Intent
+from infctl.store.intent_timer import with_timer
+from infctl.store.keys import Keys
+from infctl.store.stamp import intent_id, now_text
+from infctl.view.state.drains import gateway_phase, gateway_requests
+from infctl.view.state.snapshot import Snapshot
+
+
+def is_gateway(target: str) -> bool:
+    return target.startswith("gateway/")
+
+
+async def plan_gateway_drain(store: Store, keys: Keys, target: str, beside: list[str]) -> tuple[int, int]:
+    """Return its requests in flight, and how many gateways stay ready if `beside` are drained too.
+
+    Raises NotFound, Conflict or StoreError.
+    """
+    s = await _drainable(store, keys, target)
+    others = [name for name in s.gateways if f"gateway/{name}" not in beside and gateway_phase(s, name) == "Ready"]
+    return gateway_requests(s.gateways.values(), target.partition("/")[2]), len(others)
+
+
+async def write_gateway_intent(
+    store: Store, keys: Keys, kind: IntentKind, target: str, reason: str, deadline: float = 0.0
+) -> WrittenIntent:
+    """Raises NotFound, Conflict or StoreError."""
+    await _drainable(store, keys, target)
+    name = target.partition("/")[2]
+    intent = Intent(
+        intent=intent_id(), kind=str(kind), target=target, actor=actor(), reason=reason, at=now_text(),
+        executors=[name], parameters={"deadline_s": deadline} if deadline else {},
+    )  # fmt: skip
+    intent, lease = await with_timer(store, intent), await store.grant(deadline + KEPT)
+    with uncertain_write(f"the {kind} of {target} may have started", f"infctl describe {target}"):
+        revision = await store.put(keys.intent(intent.intent), encode(intent), lease=lease.id)
+    return WrittenIntent(intent, (name,), revision)
+
+
+async def _drainable(store: Store, keys: Keys, target: str) -> Snapshot:
+    s = await read_prefixes(store, keys, ("gateways",))
+    if (record := s.gateways.get(target.partition("/")[2])) is None:
+        raise NotFound(f"{target} not found", hint="infctl get gateways")
+    if record.replaced_by:
+        why = f"{target} has been replaced, and exits once its streams have finished"
+        raise Conflict(why, reason="Refused", hint=f"name gateway/{record.replaced_by} instead")
+    if record.drained is None:
+        why = f"{target} runs infctl {record.version or '0.1.0'}, which cannot drain gateways"
+        raise Conflict(why, reason="Refused", hint="remove it from the load balancer by hand")
+    return s
