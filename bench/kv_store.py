@@ -72,7 +72,7 @@ async def _cluster(folder: Path, model: str, padded: bool) -> AsyncIterator[Clus
             python=engine.python,
             modelPath=model,
             maxRunning=4,
-            sim=(*engine.args, "--max-total-tokens", "12000"),
+            sim=(*engine.args, "--max-total-tokens", "12000", "--mem-fraction-static", "0.5"),  # 4 load at once
             env=engine.env | fast_start() | ({} if padded else {UNPADDED: "1"}),
             pool={"kvStore": {"path": str(folder)}} if folder.name == "with" else {},
             health={"warmup": False},

@@ -159,10 +159,11 @@ def run(
             if fresh:
                 code = 0
                 # the relays that simulate network faults would disturb the other drills, and so would a controller
-                for wired, replicated in ((False, False), (True, False), (False, True)):
-                    some = [drill for drill in drills if (drill.wired, drill.replicated) == (wired, replicated)]
-                    if some and code != INTERRUPTED:
-                        async with fresh_ground(chosen, _note, wired=wired, replicated=replicated) as ground:
+                needs = [{"kv_store": one.kv_store, "replicated": one.replicated, "wired": one.wired} for one in drills]
+                for options in sorted({tuple(need.items()) for need in needs}):
+                    some = [drill for drill, need in zip(drills, needs, strict=True) if need == dict(options)]
+                    if code != INTERRUPTED:
+                        async with fresh_ground(chosen, _note, **dict(options)) as ground:
                             code = max(code, await _each(some, ground, seed, output == "json"))
                 return code
             place = find_cluster(endpoints, context, cluster)

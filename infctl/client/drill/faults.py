@@ -11,12 +11,14 @@ from pathlib import Path
 from infctl.client.connect import actor
 from infctl.client.drill.child_process import ChildProcess
 from infctl.client.drill.endpoints import EndpointWatcher
+from infctl.client.drill.kv_store import take_away
 from infctl.client.drill.replicas import pause, roll_out
+from infctl.client.local.plan import Layout
 from infctl.client.local.processes import ProcessRecord, boot_id, send
 from infctl.client.local.wires import cut
 from infctl.client.ops.intents import WrittenIntent, follow, write_intent
 from infctl.domain.drill.daemon_fault import DaemonFault
-from infctl.domain.drill.model import Act
+from infctl.domain.drill.model import Act, Part
 from infctl.domain.drill.plan import Hit, Process
 from infctl.domain.errors import Conflict, DeadlineExceeded, InfctlError
 from infctl.domain.operations.intents import IntentKind, State
@@ -61,6 +63,8 @@ async def strike(hit: Hit, near: FaultContext) -> str:
             return f"{len(hit.processes)} processes stopped and {silent} connections blocked"
         case Act.CUT:
             return f"{silent} connection{'' if silent == 1 else 's'} blocked" if silent else ""
+        case Act.KILL if hit.fault.part is Part.KV_STORE and near.folder:
+            return await take_away(Layout(near.folder), near.keys.cluster)
         case Act.KILL:
             return await _signal(hit, signal.SIGKILL, "ZX", "killed")
         case Act.FREEZE:

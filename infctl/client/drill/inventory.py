@@ -62,6 +62,7 @@ async def look(target: DrillTarget) -> ClusterLayout:
         nodes=tuple(nodes),
         allows=policy.drills.enabled,
         pool=_pool(s, POOL),
+        kv_store=cluster.kv_store and all(one.kv_identity for one in s.endpoints.values()),
     )
 
 

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from infctl.client.drill.kv_store import bring_back
 from infctl.client.local import wires
 from infctl.client.local.cluster import LocalCluster
 from infctl.client.local.plan import Layout
@@ -87,6 +88,8 @@ class Keeper:
                     send(process, signal.SIGCONT)
             case Undo.MEND:
                 await wires.cut(self._cluster.layout.root, held.lines, ())
+            case Undo.MOUNT:
+                bring_back(self._cluster.layout)
             case Undo.POWER:
                 for process in held.processes:
                     send(process, signal.SIGKILL)

@@ -18,6 +18,8 @@ from infctl.store.records import Secret
 
 LEFT_S = 10.0
 _POLL_S = 0.25
+REQUESTS = ("num_running_reqs", "num_waiting_reqs")
+KV_TOKENS = ("num_used_tokens",)  # without the prefix cache, which may be evicted
 
 
 async def left_of(processes: Sequence[Process]) -> tuple[str, ...]:
@@ -30,14 +32,14 @@ async def left_of(processes: Sequence[Process]) -> tuple[str, ...]:
         await asyncio.sleep(_POLL_S)
 
 
-async def busy(store: Store, keys: Keys, patience: float) -> int | None:
-    """Wait up to `patience` seconds for the engines to go idle; return their request count, or None if unknown."""
+async def busy(store: Store, keys: Keys, patience: float, fields: Sequence[str] = REQUESTS) -> int | None:
+    """Wait up to `patience` seconds for the engines to go idle; return their sum of `fields`, or None if unknown."""
     loop = asyncio.get_running_loop()
     until, count = loop.time() + patience, None
     async with httpx.AsyncClient(timeout=5.0, trust_env=False) as http:
         while count != 0 and loop.time() < until:
             try:
-                count = await _count(http, store, keys)
+                count = await _count(http, store, keys, fields)
             except (httpx.HTTPError, StoreError, ValueError, KeyError, TypeError):
                 count = None
             if count != 0:
@@ -45,12 +47,12 @@ async def busy(store: Store, keys: Keys, patience: float) -> int | None:
     return count
 
 
-async def _count(http: httpx.AsyncClient, store: Store, keys: Keys) -> int:
+async def _count(http: httpx.AsyncClient, store: Store, keys: Keys, fields: Sequence[str]) -> int:
     s = await read_prefixes(store, keys, ("endpoints",))
     total = 0
     for group, endpoint in s.endpoints.items():
         kv = await store.get(keys.secret(group))
         key = decode(Secret, kv.value).api_key if kv else ""
         answer = await http.get(f"{endpoint.url}/v1/loads", headers={"authorization": f"Bearer {key}"})
-        total += sum(one["num_running_reqs"] + one["num_waiting_reqs"] for one in answer.json()["loads"])
+        total += sum(one[field] for one in answer.json()["loads"] for field in fields)
     return total

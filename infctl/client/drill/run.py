@@ -16,7 +16,8 @@ from infctl.client.drill.endpoints import EndpointWatcher
 from infctl.client.drill.faults import FaultContext
 from infctl.client.drill.injector import FaultInjector
 from infctl.client.drill.inventory import look
-from infctl.client.drill.leftovers import busy, left_of
+from infctl.client.drill.kv_store import left_in_store
+from infctl.client.drill.leftovers import KV_TOKENS, busy, left_of
 from infctl.client.drill.target import DrillTarget
 from infctl.client.local.observer import Observer
 from infctl.client.query.slo import read_slo
@@ -235,6 +236,7 @@ class DrillRun:
         # a failed launch may itself have started during the drill
         replaced = (frozenset(before.values()) | self._injector.expected) - now
         ended = [process for group in scene.groups if group.launch in replaced for process in group.processes]
+        store, keys, local = self._target.store, self._target.keys, None if stopped else self._target.cluster
         return Observations(
             answers=sorted(self._answers, key=lambda answer: answer.number),
             hits=tuple(self._injector.hits),
@@ -244,9 +246,9 @@ class DrillRun:
             replaced=replaced,
             kept=frozenset(before.values()) & now,
             left=await left_of(ended),
-            busy=None
-            if stopped or not self._target.cluster
-            else await busy(self._target.store, self._target.keys, IDLE_S),
+            busy=await busy(store, keys, IDLE_S) if local else None,
+            kv_used=await busy(store, keys, IDLE_S, KV_TOKENS) if local and self._drill.promise.kv_released else None,
+            kv_left=await left_in_store(local.layout, keys.cluster) if local and self._drill.kv_store else None,
             felt=tuple(self._injector.felt),
             undone=tuple(self._injector.problems),
             stopped=stopped,

@@ -92,13 +92,20 @@ async def live_ground(place: ClusterTarget, pool: str) -> AsyncIterator[DrillTar
 
 @asynccontextmanager
 async def fresh_ground(
-    engine: Engine, say: Callable[[str], None], *, wired: bool = False, replicated: bool = False
+    engine: Engine, say: Callable[[str], None], *, wired: bool = False, replicated: bool = False, kv_store: bool = False
 ) -> AsyncIterator[DrillTarget]:
-    """Target a temporary cluster, removed on exit. For `wired` and `replicated`, see `LocalCluster`."""
+    """Target a temporary cluster, removed on exit. For the options, see `LocalCluster`."""
     root = Path(tempfile.mkdtemp(prefix="infctl-drill-"))
     gpus = engine is Engine.SIM and not replicated
     cluster = LocalCluster(
-        Layout(root), say, etcd_members=ETCD_MEMBERS, gateways=GATEWAYS, gpus=gpus, wired=wired, replicated=replicated
+        Layout(root),
+        say,
+        etcd_members=ETCD_MEMBERS,
+        gateways=GATEWAYS,
+        gpus=gpus,
+        wired=wired,
+        replicated=replicated,
+        kv_store=kv_store,
     )
     try:
         running = await cluster.start(engine)

@@ -87,7 +87,7 @@ class LocalCluster:
 
     With `gpus`, each rank gets a simulated GPU that drills can fail. With `wired`, there are two nodes with one group
     each, and all connections pass through a relay that can block them. With `replicated`, there are two nodes, and
-    the controller makes the groups from a template.
+    the controller makes the groups from a template. With `kv_store`, hand-written groups share KV.
     """
 
     def __init__(
@@ -102,6 +102,7 @@ class LocalCluster:
         gpus: bool = False,
         wired: bool = False,
         replicated: bool = False,
+        kv_store: bool = False,
         options: DaemonOptions = DaemonOptions(),
     ) -> None:
         self.layout = layout
@@ -114,6 +115,7 @@ class LocalCluster:
         self.gpus = gpus
         self.wired = wired
         self.replicated = replicated
+        self.kv_store = kv_store
         self._listen = listen
         self._options = options
         self._displaced: set[str] = set()  # gateways whose port was taken between our check and their bind
@@ -129,6 +131,9 @@ class LocalCluster:
             wires.lay(self.layout.root, endpoints, (*self.nodes, *self.gateways), GROUPS)
         ports = wires.ports_of(self.layout.root) if self.wired else None
         made = documents(chosen, gpus=self.gpus, nodes=tuple(self.nodes.values()), ports=ports)
+        if self.kv_store:
+            self.layout.kv_store.mkdir(exist_ok=True)
+            made[0]["spec"]["kvStore"] = {"path": str(self.layout.kv_store)}
         store = EtcdStore(endpoints)
         try:
             if self.replicated:

@@ -62,6 +62,10 @@ class Layout:
         return self.root / "model"
 
     @property
+    def kv_store(self) -> Path:
+        return self.root / "kv"
+
+    @property
     def logs(self) -> Path:
         return self.root / "logs"
 

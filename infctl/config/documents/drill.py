@@ -22,7 +22,9 @@ from infctl.domain.errors import NotFound
 _FOLDER = files("infctl.config").joinpath("data", "drills")
 
 FITS: dict[Act, frozenset[Target]] = {
-    Act.KILL: frozenset({Target.RANK, Target.WORKER, Target.GATEWAY, Target.DAEMON, Target.ETCD, Target.HOST}),
+    Act.KILL: frozenset(
+        {Target.RANK, Target.WORKER, Target.GATEWAY, Target.DAEMON, Target.ETCD, Target.HOST, Target.KV_STORE}
+    ),
     Act.FREEZE: frozenset(
         {Target.RANK, Target.WORKER, Target.GATEWAY, Target.ETCD, Target.KV_INDEX, Target.CONTROLLER}
     ),
@@ -85,13 +87,14 @@ class LimitsPart(Part):
 
 class PromisePart(Part):
     """What the verdict asserts: the longest pause, TTFT and time until all groups are ready, the allowed error types,
-    and how many streams may migrate."""
+    how many streams may migrate, and whether the engines' KV usage must return to that of idle ones."""
 
     pause_seconds: SomeSeconds = 10.0
     first_token_seconds: SomeSeconds = 10.0
     ready_seconds: SomeSeconds = 60.0
     errors: list[Errors] = Field(default_factory=list)
     moved: int | None = Field(default=None, ge=0)
+    kv_released: bool = False
 
 
 class DrillPart(Part):

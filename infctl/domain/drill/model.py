@@ -28,6 +28,7 @@ class Part(StrEnum):
     GATEWAY = "gateway"
     DAEMON = "daemon"
     KV_INDEX = "kv-index"  # the block hashes that a daemon serves to gateways
+    KV_STORE = "kv-store"  # the folder in which a pool's groups share KV
     HOST = "host"  # a node and everything on it
     ETCD = "etcd"
     WORKER_ETCD = "worker-etcd"  # a node's link to etcd
@@ -96,6 +97,7 @@ class Expectations:
     `pause`: the longest gap in a stream. `first_token`: the longest TTFT. `ready`: until all groups are ready again.
     `errors`: allowed error types. `moved`: the most streams that may migrate (None: any). `timed`: enforce the times.
     `exact`: output must match an uninterrupted run. `alone`: the cluster has no other clients.
+    `kv_released`: afterwards the engines hold no KV for any request.
     """
 
     pause: float = 10.0
@@ -106,6 +108,7 @@ class Expectations:
     timed: bool = True
     exact: bool = True
     alone: bool = True
+    kv_released: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,6 +128,11 @@ class Drill:
     def wired(self) -> bool:
         """Whether the drill cuts network links."""
         return any(fault.act is Act.CUT for fault in self.faults)
+
+    @property
+    def kv_store(self) -> bool:
+        """Whether the drill needs a pool with a shared KV store."""
+        return any(fault.part is Part.KV_STORE for fault in self.faults)
 
     @property
     def replicated(self) -> bool:

@@ -87,6 +87,7 @@ class ClusterLayout:
     allows: bool = False
     live: bool = False
     pool: Pool | None = None
+    kv_store: bool = False  # every group uses a KV store that the drill may take away
 
 
 UP, DOWN = "up", "down"  # directions on a link: client to server, and back
@@ -100,6 +101,7 @@ class Undo(StrEnum):
     START = "start"  # restart the killed processes
     MAKE_ROOM = "make-room"
     MEND = "mend"  # restore the links
+    MOUNT = "mount"  # bring the KV store back
     POWER = "power"  # restart the host
     BY_ITSELF = "by-itself"  # the daemon reverts it, even if the drill dies
 
@@ -146,6 +148,10 @@ class PlanRefusal:
 LIVE = frozenset({(Act.KILL, Part.RANK), (Act.KILL, Part.WORKER), (Act.XID_79, Part.GPU), (Act.LEAVE, Part.CLIENTS)})
 LIVE |= {(Act.RESTART, Part.REPLICAS), (Act.FREEZE, Part.CONTROLLER)}
 NOT_ALLOWED = PlanRefusal("the cluster's policy does not allow drills", "infctl policy edit: spec.drills.enabled")
+NO_KV_STORE = PlanRefusal(
+    "the groups use no KV store that a drill can take away",
+    "infctl drill run NAME --fresh; SGLang's hierarchical cache needs a GPU",
+)
 NO_LINES = PlanRefusal("this cluster has no network links that a drill can cut", "infctl drill run NAME --fresh")
 
 
@@ -175,6 +181,8 @@ def aim(fault: Fault, scene: ClusterLayout, most_groups: int) -> Hit | PlanRefus
             return _at_lines(fault, scene, most_groups)
         case Part.KV_INDEX:
             return _at_kv_index(fault, scene)
+        case Part.KV_STORE:
+            return Hit(fault, "the KV store", undo=Undo.MOUNT) if scene.kv_store else NO_KV_STORE
         case Part.GATEWAY_ETCD:
             return _off_etcd(fault, scene)
         case Part.GATEWAY:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from infctl.domain.drill.model import Act, Expectations
+from infctl.domain.drill.model import Act, Expectations, Part
 from infctl.domain.drill.plan import Hit
 
 
@@ -49,6 +49,7 @@ class Observations:
     `ready_after`: seconds from the end of the last fault until all groups were ready (None: never). `replaced` and
     `kept`: the launches from before the drill. `left`: leftovers of ended launches. `busy`: engine requests after the
     last client (None: unknown). `felt`: each fault's observed effect. `undone`: what could not be reverted.
+    `kv_used`: tokens of KV that idle engines hold for requests. `kv_left`: unpublished or corrupt blocks.
     """
 
     answers: Sequence[RequestResult]
@@ -63,6 +64,8 @@ class Observations:
     felt: tuple[str, ...] = ()
     undone: tuple[str, ...] = ()
     stopped: str = ""
+    kv_used: int | None = None
+    kv_left: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,5 +197,11 @@ def _after(promise: Expectations, facts: Observations) -> Iterator[Check]:
     if promise.alone:
         busy = "not known" if facts.busy is None else f"{facts.busy} requests"
         yield Check("no orphaned request on an engine", facts.busy == 0, busy)
+        if promise.kv_released:
+            used = "not known" if facts.kv_used is None else f"{facts.kv_used} tokens in use"
+            yield Check("KV usage is back at its baseline", facts.kv_used == 0, used)
+    if any(hit.fault.part is Part.KV_STORE for hit in facts.hits):
+        left = "not known" if facts.kv_left is None else f"{facts.kv_left} left"
+        yield Check("no orphan or corrupt block in the KV store", facts.kv_left == 0, left)
     yield Check("ended launches left nothing behind", not facts.left, f"{len(facts.left)} left", facts.left[:_MOST])
     yield Check("all faults were reverted", not facts.undone, "; ".join(facts.undone) or "yes")

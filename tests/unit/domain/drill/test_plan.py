@@ -192,4 +192,4 @@ def test_it_stops_at_what_it_did_not_cause(course: DrillState, why: str) -> None
 def test_every_drill_that_is_shipped_can_be_made_where_everything_is_there() -> None:
     for drill in shipped().values():
         for fault in drill.faults:
-            assert isinstance(aim(fault, SCENE, drill.limits.groups), Hit), drill.name
+            assert isinstance(aim(fault, replace(SCENE, kv_store=True), drill.limits.groups), Hit), drill.name

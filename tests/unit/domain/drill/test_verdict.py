@@ -40,6 +40,15 @@ def test_a_lost_replica_must_be_replaced_by_the_controller_and_not_by_its_return
     assert broken(replace(lost, felt=("",))) == ["kill host took effect"]
 
 
+@pytest.mark.parametrize("left", [64, None])
+def test_kv_that_is_left_over_or_unknown_fails_a_drill_about_kv(left: int | None) -> None:
+    promise = replace(PROMISE, kv_released=True)
+    lost = replace(GOOD, hits=(KILL, Hit(Fault(Act.KILL, Part.KV_STORE), "")), felt=("a", "b"), kv_used=0, kv_left=0)
+    assert broken(lost, promise) == []
+    assert broken(replace(lost, kv_used=left), promise) == ["KV usage is back at its baseline"]
+    assert broken(replace(lost, kv_left=left), promise) == ["no orphan or corrupt block in the KV store"]
+
+
 def test_who_may_not_move_fails_where_one_did() -> None:
     assert broken(GOOD, replace(PROMISE, moved=0)) == ["no stream migrates"]
     assert broken(GOOD, replace(PROMISE, moved=1)) == []
