@@ -24,12 +24,24 @@ def is_held(gpu: Gpu) -> bool:
     return gpu.held and not gpu.check_due
 
 
+def is_healthy(gpu: Gpu) -> bool:
+    return gpu.state in ("ok", "degraded") and not is_held(gpu)
+
+
+def visible_gpus(node: Node) -> list[Gpu]:
+    """Return the GPUs that the daemon's CUDA_VISIBLE_DEVICES does not hide."""
+    return [gpu for gpu in node.gpus if gpu.default_rank != -1]
+
+
 class Inventory:
     def __init__(self, cluster: Cluster, nodes: Mapping[str, Node]) -> None:
         self.nodes = nodes
         self.reports_gpus = any(node.gpus for node in nodes.values())
         self.groups_on: dict[str, list[Group]] = defaultdict(list)
         self.users: dict[str, dict[str, set[str]]] = {}  # by node and GPU name; free GPUs are absent
+        self.usable = {
+            name: {gpu_name(gpu): gpu for gpu in visible_gpus(node) if is_healthy(gpu)} for name, node in nodes.items()
+        }
         self._aliases: dict[str, dict[str, Gpu]] = {}
         self._names = set(cluster.reserved_names)
         self._numbers: dict[str, Iterator[int]] = defaultdict(count)

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence, Set
 from heapq import heapify, heappop, heappush
 
 from infctl.domain.operations.planner.cluster import Gpu, Group, Host, Node
-from infctl.domain.operations.planner.inventory import Inventory, gpu_name, is_held
+from infctl.domain.operations.planner.inventory import Inventory, gpu_name, is_healthy, visible_gpus
 from infctl.domain.operations.planner.spec import RoleSpec
 
 MAX_PER_NODE = 64  # groups of one role, unless `max_per_node` says otherwise
@@ -101,8 +101,11 @@ class Placer:
                 capacity, useful = now, {}
 
     def reasons(self) -> dict[str, str]:
-        """Say for each node why one more group does not fit, up to `MAX_REASONS` nodes, selected ones first."""
-        nodes = sorted(self._inventory.nodes.values(), key=lambda n: (not matches(n, self._spec), not n.alive, n.name))
+        """Say for each node why one more group does not fit, up to `MAX_REASONS` nodes, the likeliest ones first."""
+        nodes = sorted(
+            self._inventory.nodes.values(),
+            key=lambda node: (not matches(node, self._spec), not node.alive, node.cordoned, not node.gpus, node.name),
+        )
         return {node.name: self._reason(node) for node in nodes[:MAX_REASONS]}
 
     def _add(self, nodes: Sequence[Node]) -> Group:
@@ -123,11 +126,13 @@ class Placer:
     def _allowed(self, node: Node) -> Sequence[Gpu]:
         if (names := self._spec.placement.gpus) and (node.gpus or not self._inventory.reports_gpus):
             return list({gpu_name(gpu): gpu for gpu in self._inventory.named(node, names)}.values())
-        return [gpu for gpu in node.gpus if gpu.default_rank != -1]  # -1: hidden by CUDA_VISIBLE_DEVICES
+        return visible_gpus(node)
 
     def _free(self, node: Node, gone: Set[str] = _NOBODY) -> list[Gpu]:
-        users = self._inventory.users[node.name]
-        return [gpu for gpu in self._allowed(node) if users.get(gpu_name(gpu), _NOBODY) <= gone and _healthy(gpu)]
+        users, usable = self._inventory.users[node.name], self._inventory.usable[node.name]
+        if self._spec.placement.gpus:
+            usable = {gpu_name(gpu): gpu for gpu in self._allowed(node) if is_healthy(gpu)}
+        return [gpu for name, gpu in usable.items() if name not in users or users[name] <= gone]
 
     def _slots(self, node: Node, gone: Set[str] = _NOBODY) -> int:
         """Count how many more groups could have ranks on this node."""
@@ -171,7 +176,7 @@ class Placer:
         if not node.gpus and not self._allowed(node):
             return "reports no GPUs; for groups that need none, set placement.useGpus to false"
         allowed, free = self._allowed(node), len(self._free(node))
-        unhealthy = sum(not _healthy(gpu) for gpu in allowed)
+        unhealthy = sum(not is_healthy(gpu) for gpu in allowed)
         others = {
             "in use": len(allowed) - free - unhealthy,
             "held or unhealthy": unhealthy,
@@ -179,7 +184,3 @@ class Placer:
         }
         details = "".join(f", {number} {what}" for what, number in others.items() if number > 0)
         return f"needs {self._gpus} GPU{'s' * (self._gpus > 1)}: {free} free{details}"
-
-
-def _healthy(gpu: Gpu) -> bool:
-    return gpu.state in ("ok", "degraded") and not is_held(gpu)

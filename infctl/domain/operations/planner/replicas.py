@@ -77,9 +77,8 @@ def sort_replicas(
             due = context.timers.age("failed", group.name) >= FAILED_AFTER and (group.role, status.stable) in working
         if why:
             replicas.trouble[group.name] = why
-        (replicas.evicted if due else replicas.new if group.template_hash == status.target else replicas.old).append(
-            group
-        )
+        staying = replicas.new if group.template_hash == status.target else replicas.old
+        (replicas.evicted if due else staying).append(group)
     return roles
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Mapping
 
 from infctl.domain.group.state import Phase
@@ -54,9 +53,7 @@ def describe(
                 "lower minReady, raise rollout.maxUnavailable, or free GPUs and set rollout.maxSurge above 0",
             )
         if outcome.unplaced:
-            common = Counter(outcome.reasons.values()).most_common(1)
-            node = next((name for name, why in outcome.reasons.items() if why == common[0][0]), "")
-            why = f"node/{node}: {outcome.reasons[node]}" if node else "the cluster has no nodes"
+            why = next((f"node/{node}: {why}" for node, why in outcome.reasons.items()), "the cluster has no nodes")
             hint = f"`infctl describe pool/{pool}` gives the reason for each node"
             return f"no room for {_groups(one, outcome.unplaced)} ({why})", hint
     for one in roles.values():

@@ -115,7 +115,9 @@ class Steps:
         """Return how many groups of the target template the role should have for now."""
         wanted = replicas.wanted
         if stage is Stage.HALTED:
-            return min(wanted, len(replicas.new)) if self._fallback(replicas) or replicas.old else wanted
+            # gaps are filled from the stable template, unless the target is all there is
+            gap = wanted - len(replicas.old) if self._status.stable in ("", self._status.target) else 0
+            return min(wanted, max(gap, len(replicas.new)))
         if stage is Stage.CANARY:
             return min(wanted, max(canaries(replicas, self._spec.rollout.canary), len(replicas.new)))
         partner = self._roles.get(PARTNER.get(replicas.role, ""))
@@ -273,7 +275,7 @@ class Steps:
         room = placer.capacity(going)
         staying = len(replicas.new) + outcome.created + sum(group.name not in going for group in replicas.old)
         coming = min(room, self._limit(replicas, stage) - staying)
-        missing -= coming
+        missing = 0 if staying + coming > replicas.wanted else missing - coming  # a surge is about to be possible
         candidates = self._candidates(replicas, going, stage)
         if missing > 0 and candidates and self._fits_in_the_end(replicas, spec):
             # with maxSurge 0 there may be room already, and then any old group will do

@@ -1,0 +1,258 @@
+"""How the planner keeps a pool's groups running through scaling, faults and drains."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from infctl.domain.operations.planner.actions import Create, Drain, Fence, Remove, Update
+from infctl.domain.operations.planner.cluster import Cluster, DrainedBy, Group, Host, Load
+from infctl.domain.operations.planner.plan import plan
+from infctl.domain.operations.planner.spec import Autoscale, RoleSpec
+from infctl.domain.operations.planner.timers import Memory
+from tests.support.model_cluster import ModelCluster, Template, node, role
+
+
+def running(spec: RoleSpec, nodes: str = "abc", gpus: int = 1, **settings) -> ModelCluster:
+    cluster = ModelCluster(*(node(name, gpus) for name in nodes))
+    cluster.apply("v1", spec, **settings)
+    cluster.run(20).apply("v1", spec, **settings)
+    assert cluster.status.state == "complete"
+    return cluster
+
+
+def steps(cluster: ModelCluster) -> list[tuple[type, str]]:
+    return [(type(action), action.group) for action in cluster.log]
+
+
+def test_scaling_down_drains_one_group_after_the_other_and_keeps_the_rest_spread():
+    cluster = running(role(6), "ab", 3)
+    cluster.apply("v1", role(2))
+    assert len(cluster.run(10).did(Drain)) == 1
+    cluster.run(60)
+    assert cluster.did(Remove) == cluster.did(Drain)
+    assert [len(cluster.on(name)) for name in "ab"] == [1, 1]
+    assert cluster.status.state == "complete"
+
+
+def test_scaling_down_takes_a_group_that_does_not_serve_first():
+    cluster = running(role(3))
+    cluster.set_group("chat-0", ready=False, phase="failed")
+    cluster.apply("v1", role(2))
+    assert cluster.run(30).did(Remove) == ["chat-0"]
+
+
+def test_only_a_count_below_min_ready_lifts_it():
+    cluster = running(role(2))
+    cluster.apply("v1", role(0))
+    assert [action.below_min for action in cluster.run(30).log if isinstance(action, Drain)] == [False, True]
+    assert (cluster.groups, cluster.status.state) == ({}, "complete")
+
+
+def test_a_deleted_pool_loses_its_replicas_but_not_its_hand_written_groups():
+    cluster = running(role(2))
+    cluster.groups["mine"] = Group("mine", "chat", [Host("c")])
+    unreadable = Cluster(list(cluster.nodes.values()), list(cluster.groups.values()), unreadable_pools={"chat"})
+    assert plan(unreadable, Memory(), 0.0).actions == ()
+    del cluster.pools["chat"]
+    assert list(cluster.run(30).groups) == ["mine"]
+
+
+def test_restart_and_drain_settings_change_in_place():
+    cluster = running(role(2))
+    cluster.apply("v1", replace(role(2), template=Template(drain="faster")))
+    assert steps(cluster.run(30)) == [(Update, "chat-0"), (Update, "chat-1")]
+
+
+def test_a_daemon_restart_replaces_nothing():
+    cluster = running(role(2))
+    cluster.set_node("a", alive=False)
+    assert "the daemon of node/a is down" in cluster.run(55).status.message
+    cluster.set_node("a", alive=True)
+    assert cluster.run(120).log == []
+
+
+def test_the_grace_starts_again_after_a_gap_between_plans():
+    cluster = running(role(2))
+    cluster.set_node("a", alive=False)
+    cluster.run(50).now += 3600
+    assert cluster.run(50).log == []
+
+
+def test_a_lost_group_is_fenced_then_replaced_then_removed():
+    cluster = running(role(2))
+    cluster.set_node("a", alive=False)
+    assert steps(cluster.run(120)) == [(Fence, "chat-0"), (Create, "chat-2"), (Remove, "chat-0")]
+    assert cluster.status.state == "complete"
+
+
+def test_a_new_leader_keeps_the_replacement_that_is_still_loading():
+    cluster = running(role(2))
+    cluster.set_node("a", alive=False)
+    cluster.load_ticks = 30
+    cluster.run(80).memory = Memory()
+    assert steps(cluster.run(200)) == [(Fence, "chat-0"), (Create, "chat-2"), (Remove, "chat-0")]
+
+
+def test_a_lost_group_with_nowhere_to_go_is_kept_for_its_nodes_return():
+    cluster = running(role(3))
+    cluster.set_node("a", alive=False)
+    assert cluster.run(120).status.roles["unified"].unplaced == 1
+    cluster.set_node("a", alive=True)
+    assert steps(cluster.run(30)) == [(Fence, "chat-0")]
+    assert cluster.status.state == "complete"
+
+
+@pytest.mark.parametrize("lost", ["a", "b"])
+def test_a_group_across_hosts_gives_up_its_other_host_to_its_replacement(lost):
+    cluster = running(role(1, ranks=2, hosts=2))
+    cluster.set_node(lost, alive=False)
+    (group,) = cluster.run(150).groups.values()
+    assert group.ready
+    assert {host.node for host in group.hosts} == set("abc") - {lost}
+
+
+def test_many_missing_nodes_block_replacement_until_they_are_cordoned():
+    cluster = running(role(3), "abcde")
+    for name in "ab":
+        cluster.set_node(name, alive=False)
+    assert cluster.run(600).log == []
+    assert "2 of 5 nodes are missing" in cluster.blocked
+    assert "infctl cordon" in cluster.status.message
+    for name in "ab":
+        cluster.set_node(name, cordoned=True)
+    assert (len(cluster.run(120).ready()), cluster.blocked, cluster.status.state) == (3, "", "complete")
+
+
+def test_nodes_lost_one_after_the_other_do_not_block():
+    cluster = running(role(3))
+    for name in "ab":
+        cluster.set_node(name, alive=False)
+        cluster.run(100)
+    assert (cluster.blocked, cluster.did(Fence)) == ("", ["chat-0", "chat-1"])
+
+
+def test_a_drained_nodes_group_is_replaced_at_once_or_returns_with_the_node():
+    cluster = running(role(2))
+    cluster.drain_node("a")
+    assert steps(cluster.run(5)) == [(Create, "chat-2")]
+    assert cluster.run(30).did(Remove) == ["chat-0"]
+    cluster.drain_node("b")
+    cluster.run(60).drain_node("b", False)
+    assert {group.name for group in cluster.run(30).ready()} == {"chat-1", "chat-2"}
+
+
+def test_a_group_leaves_a_held_gpu_but_not_for_a_moments_doubt():
+    cluster = running(role(1, ranks=2), "a", 3)
+    cluster.set_gpu("a", 0, held=True)
+    assert cluster.run(20).log == []
+    (group,) = cluster.run(60).groups.values()
+    assert group.ready
+    assert group.hosts[0].gpus == ("GPU-a-1", "GPU-a-2")
+
+
+def test_groups_follow_a_new_selector_only_where_there_is_room():
+    cluster = running(role(2))
+    cluster.set_node("c", labels={"tier": "new"})
+    cluster.apply("v1", role(2, selector={"tier": "new"}))
+    cluster.run(120)
+    assert (len(cluster.on("c")), len(cluster.groups), cluster.fewest_ready) == (1, 2, 2)
+
+
+def test_a_group_drained_by_hand_keeps_its_place_also_through_a_rollout():
+    cluster = running(role(2))
+    cluster.set_group("chat-0", drained_by=DrainedBy.OPERATOR, ready=False)
+    assert cluster.run(600).log == []
+    assert cluster.status.hint == "`infctl undrain group/chat-0` starts it again"
+    cluster.apply("v2", role(2))
+    assert (cluster.run(120).versions(), cluster.status.state) == ({"v1": 1, "v2": 1}, "complete")
+    cluster.set_group("chat-0", drained_by=DrainedBy.NOBODY, stopped=False)
+    assert cluster.run(120).versions() == {"v2": 2}
+
+
+def test_a_failed_group_is_replaced_elsewhere_if_its_template_works():
+    cluster = running(role(2))
+    cluster.set_group("chat-0", ready=False, phase="failed", message="canary-failed")
+    assert cluster.run(250).log == []
+    assert (cluster.status.state, cluster.status.message) == ("failed", "group/chat-0 failed: canary-failed")
+    assert steps(cluster.run(100)) == [(Create, "chat-2"), (Drain, "chat-0"), (Remove, "chat-0")]
+
+
+def test_failed_groups_stay_while_none_works_until_the_operator_retries():
+    cluster = running(role(2))
+    for name in list(cluster.groups):
+        cluster.set_group(name, ready=False, phase="failed")
+    assert cluster.run(900).log == []
+    cluster.control(retries=1)
+    assert (len(cluster.run(60).ready()), cluster.status.state) == (2, "complete")
+
+
+def test_a_spare_that_has_taken_over_stays_in_service():
+    cluster = running(role(2, spares=1), "abcd")
+    assert cluster.status.roles["unified"].spares == ["chat-2"]
+    cluster.set_node("a", alive=False)
+    assert cluster.run(120).status.roles["unified"].spares == ["chat-3"]
+
+
+@pytest.mark.parametrize(
+    ("spec", "settings"),
+    [
+        (role(-1), {}),
+        (role(2, spares=-1), {}),
+        (role(2, ranks=3, hosts=2), {}),
+        (role(2, hosts=0), {}),
+        (role(2, autoscale=Autoscale(3, 2)), {}),
+        (role(2), {"max_surge": 0, "max_unavailable": 0}),
+        (role(2), {"canary": -1}),
+        (role(2), {"min_healthy": float("nan")}),
+        ({"prefill": role(1)}, {}),
+    ],
+)
+def test_an_impossible_spec_changes_nothing(spec, settings):
+    cluster = running(role(2))
+    cluster.apply("v2", spec, **settings)
+    assert (cluster.run(60).log, cluster.status.state) == ([], "failed")
+    assert cluster.status.message.startswith("invalid spec: ")
+    cluster.apply("v1", role(2))
+    assert (cluster.run(10).log, cluster.status.state) == ([], "complete")
+
+
+def autoscaled(replicas: int, gpus: int = 8, **rules) -> ModelCluster:
+    return running(role(replicas, autoscale=Autoscale(**{"min": 1, "max": 6, **rules})), "a", gpus)
+
+
+@pytest.mark.parametrize("load", [Load(waiting=3), Load(kv_usage=0.9)])
+def test_lasting_pressure_adds_groups_up_to_the_maximum(load):
+    cluster = autoscaled(2)
+    cluster.load = lambda group: load
+    assert len(cluster.run(10).groups) == 2
+    assert len(cluster.run(300).groups) == 6
+
+
+def test_autoscaling_waits_for_the_groups_it_added_and_asks_only_for_what_fits():
+    cluster = autoscaled(2, gpus=5)
+    cluster.pools["chat"] = replace(cluster.pools["chat"], queued=1000)
+    cluster.load_ticks = 40
+    assert len(cluster.run(150).groups) == 4
+    assert (cluster.run(500).status.roles["unified"].desired, cluster.status.state) == (5, "complete")
+
+
+def test_an_idle_pool_shrinks_slowly_to_two_groups():
+    cluster = autoscaled(4)
+    assert [len(cluster.run(seconds).groups) for seconds in (250, 100, 300, 900)] == [4, 3, 2, 2]
+
+
+@pytest.mark.parametrize(
+    "load", [Load(streams=3), Load(kv_usage=0.4), Load(streams=1, tokens=8000, prefill_tokens_per_s=1000)]
+)
+def test_autoscaling_keeps_enough_groups_to_survive_the_loss_of_one(load):
+    cluster = autoscaled(3)
+    cluster.load = lambda group: load
+    assert cluster.run(900).log == []
+
+
+def test_without_a_report_from_a_gateway_the_count_stays():
+    cluster = autoscaled(4)
+    cluster.pools["chat"] = replace(cluster.pools["chat"], queued=None)
+    assert cluster.run(900).log == []

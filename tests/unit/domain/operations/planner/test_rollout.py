@@ -1,0 +1,240 @@
+"""How the planner rolls out a changed template, and when it goes back."""
+
+from __future__ import annotations
+
+import pytest
+
+from infctl.domain.operations.planner.actions import Create, Drain
+from infctl.domain.operations.planner.cluster import Load
+from infctl.domain.operations.planner.history import MAX_HISTORY
+from tests.support.model_cluster import ModelCluster, node, role
+
+USUAL = {"attempts": 100, "itl_ms": 20.0, "ttft_ms": 300.0, "prompt_tokens": 100_000, "cached_tokens": 80_000}
+
+
+def running(spec, gpus: int, **settings) -> ModelCluster:
+    cluster = ModelCluster(node("a", gpus))
+    cluster.apply("v1", spec, **settings)
+    return cluster.run(20)
+
+
+def rolling(version: str = "v2", free: int = 1, **settings) -> ModelCluster:
+    cluster = running(role(4), 4 + free)
+    cluster.apply(version, role(4), **settings)
+    return cluster
+
+
+@pytest.mark.parametrize(
+    ("free", "settings", "fewest", "most"),
+    [
+        (4, {}, 4, 5),
+        (4, {"max_surge": 3}, 4, 7),
+        (1, {"max_surge": 3, "max_unavailable": 2}, 4, 5),
+        (0, {}, 3, 4),
+        (4, {"max_surge": 0}, 3, 4),
+        (0, {"max_unavailable": 3, "disruptions": 3, "min_ready": 2}, 2, 4),
+    ],
+)
+def test_a_rollout_surges_where_it_can_and_stops_old_groups_first_where_it_cannot(free, settings, fewest, most):
+    cluster = rolling(free=free, **settings).run(300)
+    assert (cluster.versions(), cluster.status.state, cluster.status.stable) == ({"v2": 4}, "complete", "v2")
+    assert (cluster.fewest_ready, cluster.most_groups) == (fewest, most)
+
+
+def test_nothing_is_done_before_the_new_target_is_stored():
+    result = rolling().plan()
+    assert (result.actions, result.statuses["chat"].target) == ((), "v2")
+
+
+def test_an_old_group_stays_until_the_new_one_has_been_healthy_long_enough():
+    cluster = rolling(min_healthy=100).run(90)
+    cluster.set_group("chat-4", restarts=1)
+    assert cluster.run(90).did(Drain) == []
+    assert "waiting for group/chat-4 to prove healthy" in cluster.status.message
+    assert len(cluster.run(20).did(Drain)) == 1
+
+
+@pytest.mark.parametrize(("settings", "rule"), [({"min_ready": 4}, "minReady"), ({"max_unavailable": 0}, "maxUnav")])
+def test_a_rollout_that_may_stop_nothing_says_so_and_goes_on_when_a_gpu_appears(settings, rule):
+    cluster = rolling(free=0, **settings).run(100)
+    assert cluster.log == []
+    assert f"no old one may stop first: {rule}" in cluster.status.message
+    cluster.nodes["b"] = node("b", 1)
+    assert (cluster.run(300).versions(), cluster.fewest_ready) == ({"v2": 4}, 4)
+
+
+@pytest.mark.parametrize("ranks", [2, 8])
+def test_a_template_that_does_not_fit_stops_nothing_and_reverts_at_the_deadline(ranks):
+    cluster = running(role(4), 4)
+    cluster.apply("v2", role(4, ranks), max_unavailable=3, progress_deadline=200)
+    assert cluster.run(100).status.message.startswith("no room for ")
+    assert (cluster.run(200).log, cluster.status.state) == ([], "reverted")
+    assert "no progress for 200 s: no room" in cluster.status.message
+
+
+def test_several_small_groups_make_room_for_a_larger_one():
+    cluster = running(role(4), 4)
+    cluster.apply("v2", role(2, ranks=2))
+    assert (cluster.run(300).versions(), cluster.status.state) == ({"v2": 2}, "complete")
+    assert cluster.fewest_ready >= 1
+
+
+def test_the_gpu_freed_for_a_new_group_does_not_go_to_another_pool():
+    cluster = rolling(free=0)
+    cluster.apply("v1", role(1), name="another")
+    assert cluster.run(300).versions() == {"v2": 4}
+
+
+def test_canaries_run_beside_the_old_groups_until_they_are_promoted():
+    cluster = rolling(free=4, canary=2, auto_promote=False, progress_deadline=100).run(600)
+    assert (cluster.versions(), cluster.status.state) == ({"v1": 4, "v2": 2}, "awaiting-promotion")
+    cluster.control(promoted="v2")
+    assert cluster.run(300).versions() == {"v2": 4}
+
+
+def test_new_groups_are_not_made_spares_while_old_ones_can_be():
+    cluster = running(role(2, spares=1), 4)
+    cluster.apply("v2", role(2, spares=1), canary=1, auto_promote=False)
+    (spare,) = cluster.run(60).status.roles["unified"].spares
+    assert cluster.groups[spare].template_hash == "v1"
+
+
+def test_a_paused_rollout_has_no_deadline_and_fills_gaps_with_the_stable_template():
+    cluster = running(role(2), 4)
+    cluster.control(paused=True)
+    cluster.apply("v2", role(3), progress_deadline=100)
+    assert (cluster.run(600).versions(), cluster.status.state) == ({"v1": 3}, "paused")
+    cluster.control(paused=False)
+    assert cluster.run(300).versions() == {"v2": 3}
+
+
+@pytest.mark.parametrize("free", [0, 1])
+def test_a_broken_template_is_reverted_and_tried_again_only_on_request(free):
+    cluster = rolling("broken", free).run(600)
+    assert (cluster.versions(), cluster.status.state, cluster.fewest_ready) == ({"v1": 4}, "reverted", 3 + free)
+    assert "revision 2 failed: group/chat-" in cluster.status.message
+    assert "exited with code 1" in cluster.status.message
+
+    def attempts() -> int:
+        return sum(isinstance(action, Create) and action.template_hash == "broken" for action in cluster.log)
+
+    assert attempts() == 1
+    cluster.control(retries=1)
+    assert (cluster.run(600).status.state, attempts()) == ("reverted", 2)
+
+
+def test_without_automatic_revert_the_failed_group_stays_for_inspection():
+    cluster = rolling("broken", auto_revert=False).run(600)
+    assert (cluster.versions(), cluster.status.state) == ({"v1": 4, "broken": 1}, "failed")
+    cluster.control(retries=1)
+    assert cluster.run(5).status.state == "progressing"
+    assert cluster.run(300).did(Create) == ["chat-4", "chat-4"]
+    cluster.apply("v1", role(4))
+    assert (cluster.run(60).versions(), cluster.status.state, cluster.fewest_ready) == ({"v1": 4}, "complete", 4)
+
+
+def test_a_group_that_never_gets_ready_is_reverted_at_the_deadline():
+    cluster = rolling(progress_deadline=200)
+    cluster.load_ticks = 1000
+    assert cluster.run(190).status.state == "progressing"
+    assert (cluster.run(60).versions(), cluster.status.state) == ({"v1": 4}, "reverted")
+
+
+def test_a_slow_rollout_that_makes_progress_meets_its_deadline():
+    cluster = rolling(progress_deadline=100)
+    cluster.load_ticks = 12
+    assert cluster.run(600).versions() == {"v2": 4}
+
+
+@pytest.mark.parametrize(
+    ("new", "old", "why"),
+    [
+        ({"failures": 30}, {}, "fail 30% of their requests"),
+        ({"attempts": 6, "failures": 6}, {}, "fail 100% of their requests"),
+        ({"itl_ms": 80.0}, {}, "inter-token latency"),
+        ({"ttft_ms": 2000.0}, {}, "time to first token"),
+        ({"attempts": 4, "failures": 2}, {}, ""),
+        ({"failures": 30}, {"failures": 20}, ""),
+        ({"failures": 30}, {"attempts": 2}, ""),
+        ({"itl_ms": 35.0}, {}, ""),
+        ({"itl_ms": 8.0}, {"itl_ms": 2.0}, ""),
+        ({"itl_ms": 80.0, "attempts": 5}, {}, ""),
+        ({"itl_ms": 80.0, "attempts": 300}, {}, ""),
+        ({"ttft_ms": 2000.0, "cached_tokens": 0}, {}, ""),
+    ],
+)
+def test_new_groups_are_reverted_only_if_they_clearly_serve_worse(new, old, why):
+    cluster = rolling(canary=1, auto_promote=False)
+    cluster.load = lambda group: Load(**USUAL | (new if group.template_hash == "v2" else old))
+    assert cluster.run(400).status.state == ("reverted" if why else "awaiting-promotion")
+    assert why in cluster.status.message
+    assert cluster.did(Drain) == (["chat-4"] if why else [])
+
+
+def test_a_slow_first_minute_only_delays_the_rollout():
+    cluster = rolling()
+    cluster.load = lambda group: Load(**USUAL | {"itl_ms": 200.0 if group.template_hash == "v2" else 20.0})
+    assert cluster.run(80).did(Drain) == []
+    cluster.load = lambda group: Load(**USUAL)
+    assert cluster.run(300).versions() == {"v2": 4}
+
+
+def test_a_template_changed_in_mid_rollout_replaces_the_unproven_one_first():
+    cluster = rolling().run(50)
+    assert set(cluster.versions()) == {"v1", "v2"}
+    cluster.apply("v3", role(4))
+    while "v2" in cluster.versions():
+        before = cluster.run(5).versions().get("v1")
+    assert before
+    assert (cluster.run(300).versions(), cluster.fewest_ready, cluster.most_groups) == ({"v3": 4}, 4, 5)
+    assert [(one.number, one.state) for one in cluster.status.history] == [
+        (3, "complete"),
+        (2, "superseded"),
+        (1, "complete"),
+    ]
+
+
+def test_the_history_is_bounded_and_keeps_the_stable_revision():
+    cluster = rolling()
+    for n in range(2 * MAX_HISTORY):
+        cluster.apply(f"broken{n}", role(4))
+        cluster.run(60)
+    assert len(cluster.status.history) == MAX_HISTORY
+    assert (cluster.status.history[-1].template_hash, cluster.versions()) == ("v1", {"v1": 4})
+
+
+def test_a_broken_first_template_is_replaced_by_its_fix():
+    cluster = ModelCluster(node("a", 2))
+    cluster.apply("broken", role(2))
+    assert cluster.run(100).status.state == "failed"
+    cluster.apply("v1", role(2))
+    assert (cluster.run(60).versions(), cluster.status.state) == ({"v1": 2}, "complete")
+
+
+@pytest.mark.parametrize(("prefill", "decode", "free"), [(1, 1, 2), (1, 4, 1), (4, 1, 1), (2, 6, 0)])
+def test_prefill_and_decode_roll_together_so_that_a_pair_always_serves(prefill, decode, free):
+    roles = {"prefill": role(prefill), "decode": role(decode)}
+    cluster = running(roles, prefill + decode + free)
+    cluster.apply("v2", roles)
+    for _ in range(100):
+        ready = {(group.role, group.template_hash) for group in cluster.run(5).ready()}
+        assert any({("prefill", version), ("decode", version)} <= ready for version in ("v1", "v2"))
+    assert cluster.versions() == {"v2": prefill + decode}
+
+
+def test_decode_groups_are_not_stopped_for_a_rollout_that_prefill_cannot_start():
+    roles = {"prefill": role(1), "decode": role(4)}
+    cluster = running(roles, 5)
+    cluster.apply("v2", roles)
+    assert cluster.run(100).log == []
+    assert "minReady is 1" in cluster.status.message
+
+
+@pytest.mark.parametrize("gpus", [4, 8])
+def test_a_pool_changes_from_unified_groups_to_pairs_without_an_outage(gpus):
+    cluster = running(role(4), gpus)
+    cluster.apply("v2", {"prefill": role(2), "decode": role(2)})
+    for _ in range(60):
+        roles = {group.role for group in cluster.run(5).ready()}
+        assert "unified" in roles or roles == {"prefill", "decode"}
+    assert (cluster.versions(), cluster.status.state) == ({"v2": 4}, "complete")
