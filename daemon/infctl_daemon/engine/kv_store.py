@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import asdict
 
 from infctl.domain.engine.flags import flag_name, value_of
+from infctl.domain.model import Role
 from infctl.store.records import GroupSpec
 from infctl_daemon.engine.version import Version
 from infctl_engine.kv_tier import Settings
@@ -40,6 +41,9 @@ def why_not(spec: GroupSpec, version: Version) -> str:
     """Return why a launch of this spec cannot use a KV store, or ""."""
     if version and version < OLDEST:
         return "it needs SGLang 1.0.1 or later"
+    if spec.role == Role.PREFILL and not value_of(spec.engine_args, "--page-size"):
+        # SGLang pairs only equal page sizes, and the decode groups may have been started without the store
+        return f"add --page-size {PAGE_TOKENS} to the engineArgs of both the prefill and the decode groups"
     given = {flag_name(word) for word in spec.engine_args}
     return next((f"spec.engineArgs has {flag}" for flag in _CONFLICTS if flag in given), "")
 

@@ -256,6 +256,13 @@ def test_the_identity_changes_with_whatever_may_change_the_kv():
     assert same == identity("--dtype", "float16")
 
 
+def test_an_old_engine_and_a_prefill_group_whose_pages_would_differ_from_its_partners_go_without():
+    prefill = msgspec.structs.replace(SPEC, role="prefill")
+    assert "1.0.1" in kv_store.why_not(SPEC, (0, 5, 23))
+    assert "--page-size" in kv_store.why_not(prefill, (1, 0, 1))
+    assert not kv_store.why_not(msgspec.structs.replace(prefill, engine_args=["--page-size=32"]), (1, 0, 1))
+
+
 def test_the_option_makes_groups_outdated_and_its_absence_changes_no_hash():
     def hashes(store):
         pool = PoolSpec(name="p", model="m", roles={"unified": RoleSpec(replicas=1, template=SPEC)}, kv_store=store)
