@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
+from infctl.store.controller_records import ControllerPause
 from infctl.store.records import EndpointRecord
 from infctl.store.spec_hash import launch_hash
 from infctl_daemon.proc import ports, procfs
@@ -62,6 +63,7 @@ async def again(cluster: Cluster, number: signal.Signals = signal.SIGKILL) -> No
 async def test_a_launch_reports_the_spec_that_it_was_started_with(patient: Cluster) -> None:
     cluster = patient
     old, new = cluster.spec(template_hash="old"), cluster.spec(template_hash="new", max_queued=9)
+    await cluster.put(cluster.keys.controller_pause, ControllerPause())  # it would remove a replica without a template
     await cluster.apply(old)
     first = await cluster.ready()
     cluster.noded.signal(signal.SIGKILL)

@@ -27,7 +27,7 @@ async def leases(cluster: Cluster) -> dict[str, int]:
     kvs: list[KeyValue] = []
     for prefix in (keys.nodes, keys.gateways, keys.endpoints):
         kvs += (await cluster.store.range(prefix)).kvs
-    return {kv.key: kv.lease for kv in kvs if kv.lease}
+    return {kv.key: kv.lease for kv in kvs if kv.lease and kv.key != keys.controller_leader}
 
 
 def connected(cluster: Cluster, name: str) -> list[LiveEtcd]:
