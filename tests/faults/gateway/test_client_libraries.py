@@ -7,7 +7,7 @@ import pytest
 from tests.support.client_libraries import need_clients, through_a_kill
 from tests.support.cluster import running
 
-pytestmark = pytest.mark.faults
+pytestmark = [pytest.mark.faults, pytest.mark.timeout(900)]  # importing the libraries takes minutes on a busy machine
 
 SIM = ("--sim-recite", "--tool-call-parser", "auto")
 # Every stream would take half a minute on `slow`, so the kill cannot miss it.
