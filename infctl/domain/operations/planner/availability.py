@@ -32,6 +32,7 @@ class Availability:
         self._counts: Counts = Counter((g.role, g.template_hash) for g in serving if g.name in self._healthy)
         self._staying = {(group.role, group.template_hash) for group in groups if not group.drained_by}
         draining = sum(bool(g.drained_by) and not g.stopped and g.hosts[0].node not in nodes.missing for g in groups)
+        self._refusals: dict[tuple[object, ...], str] = {}  # large pools ask about thousands of equal groups
         self.budget = max(1, spec.disruptions) - draining
 
     def __contains__(self, group: Group) -> bool:
@@ -39,6 +40,12 @@ class Availability:
 
     def refusal(self, groups: Sequence[Group], unavailable: int = 0) -> str:
         """Say why these groups must keep serving if each role may be `unavailable` groups short, or return ""."""
+        key = (unavailable, *((g.role, g.template_hash, g.ready, g.name in self._healthy) for g in groups))
+        if key not in self._refusals:
+            self._refusals[key] = self._refusal(groups, unavailable)
+        return self._refusals[key]
+
+    def _refusal(self, groups: Sequence[Group], unavailable: int) -> str:
         after = self._counts - Counter((g.role, g.template_hash) for g in groups if g.name in self._healthy)
         # a group whose revision has lost the other role serves nothing
         lost = Counter(
@@ -62,6 +69,7 @@ class Availability:
         if not group.ready:
             return False
         self.budget -= 1
+        self._refusals.clear()
         self._ready[group.role] -= 1
         if group.name in self._healthy:
             self._healthy.remove(group.name)

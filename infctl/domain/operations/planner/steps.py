@@ -226,10 +226,13 @@ class Steps:
         return sum(group in self._available for group in replicas.new)
 
     def _retire_some(self, replicas: Replicas, groups: Sequence[Group], count: int, reason: str) -> None:
-        """Retire the `count` least valuable groups. If one of them has to wait, no other goes in its place."""
-        for group in self._by_value(replicas, groups)[:count] if count > 0 else ():
-            if not group.ready or (self._available.budget > 0 and not self._available.refusal([group])):
+        """Retire the `count` least valuable groups that need not serve. None stands in for one that has to wait."""
+        for group in self._by_value(replicas, groups) if count > 0 else ():
+            if count <= 0:
+                break
+            if not self._available.refusal([group]):
                 self.retire(group, replicas.trouble.get(group.name, reason))
+                count -= 1
 
     def _by_value(self, replicas: Replicas, groups: Sequence[Group]) -> list[Group]:
         """Sort groups so that the first is missed least, and the rest stay spread."""
@@ -244,7 +247,14 @@ class Steps:
             sound = group.name not in replicas.trouble and not group.drained_by
             stable = group.template_hash == self._status.stable
             place = (-crowd[zone] if label else 0, -crowd["node", owner], -len(ranks))
-            ranks[group.name] = (sound, group.ready, group.phase == Phase.READY, stable, *place)
+            ranks[group.name] = (
+                sound,
+                group.ready,
+                group.phase == Phase.READY,
+                group in self._available,
+                stable,
+                *place,
+            )
         return sorted(groups, key=lambda one: ranks[one.name])
 
     def _replaceable(self, replicas: Replicas) -> list[Group]:
@@ -278,6 +288,7 @@ class Steps:
         missing = 0 if staying + coming > replicas.wanted else missing - coming  # a surge is about to be possible
         candidates = self._candidates(replicas, going, stage)
         if missing > 0 and candidates and self._fits_in_the_end(replicas, spec):
+            candidates.sort(key=lambda group: bool(self._available.refusal([group], policy.max_unavailable)))
             # with maxSurge 0 there may be room already, and then any old group will do
             sets = ([group] for group in candidates) if room > coming else placer.make_room(candidates, going)
             for _, groups in zip(range(missing), sets, strict=False):
@@ -301,10 +312,10 @@ class Steps:
         groups += [g for g in old if g.name not in going and (g.ready or g.name in self._down) and self._may_retire(g)]
         inventory = self._context.inventory
 
-        def order(group: Group) -> tuple[bool, bool, int, str]:
+        def order(group: Group) -> tuple[int, bool, int, str]:
             node = inventory.nodes[group.hosts[0].node]
             used = len(inventory.users[node.name]) - len(node.gpus)
-            return group.ready, group.template_hash == self._status.stable, used, node.name
+            return group.ready + (group in self._available), group.template_hash == self._status.stable, used, node.name
 
         return sorted(groups, key=order)
 
