@@ -26,7 +26,7 @@ SECONDS = 90.0
 AT_ONCE = 3
 TAIL = 2000  # characters of stderr to report
 # shortest first, so that most of them run even on a slow machine
-EACH = ("frames", "gateway", "sim_frames", "start", "bursts", "cli", "journal", "metrics", "scale", "gpu",
+EACH = ("frames", "gateway", "sim_frames", "planner", "start", "bursts", "cli", "journal", "metrics", "scale", "gpu",
         "takeover", "streams", "recovery --only ranks", "recovery --only crowd", "targets",
         "overload", "routing", "oversized", "noded", "tui", "store", "serve")  # fmt: skip
 EXCEPTION = re.compile(r"^[\w.]*(Error|Exception|Interrupt)\b")  # the last line of a traceback

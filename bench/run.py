@@ -34,6 +34,7 @@ NAMES = (
     "noded",
     "overload",
     "oversized",
+    "planner",
     "plugin",
     "recovery",
     "routing",
