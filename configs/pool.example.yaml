@@ -9,6 +9,7 @@ spec:
   minReady: 1
   routing: cache-aware              # or least-loaded
   seedRequests: false               # true: every sampled request without a seed gets one
+  # kvStore: {path: /mnt/kv}        # groups share KV in this folder; see docs/operate/kv-store.md
   budgets:
     disruptions: 1                  # how many groups may be drained at once
     recoveryTokens: 0               # tokens that may be replayed at once; 0: the largest group's load

@@ -77,6 +77,7 @@ def build() -> LazyGroup:
                 "migrate": _in("migrate", "Move running streams to another group."),
                 "cancel": _in("cancel", "Cancel running streams."),
                 "tools": _in("tools", "List tool executions, and resolve unknown outcomes."),
+                "kv": _in("kv", "Inspect, verify and clean the KV that groups share."),
                 "bump": _in("bump", "Fence a group's current launch, even if its daemon is down."),
                 "cordon": _in("cordon", "Block new launches on a node."),
                 "uncordon": _in("uncordon", "Allow new launches on a node again."),

@@ -27,6 +27,7 @@ from infctl.view.models.watch import WatchLine
 from infctl.view.reports.audit import AuditView
 from infctl.view.reports.capacity import LossView
 from infctl.view.reports.controller import ControllerView
+from infctl.view.reports.kv_store import KvStoreReportView
 from infctl.view.reports.revisions import RevisionView
 from infctl.view.reports.slo import ObjectiveView
 from infctl.view.reports.tools import ToolExecutionView
@@ -87,6 +88,7 @@ def schemas() -> dict[str, dict[str, Any]]:
         "drill-reports.json": _list("DrillReportList", DrillReportView),
         "stream-outcomes.json": _list("StreamOutcomeList", StreamOutcomeView),
         "stream-reports.json": _list("StreamReportList", StreamReportView),
+        "kv-stores.json": _list("KvStoreList", KvStoreReportView),
         "tool-executions.json": _list("ToolExecutionList", ToolExecutionView),
     }
     return {name: _schema(made) for name, made in (lists | others).items()} | {"drill.json": _written(DrillDocument)}

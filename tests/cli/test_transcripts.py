@@ -179,6 +179,16 @@ SESSIONS: dict[str, str] = {
         ! cancel {s} < n
         cancel {s} --yes -m runaway
         cancel {s} --yes""",
+    "kv.status": """
+        kv status
+        ! kv status pool/tinny""",
+    "kv.verify": """
+        kv verify tiny
+        ! kv verify -o xml""",
+    "kv.gc": """
+        kv gc --all
+        kv gc tiny --launch a
+        ! kv gc tiny --all --path /nonexistent < y""",
     "tools.ls": """
         tools ls
         ! tools ls --state lost""",

@@ -39,6 +39,8 @@ def describe(ctx: PageContext, name: str) -> Page:
     page.fact("Routing", pool.routing)
     if pool.seed_requests:
         page.fact("Seeds", "every sampled request gets one")
+    if pool.kv_store:
+        page.fact("KV store", pool.kv_store.path, f"see infctl kv status {name}")
     page.fact("Budgets", f"at most {count(pool.disruptions, 'group')} in planned downtime",
               f"at most {pool.recovery_tokens} tokens in replay" if pool.recovery_tokens else "")  # fmt: skip
     page.fact("Canary", f"{pool.canary_tokens} tokens after {pool.canary_prompt!r}")

@@ -1,0 +1,153 @@
+"""`infctl kv`: inspect, verify and clean the shared KV stores of pools."""
+
+from __future__ import annotations
+
+import os
+import re
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from infctl.cli.options import Cluster, Confirm, ContextName, Endpoints, TextFormat, Yes, check_output
+from infctl.cli.tree import LazyGroup, leaf
+from infctl.domain.errors import UsageError
+
+if TYPE_CHECKING:
+    from infctl.cli.confirmation import ConfirmFlags
+
+LIST_SECONDS = 120.0
+VERIFY_SECONDS = 3600.0
+
+HELP = """Inspect and clean the KV that a pool's groups share (spec.kvStore).
+
+These commands read the store's folder, so run them on a host of the pool, as root or the engines' user. Without a pool
+they cover every pool that has a store. They exit with 1 if a folder cannot be read.
+"""
+STATUS = """Show a store's size and orphans, and which groups share blocks.
+
+\b
+Examples:
+  infctl kv status
+  infctl kv status chat -o json
+"""
+VERIFY = """Read every block and check its checksum. Exits with 1 if one is corrupt, and changes nothing.
+
+\b
+Examples:
+  infctl kv verify chat
+"""
+GC = """Delete orphans and the blocks beyond the store's limits, as daemons do while the pool runs.
+
+This is safe while groups serve: they compute what is gone. Files that infctl did not write are kept.
+
+\b
+Examples:
+  infctl kv gc chat --verify
+  infctl kv gc chat --launch chat-0-k3zq7m2a
+  infctl kv gc chat --all --path /mnt/kv --yes
+"""
+
+Pool = Annotated[str, typer.Argument(metavar="pool/NAME", show_default=False)]
+
+
+def command() -> Any:
+    return LazyGroup(
+        "kv",
+        help=HELP,
+        synonyms={"ls": "status", "show": "status", "check": "verify", "clean": "gc", "prune": "gc"},
+        sections={
+            "Commands": {
+                "status": ("Show a store's size and its groups.", lambda: leaf("status", status, STATUS)),
+                "verify": ("Check the checksum of every block.", lambda: leaf("verify", verify, VERIFY)),
+                "gc": ("Delete orphans and old blocks.", lambda: leaf("gc", gc, GC)),
+            }
+        },
+    )
+
+
+def status(
+    pool: Pool = "",
+    output: TextFormat = "text",
+    endpoints: Endpoints = "",
+    context: ContextName = "",
+    cluster: Cluster = "",
+) -> None:
+    _run(pool, output, (endpoints, context, cluster))
+
+
+def verify(
+    pool: Pool = "",
+    output: TextFormat = "text",
+    endpoints: Endpoints = "",
+    context: ContextName = "",
+    cluster: Cluster = "",
+) -> None:
+    _run(pool, output, (endpoints, context, cluster), verify=True)
+
+
+def gc(
+    pool: Pool = "",
+    verify: Annotated[bool, typer.Option("--verify", help="Also delete corrupt blocks; reads every block.")] = False,
+    launch: Annotated[str, typer.Option("--launch", metavar="ID", help="Also delete what this launch wrote.")] = "",
+    everything: Annotated[bool, typer.Option("--all", help="Delete every block of the pool.")] = False,
+    path: Annotated[str, typer.Option("--path", metavar="DIR", help="With --all: a former kvStore.path.")] = "",
+    yes: Yes = False,
+    confirm: Confirm = "",
+    output: TextFormat = "text",
+    endpoints: Endpoints = "",
+    context: ContextName = "",
+    cluster: Cluster = "",
+) -> None:
+    from infctl.cli.confirmation import ConfirmFlags
+
+    if everything and not pool:
+        raise UsageError("--all needs the name of a pool")
+    if path and not everything:
+        raise UsageError("--path needs --all")
+    if launch and not re.fullmatch(r"[-a-z0-9.]+-[a-z2-7]{8}", launch):
+        raise UsageError(f"{launch!r} is not a launch", hint="infctl describe group/NAME lists a group's launches")
+    given = ConfirmFlags(yes=yes, confirm=confirm) if everything else None
+    drop = ["*"] if everything else [launch] if launch else []
+    _run(pool, output, (endpoints, context, cluster), path, given, clean=True, verify=verify, drop=drop)
+
+
+def _run(
+    pool: str, output: str, find_by: tuple[str, ...], path: str = "", given: ConfirmFlags | None = None, **order: Any
+) -> None:
+    check_output(output, "text", "json", "yaml")
+    from infctl.cli import io
+    from infctl.cli.output.data import print_json, print_yaml
+    from infctl.cli.output.page import print_page
+    from infctl.cli.runner import run_async
+    from infctl.view.reports.kv_store import as_documents, describe
+
+    reports = run_async(_examine(pool.removeprefix("pool/"), find_by, path, given, order))
+    if output != "text":
+        (print_json if output == "json" else print_yaml)(as_documents(reports))
+    else:
+        for number, report in enumerate(reports):
+            if number:
+                io.out()
+            print_page(describe(report, verified=order.get("verify", False), cleaned="clean" in order))
+    if any(one.status.contents is None or one.status.contents.corrupt for one in reports):
+        raise typer.Exit(1)
+
+
+async def _examine(
+    pool: str, find_by: tuple[str, ...], path: str, given: ConfirmFlags | None, order: dict[str, Any]
+) -> list[Any]:
+    from infctl.cli.confirmation import Risk, confirm_change
+    from infctl.client.connect import find_cluster, open_cluster
+    from infctl.client.ops.kv_store import PREFIXES, examine, stores_of
+    from infctl.client.state.read import read_prefixes
+    from infctl.store.kv_store import KvStore
+
+    place = find_cluster(*find_by)
+    async with open_cluster(place) as (store, keys):
+        s = await read_prefixes(store, keys, PREFIXES)
+    stores = {pool: KvStore(path=os.path.abspath(path))} if path else stores_of(s, pool)
+    if given is not None:
+        question = f"Delete all shared KV of pool/{pool}? Prompts will be computed again."
+        confirm_change(question, Risk.MEDIUM, f"pool/{pool}", given, place, why=False)
+    seconds = VERIFY_SECONDS if order.get("verify") else LIST_SECONDS
+    return [await examine(s, keys.cluster, name, one, seconds, **order) for name, one in stores.items()]

@@ -1,0 +1,87 @@
+"""The documents and the page of `infctl kv`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+
+from infctl.view.describe.context import count
+from infctl.view.describe.page import Page
+from infctl.view.humanize import duration, size
+from infctl.view.models.base import View
+from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata
+from infctl.view.models.specs import KvStoreSpecView
+from infctl.view.tones import Tone
+
+
+class KvFolderView(View, frozen=True, kw_only=True):
+    """The folder after the command. `corrupt` lists what `kv verify` found; `removed` counts by reason."""
+
+    blocks: int
+    bytes: int
+    by_identity: dict[str, int]
+    writing: int
+    orphans: int
+    corrupt: list[str]
+    removed: dict[str, int]
+    freed: int
+
+
+class KvStoreStatusView(View, frozen=True, kw_only=True):
+    """`groups` maps each serving group to the identity of its KV, or to null if it does not use the store.
+
+    `contents` is null if the folder cannot be read on this host, and `problem` says why.
+    """
+
+    folder: str
+    groups: dict[str, str | None]
+    contents: KvFolderView | None
+    problem: str | None
+
+
+class KvStoreReportView(View, frozen=True, kw_only=True, tag_field="kind", tag="KvStore"):
+    """A pool's shared KV store; its name is the pool's."""
+
+    api_version: ApiVersion
+    metadata: Metadata
+    spec: KvStoreSpecView
+    status: KvStoreStatusView
+
+
+def as_documents(reports: Sequence[KvStoreReportView]) -> dict[str, Any]:
+    items = [{"apiVersion": API_VERSION, **msgspec.to_builtins(report)} for report in reports]
+    return {"apiVersion": API_VERSION, "kind": "KvStoreList", "metadata": {"revision": None}, "items": items}
+
+
+def describe(report: KvStoreReportView, *, verified: bool, cleaned: bool) -> Page:
+    pool, spec, status, held = report.metadata.name, report.spec, report.status, report.status.contents
+    page = Page(f"pool/{pool}", "unreadable", Tone.BAD, status.problem or "", eventful=False)
+    page.fact("Folder", status.folder)
+    page.fact("Limits", size(spec.size_mib * 2**20), f"unused for {duration(spec.max_age_seconds)}")
+    if held is None:
+        page.step("Run this on a host of the pool, as root or the engines' user, with the path mounted.")
+    else:
+        page.state, page.tone = ("corrupt", Tone.BAD) if held.corrupt else ("ok", Tone.GOOD)
+        page.why = f"{count(held.blocks, 'block')}, {size(held.bytes)}"
+        page.fact("Unpublished", f"{held.writing} being written", count(held.orphans, "orphan"))
+        if verified:
+            page.fact("Checksums", f"{held.blocks - len(held.corrupt)} match", f"{len(held.corrupt)} do not")
+        if cleaned:
+            removed = [f"{number} {reason}" for reason, number in sorted(held.removed.items())]
+            page.fact("Removed", *([*removed, size(held.freed)] if removed else ["nothing"]))
+        if held.corrupt:
+            page.step("Engines refuse these blocks. To delete them:", "infctl kv gc", pool, "--verify")
+        elif held.orphans:
+            page.step("Daemons sweep orphans. To do it now:", "infctl kv gc", pool)
+    blocks = held.by_identity if held else {}
+    rows = [
+        (group, identity[:12], str(blocks.get(identity, 0)) if held else "-") if identity else (group, "not used", "-")
+        for group, identity in status.groups.items()
+    ]
+    page.table("Groups (those of one identity share blocks)", ("GROUP", "IDENTITY", "BLOCKS"), rows, right="BLOCKS")
+    if unused := [group for group, identity in status.groups.items() if not identity]:
+        page.step("A group starts using the store at its next launch, or says why not:",
+                  "infctl describe", f"group/{unused[0]}")  # fmt: skip
+    return page

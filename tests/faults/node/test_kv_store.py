@@ -1,0 +1,151 @@
+"""A pool's shared KV store with simulated engines: replays, damage, the commands, the metrics and the fallbacks."""
+
+import asyncio
+import json
+import sys
+
+import aiohttp
+import psutil
+import pytest
+import pytest_asyncio
+
+from infctl.adapters.free_port import free_ports
+from infctl.store.codec import encode
+from infctl.store.kv_store import KvStore, folder_of
+from infctl.store.records import PoolSpec
+from infctl_engine.kv_blocks import NO_PARENT
+from tests.support.cluster import running
+from tests.support.kv_store import (
+    PAGES,
+    STORED,
+    blocks_in,
+    damaged_blocks_are_misses,
+    flip_a_byte,
+    pool_with_store,
+    prompt_of,
+    published,
+)
+from tests.support.lenient_timers import lenient_timers
+from tests.support.loopback_hosts import hosts_cluster
+from tests.support.readapi import address
+from tests.support.scrape import scrape
+from tests.support.stream_client import Seen, body, until, watch
+
+pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(300)]
+
+SIM = ("--sim-decode-seconds", "0.005", "--sim-load-seconds", "0.1")
+FAILING = f"""#!/bin/sh
+case "$*" in *--enable-hierarchical-cache*) echo '  File "sglang/srt/mem_cache/pool_host/base.py"'; exit 1;; esac
+exec {sys.executable} "$@"
+"""
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def shared(tmp_path_factory):
+    """Groups a and b share KV; c has an arrangement of its own."""
+    folder, (port,) = tmp_path_factory.mktemp("cluster"), free_ports(1)
+    (path := folder / "kv").mkdir()
+    own = {"a": ("--sim-admin-port", str(port)), "c": ("--disable-radix-cache",)}
+    spec = {"pool": pool_with_store(path), "restart": {"firstDelaySeconds": 0.1}, **lenient_timers(folder)}
+    async with running(folder, "abc", tp=1, sim=SIM, own=own, **spec) as cluster:
+        await until(lambda: any(path.iterdir()), 60, "the pool's folder is created")
+        yield cluster, path, f"http://127.0.0.1:{port}/fault"
+
+
+async def order(url, **fault):
+    async with aiohttp.ClientSession(raise_for_status=True) as http:
+        await http.post(url, json=fault)
+
+
+async def counted(cluster, name, word, least):
+    url = await address(cluster.store, cluster.keys)
+
+    async def reached():
+        return (await scrape(url)).get((f"infctl_node_kv_store_{name}_total", "tiny", word), 0) >= least
+
+    await until(reached, 60, f"{least} {name} are counted as {word}", every=0.2)
+
+
+async def test_damaged_blocks_are_misses_and_are_counted(shared):
+    cluster, path, _ = shared
+    await damaged_blocks_are_misses(cluster, path, "a", "b")
+    await counted(cluster, "rejected_blocks", "corrupt", 2)
+    await counted(cluster, "tokens", "reused", (8 + 5 + 6) * 64)
+    await counted(cluster, "tokens", "recomputed", (3 + 2) * 64)
+    listed = await cluster.store.range(cluster.keys.pools.rpartition("pools")[0])
+    assert not any(block.parent.name.encode() in kv.value for block in blocks_in(path) for kv in listed.kvs)
+
+
+async def test_the_commands_find_and_delete_a_corrupt_block(shared):
+    cluster, path, _ = shared
+    _, chain = await published(cluster, path, "b", prompt_of("commands"))
+    flip_a_byte(chain[0])
+    code, out, _ = await cluster.cli("kv", "verify", "-o", "json")
+    status = json.loads(out)["items"][0]["status"]
+    assert (code, status["contents"]["corrupt"]) == (1, [str(chain[0])])
+    assert status["groups"]["a"] == status["groups"]["b"] != status["groups"]["c"] is None
+    assert any("--disable-radix-cache" in event.message for event in await cluster.events("launch.warning"))
+    code, out, _ = await cluster.cli("kv", "gc", "tiny", "--verify")
+    assert code == 0 and "1 corrupt" in out and [block.exists() for block in chain[:2]] == [False, True]
+    assert (await cluster.cli("kv", "gc", "tiny", "--all"))[0] == 2 and blocks_in(path)
+    assert (await cluster.cli("kv", "gc", "tiny", "--all", "--yes"))[0] == 0 and not blocks_in(path)
+
+
+async def test_a_replay_loads_what_a_dead_launch_published_and_its_orphan_is_swept(shared):
+    cluster, path, faults = shared
+    (first,) = await cluster.ready("a")
+    request, seen, count = body(prompt_of("replay"), 30), Seen(), len(blocks_in(path))
+    right = await watch(cluster.url, request, group="c")
+    await order(faults, kind="hold", at=10)
+    stream = asyncio.create_task(watch(cluster.url, request, seen, group="a"))
+    await until(lambda: len(seen.ids) == 10 and len(blocks_in(path)) == count + PAGES, 60, "the prompt is published")
+    orphan = folder_of(str(path), "default", "tiny") / "staging" / f"{first.launch}.{'0' * 16}.{NO_PARENT}.kv"
+    orphan.write_bytes(b"half a block")
+    (await cluster.tree("a"))[0].kill()
+    await stream
+    assert (seen.ids, seen.broken) == (right.ids, [])
+    await counted(cluster, "removed_blocks", "orphan", 1)
+    assert not orphan.exists()
+    await cluster.ready("a", above=first.generation)
+    assert (await watch(cluster.url, request, group="a")).cached == STORED
+
+
+@pytest.mark.long  # it waits for the periodic canary
+async def test_a_launch_that_gave_wrong_answers_loses_its_blocks(shared):
+    cluster, path, faults = shared
+    await cluster.healthy("a", "b")
+    _, suspect = await published(cluster, path, "a", prompt_of("wrong"))
+    _, sound = await published(cluster, path, "b", prompt_of("sound"))
+    await order(faults, kind="wrong_token", on=True)
+    await until(lambda: not blocks_in(path) & set(suspect), 120, "its blocks are deleted", every=0.2)
+    assert blocks_in(path) >= set(sound)
+
+
+async def test_an_engine_that_fails_in_its_hierarchical_cache_serves_without_the_store(shared):
+    cluster, path, _ = shared
+    (python := cluster.folder / "python").write_text(FAILING)
+    python.chmod(0o755)
+    spec = {"python": str(python), "restart": {"firstDelaySeconds": 0.1}}
+    await cluster.apply_groups("d", tp=1, sim=SIM, pool=pool_with_store(path), **spec)
+    assert [one.kv_identity for one in await cluster.ready("d")] == [""]
+
+
+async def test_a_changed_option_makes_groups_outdated(shared):
+    cluster, path, _ = shared
+
+    async def outdated():
+        return json.loads((await cluster.cli("get", "group/b", "-o", "json"))[1])["items"][0]["status"]["outdated"]
+
+    assert not await outdated()
+    await cluster.apply_groups((), tp=1, sim=SIM, pool=pool_with_store(path, sizeMib=100))
+    assert await outdated()
+
+
+async def test_every_host_of_a_launch_uses_the_store_as_its_plan_says(tmp_path):
+    async with hosts_cluster(tmp_path, "ab", lease=30.0) as cluster:
+        pool = PoolSpec(name="p", model="tiny", kv_store=KvStore(path=str(tmp_path)))
+        await cluster.store.put(cluster.keys.pool_spec("p"), encode(pool))
+        await cluster.store.put(cluster.keys.group_spec("g"), encode(cluster.spread(over="ab")))
+        identity = (await cluster.ready("g")).kv_identity
+        for daemon in cluster.daemons.values():
+            assert identity and identity in " ".join(psutil.Process(daemon.part("g")[0].pid).cmdline())
