@@ -127,6 +127,7 @@ class WatchHandler:
         holds[group] = decode(Hold, value)
         if group in self._context.world.specs:
             self._apply(self._context.world.specs[group][0])
+            self._counted()  # a drained replica's GPUs are free
 
     def _node_changed(self, node: str, value: bytes | None) -> None:
         world = self._context.world

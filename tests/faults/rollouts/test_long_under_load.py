@@ -57,7 +57,7 @@ async def test_only_other_arithmetic_may_change_the_canarys_answer(operator: Ope
 
 async def test_a_spare_takes_over_while_the_controller_is_paused(operator: Operator) -> None:
     operator.spec |= {"replicas": 1, "spares": 1}
-    operator.template["restart"] = {"firstDelaySeconds": 600, "maxDelaySeconds": 600}
+    operator.template["restart"] = {"firstDelaySeconds": 300, "maxDelaySeconds": 300}
     await operator.start()
     groups = await operator.cluster.settled()
     (spare,) = (await operator.cluster.pool_status()).roles["unified"].spares

@@ -116,11 +116,16 @@ class GpuWatch:
         return [msgspec.structs.replace(gpu, default_rank=ranks.get(gpu.pci, -1)) for gpu in gpus], findings
 
     def _groups(self) -> dict[str, list[str]]:
-        """Return the groups that use or are assigned each GPU, by PCI address."""
+        """Return the groups that use or are assigned each GPU, by PCI address.
+
+        A held replica only counts while it runs: the controller waits for that before it gives the GPUs to another.
+        """
         found: dict[str, set[str]] = {}
         for use in self.uses():
             found.setdefault(use.pci, set()).add(use.group)
         for group, (spec, _) in self._context.world.specs.items():
+            if group in self._context.world.holds and spec.template_hash:
+                continue
             here = next((host for host in spec.placement if host.node == self._context.node), None)
             for pci in pcis_of(here.gpus if here else (), self._map()):
                 found.setdefault(pci, set()).add(group)

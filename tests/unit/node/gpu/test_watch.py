@@ -19,6 +19,7 @@ from infctl.domain.gpu.sample import GpuSample, NodeSample, Owner
 from infctl.domain.gpu.types import FaultClass, GpuState
 from infctl.domain.group import events as gev
 from infctl.domain.group.machine import Phase
+from infctl.store.intent_records import Hold
 from infctl_daemon.node.cluster.snapshot import ClusterSnapshot
 from infctl_daemon.node.gpu import watch as gpu_watch
 from infctl_daemon.node.gpu.findings_store import StoredFindings
@@ -157,6 +158,20 @@ async def test_a_failure_to_save_an_incident_does_not_keep_a_kill_back(tmp_path:
     host.look(gpu(0), gpu(1))
     host.line(79, A, "GPU has fallen off the bus.")
     assert len(host.failed) == 1
+
+
+async def test_a_drained_replica_frees_its_gpus_once_it_has_stopped(tmp_path: Path) -> None:
+    host = Host(tmp_path)
+    (spec := host.spec("0")).template_hash = "t"
+    host.world.specs["g"] = (spec, 1)
+    host.world.holds["g"] = Hold(group="g", intent="i", by="group/g", state="draining")
+    host.group("0")
+    host.look(gpu(0), gpu(1))
+    assert [one.groups for one in host.watch.records()[0]] == [["g"], []]
+    host.loops.clear()
+    assert [one.groups for one in host.watch.records()[0]] == [[], []]
+    spec.template_hash = ""
+    assert [one.groups for one in host.watch.records()[0]] == [["g"], []], "a hand-written group keeps them"
 
 
 async def test_a_suspected_gpu_is_checked_when_nothing_runs_on_it_any_more(tmp_path: Path) -> None:
