@@ -17,6 +17,7 @@ from infctl.client.state.read import read_prefixes
 from infctl.domain.errors import Conflict, InfctlError
 from infctl.store.codec import Record, decode, encode
 from infctl.store.controller_records import Leader, PoolRevision, PoolStatus, RoleStatus, RolloutControl
+from infctl.store.intent_records import Hold
 from infctl.store.keys import Keys
 from infctl.store.records import GroupSpec, PoolSpec, RoleSpec
 from infctl.store.replica_records import Autoscale, RolloutPolicy
@@ -195,6 +196,18 @@ def test_undo_goes_to_the_last_good_template_and_keeps_the_count(place: Place) -
     assert "already has" in place("rollout undo pool/p --to-revision 2 --detach")[1]
     assert place("rollout undo pool/p --yes --detach")[1] == "pool/p set back to revision 1\n"
     assert place.spec == version(1, replicas=5)
+
+
+def test_restart_takes_hand_written_groups_in_order_but_not_drained_ones(place: Place) -> None:
+    template = place.spec.roles["unified"].template
+    for name, made_from in (("b", ""), ("a", ""), ("drained", ""), ("p-0", "x")):
+        place.put(
+            place.keys.group_spec(name), replace(template, name=name, pool="p", node="n", template_hash=made_from)
+        )
+    place.put(place.keys.group_hold("drained"), Hold(group="drained", intent="i", by="node/n", state="drained"))
+    assert place("rollout restart pool/p")[0] == 2 and not place.spec.restarted_at
+    out = place("rollout restart pool/p --yes --detach")[1]
+    assert [line.split()[0] for line in out.splitlines()] == ["pool/p", "group/a", "group/b"]
 
 
 def test_history_shows_what_each_revision_changed(place: Place) -> None:

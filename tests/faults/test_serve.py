@@ -142,6 +142,7 @@ def test_ctrl_c_stops_everything_and_the_next_start_continues(home, tmp_path):
         assert "access-control-allow-origin" in stream.headers
 
 
+@pytest.mark.long
 def test_the_pool_is_scaled_rolled_out_and_deleted(home, tmp_path):
     def apply(**template):
         spec = first | {"template": first["template"] | template, "rollout": {"minHealthySeconds": 0}}
@@ -166,6 +167,8 @@ def test_the_pool_is_scaled_rolled_out_and_deleted(home, tmp_path):
         assert running() == [(6, True)]
         home.infctl("rollout", "undo", "pool/demo", "--to-revision", "1", "--yes")
         assert running() == [(5, True)]
+
+        assert "controller" not in home.infctl("events", "--audit")
 
         home.infctl("delete", "pool/demo", "--confirm", "demo")
         endpoints = load_contexts(tmp_path / "config/infctl/config.toml").contexts["serve-0"].endpoints

@@ -94,14 +94,15 @@ async def plan_restarts(
     below_min: bool,
     wait: bool,
     now: bool = False,
+    later: bool = False,
 ) -> dict[str, DrainPlan]:
-    """Print and return the plan for each group."""
+    """Print and return the plan for each group. `later`: even the first waits for other groups."""
     from infctl.cli.progress import show_plan
     from infctl.client.ops.drain_plan import make_plan
 
     plans = {target: await make_plan(store, keys, target, deadline, below_min=below_min) for target in targets}
     for n, plan in enumerate(plans.values()):
-        show_plan(plan, "restart", at_once=now, later=wait and n > 0)
+        show_plan(plan, "restart", at_once=now, later=wait and (later or n > 0))
     return plans
 
 

@@ -71,8 +71,9 @@ Examples:
 
 UNDO = """Put an earlier template back into the pool's spec, and follow its rollout.
 
-The default is the last revision that completed before the current one. Replica counts stay as they are. An undo ends a
-pause and needs no promotion. Change your file too, or the next `infctl apply` brings its template back.
+The default is the last revision that completed before the current one. Replica counts, `model` and `kvStore` stay as
+they are. An undo ends a pause and needs no promotion. Change your file too, or the next `infctl apply` brings its
+template back.
 
 \b
 Examples:
@@ -270,7 +271,7 @@ def restart(
             s, store, keys, why = pool.snapshot, pool.store, pool.keys, ""
             change = pool_changes.restart(s, pool.name) if pool.pool.roles and not outdated else None
             groups = pool_changes.restarted_in_place(s, pool.name, outdated=outdated)
-            plans = await plan_restarts(store, keys, groups, below_min=below_min, wait=wait)
+            plans = await plan_restarts(store, keys, groups, below_min=below_min, wait=wait, later=bool(change))
             if not (change or plans):
                 return io.out(f"{pool.address} has no {'outdated ' if outdated else ''}groups to restart")
             if not dry_run:

@@ -14,6 +14,7 @@ from typing import Any
 from infctl.client.local.interpreter import candidates, executables, has_sglang, sglang_python
 from infctl.config.context import cache_home
 from infctl.config.documents.policy import THE_ONE
+from infctl.domain.engine import cores
 from infctl.domain.errors import ConfigError
 
 POOL = "demo"
@@ -170,7 +171,7 @@ def documents(
                 "maxRunning": profile.max_running,
                 "maxQueued": profile.max_queued,
                 "engineArgs": list(profile.args),
-                "env": profile.env | (own_cores(number, len(GROUPS)) if profile.real_model else {}),
+                "env": profile.env | (_own_cores(number) if profile.real_model else {}),
                 "health": {"warmup": profile.real_model},
                 # this cluster exists to be broken: restart quickly and often
                 "restart": {"maxDelaySeconds": 4.0, "attempts": 100},
@@ -193,14 +194,9 @@ def replicated_pool(profile: Profile, *, per_node: int) -> dict[str, Any]:
     return pool
 
 
-def own_cores(number: int, groups: int, ranks: int = 1) -> dict[str, str]:
-    """Bind each rank of group `number` to its share of the cores that this process may use."""
-    cores = sorted(os.sched_getaffinity(0))
-    each = max(1, len(cores) // (groups * ranks))
-    firsts = [(number * ranks + rank) * each % len(cores) for rank in range(ranks)]
-    shares = [",".join(map(str, cores[first : first + each])) for first in firsts]
-    # Without SGLang's CPU kernels the binding has no effect, and idle OpenMP threads would spin on the other cores.
-    return {"SGLANG_CPU_OMP_THREADS_BIND": "|".join(shares), "OMP_NUM_THREADS": str(each)}
+def _own_cores(number: int) -> dict[str, str]:
+    """Bind group `number` to its share of the cores that this process may use."""
+    return cores.binding(cores.share(sorted(os.sched_getaffinity(0)), number, len(GROUPS), 1))
 
 
 def _place(node: str, number: int | None) -> dict[str, Any]:

@@ -1,7 +1,7 @@
 """Audit log of operator actions, built from intents and from events that have no intent.
 
 Invariant: each action appears once, whether its intent, its event or both are still stored. Automatic actions of
-daemons and gateways are excluded.
+daemons, gateways and the controller are excluded.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from datetime import datetime
 from typing import Any
 
 from infctl.domain.operations.intents import CLOSED
+from infctl.store.controller_records import CONTROLLER
 from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.records import EventRecord
 from infctl.view.humanize import clock
@@ -44,7 +45,7 @@ class AuditView(View, frozen=True, kw_only=True, tag_field="kind", tag="Audit"):
 
 def deeds(s: Snapshot) -> list[AuditView]:
     """Return all operator actions, oldest first."""
-    found = [_intent(s, intent) for intent in s.intents.values()]
+    found = [_intent(s, intent) for intent in s.intents.values() if intent.actor != CONTROLLER]
     told = {(intent.at, intent.target) for intent in s.intents.values()}
     for name, event in s.events.items():
         if event.actor.partition("/")[0] not in _MACHINES and (event.at, event.subject) not in told:
