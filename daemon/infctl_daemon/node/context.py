@@ -81,7 +81,7 @@ class NodeContext:
     stalled: dict[str, bool] = field(default_factory=dict)
     gpu_doubts: dict[str, GpuSuspicion] = field(default_factory=dict)  # by launch
     kv_events_failed: set[str] = field(default_factory=set)  # groups whose engines must go without KV events
-    kv_store_failed: set[str] = field(default_factory=set)  # hashes of the launches that must go without a KV store
+    kv_store_failures: dict[str, int] = field(default_factory=dict)  # that a KV store may explain, by launch hash
     gpus: GpuPort = field(default_factory=NoGpus)
     hub: HubSettings = HubSettings()
     advertise: str = ""  # the engines' address for gateways; "" means `address`

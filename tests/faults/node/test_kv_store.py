@@ -35,7 +35,7 @@ pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pyte
 
 SIM = ("--sim-decode-seconds", "0.005", "--sim-load-seconds", "0.1")
 FAILING = f"""#!/bin/sh
-case "$*" in *--enable-hierarchical-cache*) echo '  File "sglang/srt/mem_cache/pool_host/base.py"'; exit 1;; esac
+case "$*" in *--enable-hierarchical-cache*) echo '$LAST_WORDS'; exit 1;; esac
 exec {sys.executable} "$@"
 """
 
@@ -121,13 +121,14 @@ async def test_a_launch_that_gave_wrong_answers_loses_its_blocks(shared):
     assert blocks_in(path) >= set(sound)
 
 
-async def test_an_engine_that_fails_in_its_hierarchical_cache_serves_without_the_store(shared):
+@pytest.mark.parametrize(("group", "words", "launches"), [("d", 'File "mem_cache/pool_host/base.py"', 2), ("e", "", 3)])
+async def test_an_engine_that_cannot_start_with_the_store_serves_without_it(shared, group, words, launches):
     cluster, path, _ = shared
-    (python := cluster.folder / "python").write_text(FAILING)
+    (python := cluster.folder / f"python-{group}").write_text(FAILING.replace("$LAST_WORDS", words))
     python.chmod(0o755)
     spec = {"python": str(python), "restart": {"firstDelaySeconds": 0.1}}
-    await cluster.apply_groups("d", tp=1, sim=SIM, pool=pool_with_store(path), **spec)
-    assert [one.kv_identity for one in await cluster.ready("d")] == [""]
+    await cluster.apply_groups(group, tp=1, sim=SIM, pool=pool_with_store(path), **spec)
+    assert [(one.kv_identity, one.generation) for one in await cluster.ready(group)] == [("", launches)]
 
 
 async def test_a_changed_option_makes_groups_outdated(shared):

@@ -34,6 +34,7 @@ from infctl_engine.kv_tier import COUNTS, Settings
 SWEEP_EVERY = 10.0
 SWEEP_DEADLINE = 300.0
 COUNT_EVERY = 1.0
+FAILURES = 2  # failed starts with the store before one is tried without it
 
 
 async def arguments(
@@ -55,8 +56,8 @@ async def arguments(
 
 
 def _why_not(context: NodeContext, launch: Launch, version: Version) -> str:
-    if _settings_of(launch) in context.kv_store_failed:
-        return "an earlier launch failed in SGLang's hierarchical cache; see its log"
+    if context.kv_store_failures.get(_settings_of(launch), 0) >= FAILURES:
+        return "an earlier launch failed with it; see that launch's log"
     if launch.plugin_problem:
         return f"it needs the engine plugin, but {launch.plugin_problem}"
     for host in launch.spec.placement[1:]:
@@ -69,11 +70,15 @@ def _settings_of(launch: Launch) -> str:
     return launch_hash(launch.spec, launch.pool.model, launch.pool.kv_store)
 
 
-def failed(context: NodeContext, launch: Launch, log: bytes) -> None:
-    """Let the next launch with these settings go without the store, if that is what ended this one."""
-    out_of_memory = not launch.checked and launch.remains is not None and launch.remains.oom_kills > 0
-    if launch.kv_identity and (out_of_memory or kv_store.blamed(log)):
-        context.kv_store_failed.add(_settings_of(launch))
+def note_failure(context: NodeContext, launch: Launch, log: bytes) -> None:
+    """Decide whether the next launch with these settings goes without the store, now that this one was killed."""
+    failures, settings = context.kv_store_failures, _settings_of(launch)
+    if launch.kv_identity and kv_store.blamed(log):
+        failures[settings] = FAILURES
+    elif launch.kv_identity and not launch.checked:
+        failures[settings] = failures.get(settings, 0) + 1
+    elif launch.kv_identity or not launch.checked:  # it starts with the store, or fails without it too
+        failures.pop(settings, None)
 
 
 async def drop_blocks(context: NodeContext, launch: Launch) -> None:

@@ -167,12 +167,12 @@ async def end(context: NodeContext, launch: Launch, on_stuck: Callable[[str], No
             launch.remains = await _forget(context, launch.container)
         crash.point("killed")
         await asyncio.to_thread(_sweep, launch, tree)  # while the state file still lists the names
-        if launch.kv_feed is not None or launch.kv_identity:
+        if launch.kv_feed is not None or launch.pool.kv_store:
             log = await asyncio.to_thread(_end_of_log, context, launch)
             if launch.kv_feed is not None and kv_events.blamed(log):
                 context.kv_events_failed.add(launch.spec.name)
             if not graceful:
-                kv_store.failed(context, launch, log)
+                kv_store.note_failure(context, launch, log)
     if launch.key_path is not None:
         await asyncio.to_thread(remove_temporary, context, launch.name)
         launch.key_path.unlink(missing_ok=True)  # likewise: no daemon cleans up a launch without processes
