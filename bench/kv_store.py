@@ -89,7 +89,7 @@ async def _cost(clusters: dict[str, Cluster], prompt: list[int], rounds: int) ->
         for arm in ARMS[:: 1 if number % 2 else -1]:
             processes = await clusters[arm].tree("a")
             cpu, began = -sum(sum(one.cpu_times()[:2]) for one in processes), time.monotonic()
-            seen = await watch(clusters[arm].url, body(prompt, TOKENS, cache_salt=str(number)), group="a")
+            seen = await watch(clusters[arm].url, body(prompt, TOKENS, cache_salt=f"{len(prompt)} {number}"), group="a")
             seconds = time.monotonic() - began
             cpu += sum(sum(one.cpu_times()[:2]) for one in processes)
             assert (len(seen.ids), seen.cached) == (TOKENS, 0), seen
