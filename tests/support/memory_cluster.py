@@ -170,7 +170,6 @@ class MemoryCluster:
             if not self.store.unavailable:
                 await self._run_intents()
                 await self._run_groups()
-                await self._report_gpus()
             self.check()
             return condition()
 
@@ -220,14 +219,6 @@ class MemoryCluster:
                 self._status(spec, "idle"),
             ]
             await self.store.txn([], ops)
-
-    async def _report_gpus(self) -> None:
-        """Like a daemon, list a group on its GPUs for as long as it has a spec."""
-        users = {(h.node, gpu): [g.name] for g in self.groups.values() for h in g.hosts for gpu in h.gpus}
-        for node, status in self.all(NodeStatus, K.nodes, "/status").items():
-            gpus = [replace(gpu, groups=users.get((node, gpu.uuid), [])) for gpu in status.gpus]
-            if gpus != status.gpus:
-                await self.store.put(K.node_status(node), encode(replace(status, gpus=gpus)))
 
     async def _lives(self, node: str) -> bool:
         return await self.store.get(K.node_lease(node)) is not None

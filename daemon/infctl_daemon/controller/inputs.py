@@ -13,7 +13,6 @@ from statistics import fmean
 from typing import Any, TypeVar
 
 import msgspec
-from msgspec.structs import replace
 
 from infctl.domain.operations.intents import IntentKind
 from infctl.domain.operations.planner import spec as domain
@@ -46,9 +45,8 @@ def cluster_of(s: Snapshot) -> Cluster:
     unreadable = set(_unreadable_pools(s))
     hosts = {host.node for spec in s.groups.values() for host in spec.placement}
     names = sorted({*s.node_status, *s.node_specs, *s.node_leases, *hosts})
-    running = _may_run(s)
     return Cluster(
-        nodes=[_node(s, name, f"node/{name}" in drains, running) for name in names],
+        nodes=[_node(s, name, f"node/{name}" in drains) for name in names],
         groups=[_group(s, spec, drains, loads) for spec in s.groups.values()],
         pools=[_pool(s, spec) for name, spec in s.pools.items() if name not in unreadable],
         unreadable_pools=unreadable,
@@ -71,23 +69,14 @@ def is_too_old(s: Snapshot, node: str) -> bool:
     return node in s.node_leases and not s.node_leases[node].content_revisions
 
 
-def _may_run(s: Snapshot) -> set[str]:
-    """Return the groups that may have processes. A node also lists a group on a GPU that is only assigned to it.
-
-    The controller deletes a group's launch records only once it has stopped.
-    """
-    stopped = {name for name, hold in s.holds.items() if hold.state == "drained" and not s.has_processes(name)}
-    return {*s.groups, *(launch.group for launch in s.launches.values()), *_reserved_names(s)} - stopped
-
-
-def _node(s: Snapshot, name: str, draining: bool, running: set[str]) -> Node:
+def _node(s: Snapshot, name: str, draining: bool) -> Node:
     spec, status = s.node_specs.get(name, NodeSpec()), s.node_status.get(name, NodeStatus(node=name))
     unknown = name not in s.node_status or s.keys.node_spec(name) in s.unreadable
     return Node(
         name=name,
         alive=s.is_alive(name),
         labels=status.labels,
-        gpus=[convert(replace(gpu, groups=[g for g in gpu.groups if g in running]), Gpu) for gpu in status.gpus],
+        gpus=convert(status.gpus, list[Gpu]),
         cordoned=spec.cordoned or draining or (s.is_alive(name) and unknown) or is_too_old(s, name),
         drained=bool(spec.drain) or draining,
     )

@@ -85,7 +85,7 @@ async def test_an_unreadable_record_changes_nothing(monkeypatch: pytest.MonkeyPa
         revision = await cluster.store.put(keys.get(record, K.node_status(group.node)), b"{broken")
         await cluster.plans("n1")
         written = [event.key for event in cluster.store.history if event.mod_revision > revision]
-        assert [key for key in written if not key.startswith((K.events, K.nodes))] == []
+        assert [key for key in written if not key.startswith(K.events)] == []
         assert cluster.events()["controller.unreadable"] == 1
         if record in ("pool", "status"):
             await running(cluster, 2)
