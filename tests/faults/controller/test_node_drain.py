@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from infctl.store.records import Drain, NodeSpec
+from infctl.store.records import Drain, NodeSpec, RoleSpec
+from infctl.store.replica_records import Placement
 from tests.support.etcd import BINARIES
 from tests.support.stream_client import Seen, body, until, watch
 from tests.support.templated import SETTLE_S, TemplatedCluster, ready_counts, templated
@@ -68,3 +69,21 @@ async def test_a_node_drain_waits_for_a_drain_of_the_controller(tmp_path: Path) 
         stream.cancel()
         code, out, err = await command
         assert code == 0 and await cluster.endpoint(group) is None, out + err
+
+
+@pytest.mark.long
+async def test_a_group_across_hosts_leaves_a_drained_member(tmp_path: Path) -> None:
+    async with templated(tmp_path, nodes=3) as cluster:
+        template = cluster.template(*HOLD, tp=2, drain=Drain(hand_over=0.5))
+        role = RoleSpec(replicas=1, template=template, placement=Placement(hosts=2, use_gpus=False))
+        await cluster.apply_pool(1, roles={"unified": role})
+        (old,) = (await cluster.settled()).values()
+        member, stream = old.hosts[1].node, await held_stream(cluster, old.name)
+        async with ready_counts(cluster) as counts:
+            code, out, err = await cluster.cli("drain", f"node/{member}", "--yes")
+            assert code == 0, out + err
+            seen = await stream
+        assert (len(seen.ids), seen.done, min(counts)) == (30, True, 1)
+        await until(lambda: cluster.events("group.removed"), SETTLE_S, "the drained group is removed")
+        (new,) = (await cluster.settled()).values()
+        assert member not in {host.node for host in new.hosts}
