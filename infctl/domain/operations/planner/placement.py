@@ -169,13 +169,13 @@ class Placer:
             return "drained" if node.drained else "cordoned"
         if self._slots(node):
             return f"has room, but a group needs {self._hosts} such nodes"
-        if self._under_limit(node) <= 0:
-            return f"has reached maxPerNode ({self._spec.placement.max_per_node or MAX_PER_NODE})"
-        if self._spec.template.port and (user := self._port_user(node)):
-            return f"port {self._spec.template.port} is in use by group/{user}"
-        if not node.gpus and not self._allowed(node):
-            return "reports no GPUs; for groups that need none, set placement.useGpus to false"
         allowed, free = self._allowed(node), len(self._free(node))
+        if free >= self._gpus:
+            if self._under_limit(node) <= 0:
+                return f"has reached maxPerNode ({self._spec.placement.max_per_node or MAX_PER_NODE})"
+            return f"port {self._spec.template.port} is in use by group/{self._port_user(node)}"
+        if not node.gpus and not allowed:
+            return "reports no GPUs; for groups that need none, set placement.useGpus to false"
         unhealthy = sum(not is_healthy(gpu) for gpu in allowed)
         others = {
             "in use": len(allowed) - free - unhealthy,

@@ -82,8 +82,8 @@ def _waiting(replicas: Replicas, available: Availability) -> str:
             return f"waiting for group/{group.name} to prove healthy"
     if replicas.old:
         return f"{_groups(replicas, len(replicas.old))} left to replace"
-    if len(replicas.new) + len(replicas.parked) != replicas.size:
-        return f"scaling to {replicas.size}"
+    if extra := len(replicas.new) + len(replicas.parked) - replicas.size:
+        return f"{_groups(replicas, abs(extra))} left to {'remove' if extra > 0 else 'start'}"
     return ""
 
 
