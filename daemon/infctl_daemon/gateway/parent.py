@@ -36,4 +36,6 @@ def _wait(child: int) -> NoReturn:
             os.kill(child, signal.SIGCONT)  # as systemd does, so that a stopped process acts on it
         elif (ended := os.waitpid(child, os.WNOHANG))[0]:
             code = os.waitstatus_to_exitcode(ended[1])
+            if code == -signal.SIGTERM:  # a clean end for systemd; it may arrive while the child starts or exits
+                code = 0
             os._exit(code if code >= 0 else 128 - code)
