@@ -75,7 +75,8 @@ async def bump(store: Store, keys: Keys, seen: FenceTarget, *, fence_only: bool,
     lease = (await store.grant(KEPT)).id
     notice_lease = 0 if fence_only else (await store.grant(NOTICE_TTL)).id
     evidence = f"bumped{f': {reason}' if reason else ''}"
-    compares, ops = fence(keys, seen, by=who, cause=Cause.OPERATOR, evidence=evidence, notice_lease=notice_lease)
+    # the audit log takes records with the same time for one action
+    compares, ops = fence(keys, seen, by=who, cause=Cause.OPERATOR, evidence=evidence, notice_lease=notice_lease, at=at)
     ops += [
         Put(keys.intent(intent.intent), encode(intent), lease),
         Put(keys.intent_status(intent.intent, BY_INFCTL), encode(status), lease),
