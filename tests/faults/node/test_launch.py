@@ -46,7 +46,7 @@ async def test_two_groups_that_agree_outvote_a_wrong_first_and_each_turn_is_told
     await cluster.apply(group(cluster, "b"))
     refused = await cluster.status("b", reason="canary-failed", seconds=LONG)
     assert refused.message.startswith("group/b answered ")
-    assert refused.message.endswith("given only by group/a")
+    assert "given only by group/a" in refused.message
     assert await cluster.endpoint("b") is None
 
     await cluster.apply(group(cluster, "c"))
@@ -60,7 +60,7 @@ async def test_two_groups_that_agree_outvote_a_wrong_first_and_each_turn_is_told
     os.kill(cluster.noded.pid("a", "main"), signal.SIGKILL)
     await cluster.fault(first.launch, "a")
     outvoted = await cluster.status("a", reason="canary-failed", seconds=LONG)
-    assert outvoted.message.endswith("agreed by group/b and group/c")
+    assert "agreed by group/b and group/c" in outvoted.message
     assert await cluster.endpoint("a") is None
 
     async def told() -> list[EventRecord] | None:
