@@ -168,16 +168,20 @@ def test_invariants_hold_and_the_pool_converges():
 
 @given(
     counts=st.lists(st.integers(2, 6), min_size=1, max_size=2),
-    free=st.integers(0, 3),
+    free=st.sampled_from([0, 0, 1, 2, 3]),
     limits=SURGE_AND_UNAVAILABLE.filter(lambda limits: limits[1]),
     canary=st.integers(0, 2),
     disruptions=st.integers(1, 3),
     load_ticks=st.integers(1, 3),
     broken=st.booleans(),
+    strict=st.booleans(),
 )
-def test_a_rollout_ends_however_few_gpus_are_free(counts, free, limits, canary, disruptions, load_ticks, broken):
+def test_a_rollout_ends_however_few_gpus_are_free(
+    counts, free, limits, canary, disruptions, load_ticks, broken, strict
+):
     roles = {name: role(n) for name, n in zip(PAIR if len(counts) == 2 else ["unified"], counts, strict=True)}
     rules = {"max_surge": limits[0], "max_unavailable": limits[1], "canary": canary, "disruptions": disruptions}
+    rules["min_ready"] = min(counts) - 1 if strict else 1
     cluster = ModelCluster(*(node(f"n{n}", 1) for n in range(sum(counts) + free)))
     cluster.apply("v1", roles, **rules)
     cluster.run(30).apply("broken" if broken else "v2", roles, **rules)
@@ -185,7 +189,7 @@ def test_a_rollout_ends_however_few_gpus_are_free(counts, free, limits, canary, 
     for _ in range(200):
         cluster.run(5)
         for name, spec in roles.items():
-            assert serving(cluster, name) >= max(1, spec.replicas - limits[1])
+            assert serving(cluster, name) >= max(rules["min_ready"], spec.replicas - limits[1])
         if cluster.status.state in ("complete", "reverted") and len(cluster.ready()) == sum(counts):
             break
     assert cluster.status.state == ("reverted" if broken else "complete"), cluster.status.message
