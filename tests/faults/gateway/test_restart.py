@@ -16,6 +16,7 @@ import pytest_asyncio
 
 from infctl.adapters.free_port import free_ports
 from infctl.domain.model import Limits
+from infctl.ports.store import Delete
 from infctl.store.codec import decode, encode
 from infctl.store.records import GatewayRecord
 from tests.support.cluster import BIN
@@ -93,6 +94,8 @@ async def site(workers: Engines, expected: str) -> AsyncIterator[Site]:
     for process in made.processes:
         process.terminate()
         await exit_code(process)
+    # a process waits only a second for its lease's revocation, and the next test would see its record
+    await workers.cluster.store.txn([], [Delete(workers.cluster.keys.gateway("edge"), prefix=True)])
 
 
 async def test_two_restarts_and_a_failed_start_under_load_fail_no_request(site: Site, expected: str) -> None:
@@ -114,7 +117,11 @@ async def test_two_restarts_and_a_failed_start_under_load_fail_no_request(site: 
         assert [await one.task for one in streams] == [expected] * 2
         assert [await exit_code(first), await exit_code(second)] == [0, 0]
         await load.serves_more()
-    assert list(await site.records()) == ["edge"]
+
+    async def alone() -> bool:
+        return list(await site.records()) == ["edge"]
+
+    await until(alone, 60, "the old processes' records are gone", every=0.1)
 
 
 async def test_streams_of_a_replaced_process_fail_over_resume_and_can_be_cancelled(site: Site, expected: str) -> None:
@@ -133,7 +140,9 @@ async def test_streams_of_a_replaced_process_fail_over_resume_and_can_be_cancell
 
     reader.cancel()
     await asyncio.gather(reader, return_exceptions=True)
+    seen.status = 0
     resumed = asyncio.create_task(come_back(site.url, seen))
+    await until(lambda: seen.status or resumed.done(), 60, "the client is back before its stream can end")
     record = await cluster.stream(moved.id)
     assert record is not None and record.owner == name
     (await cluster.rank(record.group, 0)).kill()
