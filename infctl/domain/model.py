@@ -66,6 +66,9 @@ class Endpoint:
     capabilities: frozenset[str] = frozenset()  # the request state that it can restore in a replay
     template_hash: str = ""  # "" for a hand-written group
     standby: bool = False  # a warm spare: it gets only requests that no other ready group can take
+    # of a decode worker: the prefill launches with which it has passed the canary (None: all), or answered wrongly
+    passed: frozenset[str] | None = None
+    wrong: frozenset[str] = frozenset()
 
     @property
     def variant(self) -> Variant:

@@ -15,6 +15,7 @@ from infctl.store.gpu_records import FindingRecord, GpuRecord
 from infctl.store.kv_store import KvStore
 from infctl.store.replica_records import Autoscale, Placement, RolloutPolicy
 from infctl.store.routing_choice import RoutingChoice
+from infctl.store.transfer_record import TransferRecord
 
 
 class NodeLease(Record, frozen=True, kw_only=True):
@@ -497,6 +498,7 @@ class StreamRecord(Record, frozen=True, kw_only=True):
     replayed_tokens: int = 0
     cached_tokens: int = 0
     routing: RoutingChoice | None = None  # of its last attempt
+    transfer: TransferRecord | None = None  # of its last attempt, if that ran on a pair
     # unexplained engine crashes while it ran, and its tokens on the last of those engines (R8)
     ends: int = 0
     said: int = 0

@@ -80,7 +80,11 @@ class Engine:
         self.flowing.clear()
 
     async def _generate(self, request: web.Request) -> web.StreamResponse:
-        self.generated.append(body := await request.json())
+        body = await request.json()
+        if body["rid"].startswith("canary-"):  # of a new pair
+            ids = self.tokenizer.encode(WORD).ids * body["sampling_params"]["max_new_tokens"]
+            return web.json_response({"output_ids": ids})
+        self.generated.append(body)
         response = web.StreamResponse(headers={"content-type": "text/event-stream"})
         await response.prepare(request)
         if self.full:
@@ -121,7 +125,8 @@ class Engine:
 
 
 def _frame(body: dict[str, Any], ids: list[int], reason: dict[str, Any] | None, **more: Any) -> bytes:
-    meta = {"id": body["rid"], "finish_reason": reason, "prompt_tokens": 1, "completion_tokens": len(ids), **more}
+    prompt = len(body["input_ids"])
+    meta = {"id": body["rid"], "finish_reason": reason, "prompt_tokens": prompt, "completion_tokens": len(ids), **more}
     frame = {"text": WORD * len(ids), "output_ids": ids, "meta_info": meta}
     return b"data: %b\n\n" % json.dumps(frame, separators=(",", ":")).encode()
 

@@ -103,6 +103,8 @@ def _pair_timeouts(spec: GroupSpec) -> dict[str, str]:
         # a prefill worker holds no memory yet, so it may wait for as long as a request may take
         "SGLANG_DISAGGREGATION_BOOTSTRAP_TIMEOUT": str(max(600, _timeout(spec))),
         "SGLANG_DISAGGREGATION_WAITING_TIMEOUT": str(_timeout(spec)),
+        # after one failed transfer, Mooncake refuses that decode worker until its next probe: 30 s by default
+        "SGLANG_FAILED_SESSION_PROBE_INTERVAL_S": "2",
     }
 
 

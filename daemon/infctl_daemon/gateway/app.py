@@ -34,6 +34,7 @@ from infctl_daemon.gateway.cors import allow_origins
 from infctl_daemon.gateway.delivery.respond import Responder
 from infctl_daemon.gateway.handover import Address, Offer, Predecessor, Released
 from infctl_daemon.gateway.health.detector import FailureDetector
+from infctl_daemon.gateway.health.pair_canary import PairCanary
 from infctl_daemon.gateway.journal.leases import HeldLease, LeasePool, RotatingLease
 from infctl_daemon.gateway.journal.ownership import OwnershipCheck
 from infctl_daemon.gateway.journal.records import Leases, RecordPublisher
@@ -177,7 +178,8 @@ class Gateway:
         self.migrator = Migrator(table, registry, router, self.admission, self.replays)
         self._peer_state = PeerState(context, table, self.admission, self.replays, self.store)
         shared = (context, table, registry, router, self.admission, self.replays, self.breakers, self.engines)
-        self.detector = FailureDetector(*shared, self.records, self.ownership, self.last_seen)
+        pairs = PairCanary(context, table, self.engines, self.records, self._session(tls=self._engine_ssl))
+        self.detector = FailureDetector(*shared, self.records, self.ownership, self.last_seen, pairs)
         self.rpc = WorkerRpc(
             table, self._session(0, 64, self._engine_ssl), router.any_worker, self.detector.quarantine.on_failure
         )
@@ -398,7 +400,7 @@ class Gateway:
             self.detector.stalls, self._lease_grace, self.token_log, self._peer_key, self.ownership,
             self._auth.api_keys, self._peer_state, self._peer_tls.client,
             self._engine_tls, self.kv_feeds, self.token_log.space, self.response_store, self.response_store.lease,
-            self.renewal,
+            self.renewal, self.detector.pairs,
         )  # fmt: skip
         return [
             *(component.run() for component in components if component is not None),

@@ -82,6 +82,18 @@ REPLAYS_WAITING = _gauge("waiting_replays", "Streams waiting for a worker to con
 POISON = _counter("poisonous_requests", "Requests failed because they crashed or hung engines.")
 TAKEOVERS = _counter("takeovers", "Attempts to take over requests from lost gateways.", outcome=("won", "lost"))
 
+# prefill/decode pairs
+TRANSFERS = _counter(
+    "kv_transfers",
+    "KV transfers between live workers; mismatched means that a completion did not fit its attempt and was dropped.",
+    outcome=("completed", "failed", "stalled", "mismatched"),
+)
+PAIR_CANARIES = _counter(
+    "pair_canaries",
+    "Canaries through the KV transfer of a pair; failed means that there was no answer.",
+    outcome=("passed", "failed", "wrong"),
+)
+
 # delivery
 DROPPED = _counter(
     "dropped_tokens",

@@ -40,6 +40,7 @@ class Break(StrEnum):
     ABORTED = "aborted"  # an abort that we did not send
     GAP = "gap"  # frames that do not fit what was committed
     NOT_RESTORED = "not-restored"  # the worker did not confirm that it restored the request's state
+    TRANSFER = "kv-transfer"  # between the halves of a pair: it failed, stalled, or its completion did not match
     FAULT = "fault"  # a fault notice for the launch
     FROZEN = "frozen"  # a stall, confirmed by the heartbeat
 

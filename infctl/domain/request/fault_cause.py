@@ -10,6 +10,7 @@ _SEEN = {
     Break.REFUSED: Cause.CONNECTION_CUT,
     Break.EOF: Cause.CONNECTION_CUT,
     Break.RESET: Cause.CONNECTION_CUT,
+    Break.TRANSFER: Cause.CONNECTION_CUT,
     Break.UNAUTHORIZED: Cause.SUPERSEDED,
     Break.OVERLOADED: Cause.OVERLOADED,
     Break.FROZEN: Cause.HANG,

@@ -35,7 +35,7 @@ _NOT_THE_WORKER = frozenset({Break.ERROR_FRAME})
 # immediate failures: if a replacement fails like this, back off before the next one
 _HASTY = frozenset(
     {Break.REFUSED, Break.EOF, Break.RESET, Break.OVERLOADED, Break.ENGINE_FAILED, Break.ABORTED, Break.NOT_RESTORED}
-)
+) | {Break.TRANSFER}
 
 
 @value

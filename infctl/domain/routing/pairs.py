@@ -1,13 +1,15 @@
 """Routing for prefill/decode pairs.
 
 Invariants: a prefill or decode worker counts only while it has a counterpart with the same weights, tokenizer and
-template; both workers of a pair can serve the request, and a new request needs capacity on both.
+template; both workers of a pair can serve the request, and a new request needs capacity on both. A pair that has
+not passed its canary gets a request only if nothing else could serve it, and one that answered wrongly never does.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
+from enum import Enum, auto
 from functools import partial
 
 from infctl.domain.model import Endpoint, EndpointState, Role, Variant
@@ -20,6 +22,14 @@ from infctl.domain.value import value
 _ANSWERS = (EndpointState.READY, EndpointState.SUSPECT)
 
 
+class PairState(Enum):
+    """What the canary through a pair's KV transfer has shown."""
+
+    UNCHECKED = auto()  # it is new, gave no answer, or has failed a transfer since
+    PASSED = auto()
+    WRONG = auto()
+
+
 @value
 class Route:
     """`speaker` generates the tokens; `prefill` computes its prompt, or is None for a unified worker."""
@@ -27,14 +37,33 @@ class Route:
     speaker: Endpoint
     prefill: Endpoint | None = None
 
+    @property
+    def checked(self) -> bool:
+        """Whether it needs no KV transfer, or its pair has passed the canary."""
+        return self.prefill is None or _has_passed(self.prefill, self.speaker)
+
+
+def _has_passed(prefill: Endpoint, decode: Endpoint) -> bool:
+    return decode.passed is None or prefill.launch in decode.passed
+
 
 def _kind(endpoint: Endpoint) -> tuple[str, ...]:
     return endpoint.model, endpoint.revision, endpoint.tokenizer_digest, endpoint.template_hash
 
 
-def _partners(endpoint: Endpoint) -> tuple[str, ...]:
+def _partners(endpoint: Endpoint) -> tuple[object, ...]:
     """Return a key shared by decode workers that can use the same prefill workers."""
-    return *_kind(endpoint), endpoint.engine_version
+    return *_kind(endpoint), endpoint.engine_version, endpoint.passed, endpoint.wrong
+
+
+def possible_pairs(endpoints: Iterable[Endpoint]) -> Iterator[tuple[str, str]]:
+    """Yield the prefill launch and the decode launch of every pair."""
+    halves = [e for e in endpoints if e.role is not Role.UNIFIED]
+    prefills: dict[tuple[str, ...], list[str]] = {}
+    for e in halves:
+        if e.role is Role.PREFILL:
+            prefills.setdefault(_kind(e), []).append(e.launch)
+    return ((launch, e.launch) for e in halves if e.role is Role.DECODE for launch in prefills.get(_kind(e), ()))
 
 
 def complete(endpoints: Iterable[Endpoint]) -> list[Endpoint]:
@@ -90,7 +119,13 @@ def serving(endpoints: Iterable[Endpoint], wanted: Requirements, pin: str = "") 
     if isinstance(found, NoRoute) or not prefills:
         return found
     halves = able(prefills, wanted, last_resort=True)
-    return found if isinstance(halves, NoRoute) else found + halves
+    if isinstance(halves, NoRoute):
+        return found
+    decodes = [e for e in found if e.role is Role.DECODE]
+    checked = [e for e in found if e.role is Role.UNIFIED or any(_has_passed(half, e) for half in halves)]
+    if not checked:
+        return found + halves
+    return checked + [half for half in halves if any(_has_passed(half, e) for e in decodes)]
 
 
 def route(
@@ -110,12 +145,26 @@ def route(
     If no partner is available, fall back to a unified worker or to a pair of another variant.
     """
     speakers, prefills = _split((e for e in endpoints if e.launch not in wanted.exclude_launches), pin)
-    alone: NoRoute | None = None  # why the least loaded decode worker finds no partner
     choose = partial(pick, load=load, ignore_caps=ignore_caps, last_resort=last_resort, soon=soon, policy=policy)
+    found = _route(speakers, prefills, wanted, choose, silent, _has_passed)
+    if isinstance(found, Route) or found is NoRoute.ALL_FULL or not prefills:
+        return found
+    return _route(speakers, prefills, wanted, choose, silent, lambda prefill, e: prefill.launch not in e.wrong)
+
+
+def _route(
+    speakers: list[Endpoint],
+    prefills: list[Endpoint],
+    wanted: Requirements,
+    choose: partial[Endpoint | NoRoute],
+    silent: Mapping[str, int],
+    may_pair: Callable[[Endpoint, Endpoint], bool],
+) -> Route | NoRoute:
+    alone: NoRoute | None = None  # why the decode workers find no partner
     while True:
         speaker = choose(speakers, wanted, silent=silent)
         if isinstance(speaker, NoRoute):
-            return alone or speaker
+            return speaker if speaker is NoRoute.ALL_FULL else alone or speaker
         if speaker.role is Role.UNIFIED:
             return Route(speaker)
         same = replace(
@@ -124,8 +173,9 @@ def route(
             tokenizer_digest=speaker.tokenizer_digest,
             engine_version=speaker.engine_version,
         )
-        prefill = choose([e for e in prefills if e.template_hash == speaker.template_hash], same)
+        partners = [e for e in prefills if e.template_hash == speaker.template_hash and may_pair(e, speaker)]
+        prefill = choose(partners, same) if partners else NoRoute.NONE_READY
         if not isinstance(prefill, NoRoute):
             return Route(speaker, prefill)
-        alone = alone or prefill
+        alone = prefill if prefill is NoRoute.ALL_FULL else alone or prefill
         speakers = [e for e in speakers if e.role is Role.UNIFIED or _partners(e) != _partners(speaker)]

@@ -6,6 +6,8 @@ and the surviving groups can start them soon; the rest follow as earlier ones ge
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from infctl.domain.routing.admission import RANK, Priority
 
 FLOOR = 65_536  # tokens: a small load is never held back
@@ -13,6 +15,8 @@ SLACK = 1.25  # times the largest group's load, which grows while it is measured
 EACH = 64  # replays per group without a first token: enough to keep it busy
 LONG = 1024  # tokens: a shorter prefill says nothing of a worker's speed
 DOUBT = 2.0  # a worker may be this much faster than ever measured
+SAMPLES = 3  # measurements before a rate counts: the first ones may include a compile
+EXPIRES = 60.0  # seconds without a measurement, after which a rate is measured anew
 WAVE = 0.5  # seconds for which queued replays are sent back to back
 EBB = 2.0  # longest wait for a wave to finish, in seconds
 
@@ -80,6 +84,25 @@ def faster(rate: float, tokens: int, seconds: float) -> float:
         return rate
     seen = tokens / seconds
     return seen if seen > rate else rate + (seen - rate) * 0.02
+
+
+class BestRate(NamedTuple):
+    """A model's best recent prefill rate. It expires, because the requests that it refuses cannot correct it."""
+
+    rate: float = 0.0
+    samples: int = 0
+    at: float = 0.0
+
+    def measured(self, tokens: int, sent: float, now: float) -> BestRate:
+        """Update with an attempt that was sent at `sent` and has its first token now."""
+        if tokens < LONG:
+            return self
+        samples = self.samples if now - self.at < EXPIRES else 0
+        return BestRate(faster(self.rate, tokens, now - sent), samples + 1, now)
+
+    def trusted(self, now: float) -> float:
+        """Return the rate, or 0.0 if it is not known well enough to refuse a request."""
+        return self.rate if self.samples >= SAMPLES and now - self.at < EXPIRES else 0.0
 
 
 def in_time(cost: int, rate: float, left: float) -> bool:

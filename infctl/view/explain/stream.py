@@ -7,6 +7,7 @@ from typing import Any
 from infctl.domain.model import Role
 from infctl.store.records import EventRecord, StreamRecord
 from infctl.store.routing_choice import RoutingChoice
+from infctl.store.transfer_record import TransferRecord
 from infctl.view.describe.context import PageContext, count, is_live
 from infctl.view.describe.page import Page
 from infctl.view.explain.endpoint import signals
@@ -29,6 +30,8 @@ def stream(ctx: PageContext, name: str) -> Explanation:
     page.fact("Worker", f"group/{r.group}" if r.group else "none yet", f"launch {r.launch}" if r.launch else "")
     if r.routing is not None:
         page.fact("Routing", *_routing(ctx, r, r.routing))
+    if r.transfer is not None:
+        _pair(page, r, r.transfer)
     page.fact("Migrations", count(r.migrations, "migration") + " after a fault", f"{len(moves)} in retained events")
     page.table("Migrations, oldest first", ("WHEN", "FROM", "AT TOKEN", "TO", "STALL", "FAULT", "REASON"),
                [_row(ctx, one) for one in moves], right="TOKEN")  # fmt: skip
@@ -59,6 +62,20 @@ def _routing(ctx: PageContext, r: StreamRecord, choice: RoutingChoice) -> list[s
     ]
     groups = {endpoint.launch: f"group/{name}" for name, endpoint in ctx.snapshot.endpoints.items()}
     return facts + [f"{groups.get(launch, launch)} had {n} cached" for launch, n in choice.elsewhere.items()]
+
+
+def _pair(page: Page, r: StreamRecord, transfer: TransferRecord) -> None:
+    """Add the steps of the last attempt on a prefill/decode pair."""
+    page.fact("Prefill", f"group/{transfer.group}", f"launch {transfer.source}")
+    page.fact("Publish", "to the pool's KV store, in the background" if transfer.shared else "no shared KV store")
+    if transfer.failed:
+        state = "failed"
+    elif transfer.done_ms or not (r.prefill or r.state in ("MIGRATING", "CANCELLING", "CANCELLED", "FAILED")):
+        state = "complete" if transfer.seconds is None else f"complete in {transfer.seconds * 1000:.0f}ms"
+    else:
+        state = "not complete"
+    tokens = count(transfer.tokens or r.prompt_tokens, "token")
+    page.fact("Transfer", state, f"{tokens} to group/{r.group}", f"room {transfer.room}")
 
 
 def _why(ctx: PageContext, r: StreamRecord, moves: list[MoveView]) -> str:

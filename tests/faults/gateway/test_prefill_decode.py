@@ -132,7 +132,7 @@ async def test_a_stream_outlives_either_half_of_its_pair(cluster: Cluster) -> No
 
 
 async def _computed(cluster: Cluster, group: str) -> bool:
-    return await queues(cluster, group) == (0, 1)
+    return (await queues(cluster, group))[1] > 0
 
 
 async def test_a_decode_worker_lost_in_the_transfer_and_a_client_that_leaves_free_the_prefill_worker(
@@ -153,6 +153,13 @@ async def test_a_decode_worker_lost_in_the_transfer_and_a_client_that_leaves_fre
 async def test_while_the_memory_of_decode_workers_is_full_new_requests_wait_at_the_gateway(cluster: Cluster) -> None:
     """Two prompts fill both workers, two more were sent before that was known: nobody follows them."""
     launches = [endpoint.launch for endpoint in await cluster.ready(*DECODES)]
+
+    def checked() -> bool:
+        passed = [line for line in cluster.log("gateway").splitlines() if "pair.passed" in line]
+        return all(any(one in line and launch in line for line in passed) for one in sources for launch in launches)
+
+    sources = [endpoint.launch for endpoint in await cluster.ready(*PREFILLS)]
+    await until(checked, 90, "every pair has passed its canary")
     large = body([300] * (MEMORY * 2 // 3), tokens=MEMORY // 4)  # it speaks for longer than this takes
     clients = [asyncio.create_task(watch(cluster.url, large)) for _ in range(4)]
 

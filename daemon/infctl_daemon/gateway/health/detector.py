@@ -11,13 +11,15 @@ from infctl.domain.request.events import Break
 from infctl.store.records import FaultNotice
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.health.output_stall import OutputStallDetector
+from infctl_daemon.gateway.health.pair_canary import PairCanary
 from infctl_daemon.gateway.health.pending_prefill import PendingPrefill
 from infctl_daemon.gateway.health.quarantine import Quarantine
 from infctl_daemon.gateway.health.stall_detector import StallDetector
 from infctl_daemon.gateway.health.stall_handler import StallHandler
+from infctl_daemon.gateway.health.transfer_stall import TransferStallDetector
 from infctl_daemon.gateway.journal.ownership import OwnershipCheck
 from infctl_daemon.gateway.journal.records import RecordPublisher
-from infctl_daemon.gateway.metrics import BROKEN
+from infctl_daemon.gateway.metrics import BROKEN, TRANSFERS
 from infctl_daemon.gateway.routing.circuit_breakers import CircuitBreakers
 from infctl_daemon.gateway.routing.engine_client import EngineClient
 from infctl_daemon.gateway.routing.table import RoutingTable
@@ -50,6 +52,7 @@ class FailureDetector(StreamObserver):
     records: RecordPublisher
     ownership: OwnershipCheck
     last_seen: LastSeen
+    pairs: PairCanary
 
     def __post_init__(self) -> None:
         context, table = self.context, self.table
@@ -58,6 +61,7 @@ class FailureDetector(StreamObserver):
         self.stalls = StallDetector(context, self._heartbeat, self._stalled, self.last_seen.last)
         self._handler = StallHandler(context, table, self.registry, self.router, self.replays, self.prefills)
         self._output = OutputStallDetector(context, table, self.last_seen, self._handler.handle)
+        self._transfers = TransferStallDetector(context, table, self.registry, self.router)
 
     def attempt_failed(self, attempt: Attempt, launch: str, kind: Break, why: str) -> None:
         """Quarantine the worker before the stream is told, so that the stream does not choose it again."""
@@ -82,6 +86,11 @@ class FailureDetector(StreamObserver):
     def bad_receipt(self, launch: str, why: str) -> None:
         self.table.withdraw_capabilities(launch, why)
 
+    def transfer_ended(self, prefill: str, decode: str, outcome: str) -> None:
+        self.context.metrics.count(TRANSFERS, outcome)
+        if outcome != "completed":
+            self.pairs.transfer_failed(prefill, decode)
+
     def fault(self, notice: FaultNotice) -> None:
         """Fail over the streams of a launch whose daemon has reported its end."""
         streams = [attempt.stream for attempt in self.registry.attempts_on(notice.launch)]
@@ -93,6 +102,7 @@ class FailureDetector(StreamObserver):
     def load_changed(self, launch: str, count: int, *, freed: bool) -> None:
         if not count:
             self._output.forget(launch)
+            self._transfers.forget(launch)
             self.prefills.forget(launch)
         self.stalls.streams(launch, count)
 
@@ -108,4 +118,5 @@ class FailureDetector(StreamObserver):
         if loads:
             self.table.observe_load(launch, kv_pressure=any(one.num_prealloc_ready_tokens for one in loads))
         self._output.observe_load(launch, loads, [a for a in self.registry.attempts_on(launch) if a.launch == launch])
+        self._transfers.observe_load(launch, loads)
         return max(one.timestamp for one in loads) if loads else None

@@ -102,6 +102,7 @@ class RecordPublisher(StreamObserver):
             replayed_tokens=stream.replayed,
             cached_tokens=stream.job.cached,
             routing=stream.placement.routing,
+            transfer=stream.placement.transfer,
             ends=ends,
             said=tokens_at_crash,
             finish_reason=stream.finish_reason,

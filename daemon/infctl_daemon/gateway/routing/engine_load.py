@@ -5,6 +5,18 @@ from __future__ import annotations
 import msgspec
 
 
+class PairLoad(msgspec.Struct, frozen=True):
+    """A prefill worker's requests that wait for their decode worker, and those whose KV it is sending."""
+
+    mode: str = ""
+    prefill_bootstrap_queue_reqs: int = 0
+    prefill_inflight_queue_reqs: int = 0
+
+
+class QueueLoad(msgspec.Struct, frozen=True):
+    grammar: int = 0  # requests whose grammar is being compiled
+
+
 class EngineLoad(msgspec.Struct):
     """One scheduler in `/v1/loads`; `timestamp` is by its own clock."""
 
@@ -19,3 +31,5 @@ class EngineLoad(msgspec.Struct):
     token_usage: float | None = None  # the share of KV memory in use, without what may be evicted
     num_prealloc_ready_tokens: float | None = None  # decode workers: prompt tokens waiting for KV memory
     dp_rank: int | None = None
+    disaggregation: PairLoad | None = None
+    queues: QueueLoad | None = None

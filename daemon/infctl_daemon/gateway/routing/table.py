@@ -19,6 +19,7 @@ from tokenizers import Tokenizer
 
 from infctl.domain.model import Endpoint, EndpointState, Role
 from infctl.domain.routing.candidates import Candidates
+from infctl.domain.routing.pairs import PairState
 from infctl.domain.routing.peer_load import PeerLoad
 from infctl.domain.routing.policies import LEAST_LOADED
 from infctl.domain.routing.revisions import Revisions
@@ -35,6 +36,7 @@ Args = TypeVarTuple("Args")
 MAX_FAULTS = 4096
 MAX_LAUNCHES = 1024
 UNREGISTERED_GRACE = 20.0
+_CONCLUSIVE = (PairState.PASSED, PairState.WRONG)
 
 
 def notify(callback: Callable[[*Args], None], *args: *Args) -> None:
@@ -64,6 +66,7 @@ class RoutingTable:
         self._silent: set[str] = set()
         self._over: set[str] = set()
         self._incapable: set[str] = set()
+        self._pairs: dict[str, dict[str, PairState]] = {}  # by decode launch, then by prefill launch
         self.has_engine_ca = False  # an engine CA is configured; TLS engines get no requests without one
         self.unverified = UnverifiedLaunches()
         self.load: dict[str, int] = {}  # our own requests
@@ -109,6 +112,10 @@ class RoutingTable:
             view = replace(view, state=EndpointState.SUSPECT)
         if launch in self._incapable:
             view = replace(view, capabilities=frozenset())
+        if view.role is Role.DECODE:
+            states = self._pairs.get(launch, {}).items()
+            passed, wrong = (frozenset(p for p, state in states if state is wanted) for wanted in _CONCLUSIVE)
+            view = replace(view, passed=passed, wrong=wrong)
         return view
 
     def _changed(self) -> None:
@@ -159,6 +166,12 @@ class RoutingTable:
     def recovery_tokens(self, model: str) -> int:
         """Return the pool's replay budget in tokens; 0 means the load of the largest group."""
         return max((p.recovery_tokens for p in self._pools.values() if p.model == model), default=0)
+
+    def pool(self, name: str) -> PoolSpec | None:
+        return self._pools.get(name)
+
+    def pair_state(self, prefill: str, decode: str) -> PairState:
+        return self._pairs.get(decode, {}).get(prefill, PairState.UNCHECKED)
 
     def record(self, launch: str) -> EndpointRecord | None:
         return self._launches.get(launch)
@@ -272,6 +285,14 @@ class RoutingTable:
             self._changed()
             hint = f"check the engine plugin with infctl logs {record.group}, then restart the group"
             log.error("worker.capabilities_withdrawn", **record_fields(record), why=why, hint=hint)
+
+    def set_pair(self, prefill: str, decode: str, state: PairState) -> None:
+        """Record what is known of the KV transfer between two launches."""
+        if prefill in self._launches and decode in self._launches and state is not self.pair_state(prefill, decode):
+            self._pairs.setdefault(decode, {})[prefill] = state
+            self._changed()
+            if state is PairState.PASSED:
+                notify(self.on_capacity)
 
     def unproven(self) -> list[str]:
         """Return the launches that are routed to only on etcd's last known state."""
@@ -410,6 +431,9 @@ class RoutingTable:
         self._silent.discard(launch)
         self._over.discard(launch)
         self._incapable.discard(launch)
+        self._pairs.pop(launch, None)
+        for states in self._pairs.values():
+            states.pop(launch, None)
         self.unverified.settle(launch)
         self._changed()
 

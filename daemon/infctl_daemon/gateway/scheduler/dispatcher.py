@@ -37,6 +37,7 @@ from infctl_daemon.gateway.streams.attempt import Attempt, FailureSink, PrefillA
 from infctl_daemon.gateway.streams.ports import LiveAttempt, Placement
 from infctl_daemon.gateway.streams.registry import StreamObserver, StreamRegistry
 from infctl_daemon.gateway.streams.stream import Stream
+from infctl_daemon.gateway.streams.transfer import bind
 from infctl_daemon.gateway.upstream.last_seen import LastSeen
 from infctl_daemon.gateway.upstream.poller import Poller
 from infctl_daemon.gateway.upstream.pool import ConnectionPool
@@ -139,11 +140,17 @@ class Dispatcher(StreamObserver):
         if isinstance(plan, FinishHere):
             return plan
         rid = engine_rid(stream.id, epoch, self.context.incarnation)
+        transfer = None
         if partner is not None:
             if about_prompt:
                 return ev.NoWorker(epoch, ErrorType.INVALID_REQUEST, NOT_BY_PAIRS)
-            extra = {**extra, **bootstrap_fields(partner, rid)}
+            transfer = bind(rid, partner, record, cost if prompt.only_ids else 0)
+            extra = {**extra, **bootstrap_fields(partner, transfer.room)}
         choice = prompt.choice(route.prefill or worker)
+        if not stream.state.no_progress and (
+            late := self.replays.too_late(stream, epoch, *prompt.least_work(route.prefill or worker))
+        ):
+            return late
         if choice.replica is not None:
             extra = {**extra, "routed_dp_rank": choice.replica}
         job.tokenizer_path = record.tokenizer
@@ -154,9 +161,8 @@ class Dispatcher(StreamObserver):
             return http_request(to.url, table.api_key(to.launch), body, trace)
 
         digest = stream.placement.tokenizer_digest
-        placement = Placement(
-            worker.revision, digest, worker.engine_version, worker.group, worker.launch, worker.node, rid, choice
-        )
+        where = worker.group, worker.launch, worker.node
+        placement = Placement(worker.revision, digest, worker.engine_version, *where, rid, choice, transfer)
         attempt = Attempt(
             stream, epoch, placement, request(record), record.vocab_size, self.registry, self.failures, self.last_seen
         )

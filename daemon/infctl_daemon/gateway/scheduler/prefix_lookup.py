@@ -80,7 +80,8 @@ class PrefixLookup:
         self._stream = stream
         self._now = stream.context.now()
         self._session = stream.caller.options.session
-        known = bool(job.request.images) or not any(map(job.request.extra.get, _NOT_IN_IDS))
+        self.only_ids = not any(map(job.request.extra.get, _NOT_IN_IDS))
+        known = bool(job.request.images) or self.only_ids
         self._indexed = self.tokens >= WORTHWHILE and known
         self._matched = 0  # blocks on the last replica; most have the same, such as a system prompt
         self._spaces: dict[str, int] = {}
@@ -159,6 +160,17 @@ class PrefixLookup:
             requests=self._table.cluster_load.load.get(endpoint.launch, 0),
             elsewhere={launch: held[launch] for launch in sorted(held, key=held.__getitem__)[-ELSEWHERE:]},
         )
+
+    def least_work(self, endpoint: Endpoint) -> tuple[int, float]:
+        """Return the tokens that no cache is known to hold, and the endpoint's own prefill rate (0.0: unknown).
+
+        Without KV events, or with a shared KV store, all of them may be cached.
+        """
+        replica, _ = self._found.get(endpoint.launch) or self._find(endpoint)
+        record, followed = self._table.record(endpoint.launch), endpoint.launch in self._table.prefixes.followed
+        if replica is None or not (self._indexed and followed) or record is None or record.kv_identity:
+            return 0, 0.0
+        return self.tokens - max(state.cached for _, state in self._found.values()), replica.rate or 0.0
 
     def book(self, endpoint: Endpoint) -> Booking | None:
         """Record that the prompt was sent, so that the next request with its prefix can follow it at once."""

@@ -23,7 +23,7 @@ from infctl.domain.request.events import Break, ErrorType
 from infctl.domain.request.machine import RETRY_MOST
 from infctl.domain.request.poison import TRIED, Blame, blame, may_board, proven, turn
 from infctl.domain.routing.peer_load import ALONE, PeerLoad
-from infctl.domain.routing.replay_budget import Wave, at_once, begins, budget, faster, fits, in_time, urgency
+from infctl.domain.routing.replay_budget import LONG, BestRate, Wave, at_once, begins, budget, fits, in_time, urgency
 from infctl.store.records import FaultNotice
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.records import RecordPublisher
@@ -64,7 +64,7 @@ class ReplayQueue:
         self._budgets: dict[str, tuple[float, int, int]] = {}
         self._waves: dict[str, Wave] = defaultdict(Wave)
         self._held_at: dict[str, float] = {}  # by model: when a replay was last delayed
-        self._speeds: dict[str, float] = {}
+        self._speeds: dict[str, BestRate] = {}
         self._waiting: dict[str, tuple[Stream, Epoch, int]] = {}  # with its cost, if the budget delayed it
         self._wake_scheduled = False
         self._judge_scheduled = False
@@ -163,10 +163,6 @@ class ReplayQueue:
         """Return why the attempt must not be sent now, if anything. `cost` is the tokens to prefill."""
         model = stream.job.request.model
         state = stream.state
-        left = state.deadline - self._context.now()
-        if not state.no_progress and not in_time(cost, self._speeds.get(model, 0.0), left):
-            why = f"{cost} tokens cannot be prefilled before its deadline ({state.deadline_setting})"
-            return ev.NoWorker(epoch, ErrorType.DEADLINE, why)
         if self.marks.get(stream.id, 0) >= TRIED and (
             pause := turn(time.time(), self._peers.number, self._peers.gateways)
         ):
@@ -184,6 +180,15 @@ class ReplayQueue:
             self.waits(stream, epoch, cost)
             return ev.NoWorker(epoch, ErrorType.UNAVAILABLE, "waiting for other replays to be prefilled")
         return None
+
+    def too_late(self, stream: Stream, epoch: Epoch, tokens: int, engine_rate: float) -> ev.NoWorker | None:
+        """Return the error if `tokens` cannot be prefilled before the deadline, going by the best recent rate."""
+        state, now = stream.state, self._context.now()
+        rate = self._speeds.get(stream.job.request.model, BestRate()).trusted(now)
+        if not rate or tokens < LONG or in_time(tokens, max(rate, engine_rate), state.deadline - now):
+            return None
+        why = f"{tokens} tokens cannot be prefilled before its deadline ({state.deadline_setting})"
+        return ev.NoWorker(epoch, ErrorType.DEADLINE, why)
 
     def barred(self, stream: Stream) -> Iterable[str]:
         """Return the launches where it could be confused with other suspects on trial."""
@@ -223,7 +228,7 @@ class ReplayQueue:
         """Update the prefill rate and release the stream's budget."""
         if (flight := self._flights.get(stream.id)) is not None:
             model, cost, since, _ = flight
-            self._speeds[model] = faster(self._speeds.get(model, 0.0), cost, self._context.now() - since)
+            self._speeds[model] = self._speeds.get(model, BestRate()).measured(cost, since, self._context.now())
             self.landed(stream)
 
     def landed(self, stream: Stream) -> None:

@@ -85,6 +85,11 @@ class Router:
             policy=partial(_any_template, policy) if wanted.model in workers.rolling else policy,
         )
         roomy = context_needed(stream.job.sampling, stream.job.prompt_tokens, len(stream.tokens))
+        for launches in self._without_failed_pair(stream, wanted.exclude_launches) if recovering else ():
+            way = route(replace(wanted, exclude_launches=launches), last_resort=False)
+            if isinstance(way, Route) and way.checked:
+                wanted = replace(wanted, exclude_launches=launches)
+                break
         if stream.tokens and (helpful := preferred(stream.job.sampling)):
             best = replace(wanted, context_length=roomy, capabilities=wanted.capabilities | helpful)
             if isinstance(way := route(best, last_resort=False), Route):
@@ -96,6 +101,15 @@ class Router:
             ):
                 return way
         return route(wanted)
+
+    def _without_failed_pair(self, stream: Stream, excluded: frozenset[str]) -> list[frozenset[str]]:
+        """Return the exclusions to try after a failed transfer. Either half may be at fault, so both come first."""
+        at = stream.placement
+        if at.transfer is None or not at.transfer.failed:
+            return []
+        pair = {at.transfer.source, at.launch}
+        others = excluded - pair | frozenset(self._replays.barred(stream))
+        return [others | pair, others | {at.transfer.source}, others | {at.launch}]
 
     def _wanted_again(self, stream: Stream, exclude: tuple[str, ...], *, recovering: bool, retry: bool) -> Requirements:
         """Return what the worker of a later attempt must be."""

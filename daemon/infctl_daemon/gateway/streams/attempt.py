@@ -1,10 +1,12 @@
 """Turns the frames and the end of a connection to an engine into events of its stream.
 
 Invariant: a replay that carries state passes on no token before each of its workers has confirmed restoring that state.
+On a pair, a first token or a completion that does not match the transfer fails the attempt.
 """
 
 from __future__ import annotations
 
+import time
 from typing import Any, Protocol
 
 from infctl.domain.ids import Epoch
@@ -14,6 +16,7 @@ from infctl.domain.request.events import Break
 from infctl_daemon.gateway.errors import engine_message, first_line
 from infctl_daemon.gateway.streams.ports import Placement
 from infctl_daemon.gateway.streams.stream import Stream
+from infctl_daemon.gateway.streams.transfer import mismatch
 from infctl_daemon.gateway.upstream.connection import ConnectionEnd, EngineConnection
 from infctl_daemon.gateway.upstream.frames import Frame
 from infctl_daemon.gateway.upstream.last_seen import LastSeen
@@ -30,6 +33,8 @@ class FailureSink(Protocol):
     def queue_full(self, launch: str) -> None: ...
 
     def bad_receipt(self, launch: str, why: str) -> None: ...
+
+    def transfer_ended(self, prefill: str, decode: str, outcome: str) -> None: ...
 
 
 class AttemptEvents(Protocol):
@@ -132,6 +137,23 @@ class Attempt:
             return False
         return True
 
+    def fits_transfer(self, frame: Frame) -> bool:
+        """Check a worker's report against the attempt's transfer, and fail the attempt if they differ."""
+        transfer = self.placement.transfer
+        if transfer is None or frame.meta is None or not (why := mismatch(transfer, self.placement.rid, frame.meta)):
+            return True
+        self.transfer_failed("mismatched", why)
+        return False
+
+    def transfer_failed(self, outcome: str, why: str) -> None:
+        """Fail the attempt and blame the pair, because either worker may be healthy."""
+        if self._closed or (transfer := self.placement.transfer) is None:
+            return
+        self._release()
+        transfer.failed = True
+        self.failures.transfer_ended(transfer.source, self.launch, outcome)
+        self.failures.attempt_failed(self, self.stream.state.prefill or self.launch, Break.TRANSFER, why)
+
     def release_held(self) -> None:
         """Pass on the frames that came before the prefill worker's receipt."""
         held, self._held = self._held, []
@@ -149,7 +171,8 @@ class Attempt:
         if reason is not None and reason.get("type") == "abort":
             self._broken(*_of_abort(reason))  # its ids are not real: SGLang fills in a 0 when it refuses a prompt
             return
-        if not frame.start and frame.meta is not None and not self._same_prompt(frame.meta.prompt_tokens):
+        first = None if frame.start else frame.meta
+        if first is not None and not (self.fits_transfer(frame) and self._same_prompt(first.prompt_tokens)):
             return
         if self._unconfirmed and frame.error is None and not self._confirmed(frame):
             return
@@ -203,6 +226,9 @@ class Attempt:
     def _broken(self, kind: Break, why: str) -> None:
         if self._closed:
             return
+        if kind is Break.ENGINE_FAILED and self.silent and self.placement.transfer is not None:
+            self.transfer_failed("failed", why)
+            return
         if kind is Break.OVERLOADED and self.silent:
             self.failures.queue_full(self.launch)  # before a waiting request is admitted in its place
         self._release()
@@ -238,9 +264,15 @@ class PrefillAttempt:
             self._broken(*_of_error(frame.error))
         elif reason is not None and reason.get("type") == "abort":
             self._broken(*_of_abort(reason))
+        elif reason is not None and not attempt.fits_transfer(frame):
+            self._release()
         elif reason is not None and (why := attempt.check_receipt(self.launch, frame)):
             self._broken(Break.NOT_RESTORED, why)
         elif reason is not None and self._release():
+            if (transfer := attempt.placement.transfer) is not None:
+                seconds = self.upstream.frames.last_meta.get("after_prefill")  # with --enable-metrics
+                transfer.done_ms, transfer.seconds = time.time() * 1000.0, seconds if type(seconds) is float else None
+            attempt.failures.transfer_ended(self.launch, attempt.launch, "completed")
             attempt.failures.attempt_succeeded(self.launch)
             attempt.stream.feed(ev.TransferDone(attempt.epoch, attempt.launch))
             attempt.release_held()
@@ -258,8 +290,12 @@ class PrefillAttempt:
         self.upstream.close(gently=not self._release())
 
     def _broken(self, kind: Break, why: str) -> None:
-        if self._release():
-            attempt = self._attempt
+        attempt = self._attempt
+        if not self._release():
+            return
+        if kind is Break.ENGINE_FAILED and attempt.silent:
+            attempt.transfer_failed("failed", f"prefill: {why}")
+        else:
             attempt.failures.attempt_failed(attempt, self.launch, attempt.classify(kind), f"prefill: {why}")
 
     def _release(self) -> bool:

@@ -10,6 +10,7 @@ from collections import deque
 from dataclasses import dataclass, field
 
 from infctl.domain.ids import Epoch
+from infctl.store.transfer_record import TransferRecord
 
 MAX_ATTEMPTS = 32
 
@@ -28,6 +29,7 @@ class AttemptRecord:
     node: str
     began_ms: float
     start: int
+    transfer: TransferRecord | None = None
     has_token: bool = False
     silence: float | None = None
     left: str = ""

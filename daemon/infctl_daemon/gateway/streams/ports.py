@@ -12,6 +12,7 @@ from infctl.domain.request import events as ev
 from infctl.domain.request.events import ErrorType
 from infctl.domain.request.replay import FinishHere
 from infctl.store.routing_choice import RoutingChoice
+from infctl.store.transfer_record import TransferRecord
 from infctl_daemon.gateway.tokenizer.detokenizer import Detokenizer
 from infctl_daemon.gateway.upstream.frames import Frame, FrameReader
 from infctl_daemon.gateway.upstream.poller import FastPath
@@ -30,6 +31,7 @@ class Placement(Struct, frozen=True):
     node: str = ""
     rid: str = ""
     routing: RoutingChoice | None = None
+    transfer: TransferRecord | None = None
 
 
 class LiveAttempt(Protocol):

@@ -532,7 +532,8 @@ class Stream:
         else:
             self.attempt, self.placement = result, result.placement
             at, base = result.placement, result.base
-            self.history.began(AttemptRecord(epoch, at.group, at.launch, at.node, time.time() * 1000.0, base))
+            began_ms = time.time() * 1000.0
+            self.history.began(AttemptRecord(epoch, at.group, at.launch, at.node, began_ms, base, at.transfer))
             self.replayed += base if recovering else 0
             if base:
                 self.job.recomputed += self.job.prompt_tokens + base

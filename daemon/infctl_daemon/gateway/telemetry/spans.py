@@ -5,7 +5,8 @@
     ├─ route                      until it was sent to a worker
     ├─ first token                from its arrival to the client's first token
     ├─ attempt                    on one worker; parent of the engine's own spans
-    │  ├─ prefill                 until the worker's first token
+    │  ├─ prefill                 until the worker's first token; on a pair, until the transfer
+    │  ├─ transfer                on a pair: from the complete KV cache to the first token
     │  └─ decode                  until its last one
     ├─ migration                  from losing a worker to the next one's first token; links to the lost attempt
     │  └─ route                   until it was sent to another worker
@@ -23,6 +24,7 @@ from infctl.domain.ids import Epoch, request_of
 from infctl.domain.request.events import ErrorType
 from infctl.domain.request.phases import Phase
 from infctl.domain.request.trace_context import TraceParent, span_of, trace_of
+from infctl.store.transfer_record import TransferRecord
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.streams.history import AttemptRecord
 from infctl_daemon.gateway.streams.stream import Stream
@@ -134,11 +136,41 @@ def _attempt(
         attributes["infctl.fault_id"] = notice.fault_id
     spans = [Span("attempt", named, top, one.began_ms, end, attributes, failed=why if one.left_ms else failed)]
     first_token = one.first_token_ms or end
-    spans.append(Span("prefill", span_of(named, "prefill"), named, one.began_ms, first_token))
+    if one.transfer is None:
+        spans.append(Span("prefill", span_of(named, "prefill"), named, one.began_ms, first_token))
+    else:
+        spans += _on_pair(one.transfer, named, one.began_ms, first_token, why)
     if one.first_token_ms:
         last = one.last_token_ms if one.left_ms else last_token
         spans.append(Span("decode", span_of(named, "decode"), named, first_token, max(first_token, last)))
     return spans
+
+
+def _on_pair(transfer: TransferRecord, attempt: str, began: float, end: float, why: str) -> list[Span]:
+    """Return the spans before a pair's first token. Sending counts as prefill unless the engine reports its time."""
+    computed = max(began, min(end, (transfer.done_ms or end) - (transfer.seconds or 0.0) * 1000.0))
+    source: SpanAttributes = {"infctl.group": transfer.group, "infctl.launch": transfer.source}
+    moved: SpanAttributes = {"infctl.room": str(transfer.room), "infctl.tokens": transfer.tokens}
+    moved["infctl.timed_by_engine"] = transfer.seconds is not None
+    return [
+        Span(
+            "prefill",
+            span_of(attempt, "prefill"),
+            attempt,
+            began,
+            computed,
+            source | {"infctl.publishes": transfer.shared},
+        ),
+        Span(
+            "transfer",
+            span_of(attempt, "transfer"),
+            attempt,
+            computed,
+            end,
+            moved,
+            failed=why if transfer.failed else "",
+        ),
+    ]
 
 
 def _migration(

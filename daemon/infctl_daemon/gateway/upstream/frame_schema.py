@@ -19,6 +19,7 @@ class FrameMeta(msgspec.Struct):
     prompt_tokens: int | None = None
     cached_tokens: int | None = None
     cached_tokens_details: dict[str, Any] | None = None
+    weight_version: Any = None
     infctl_ack: Any = None  # the engine plugin's receipt: a list that begins with the number of restored tokens
 
 

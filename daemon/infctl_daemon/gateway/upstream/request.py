@@ -10,11 +10,11 @@ from urllib.parse import urlsplit
 import msgspec
 
 from infctl.config.host_address import in_url
-from infctl.domain.ids import room_of
 from infctl.domain.request.replay import Continue
 from infctl.domain.request.trace_context import TraceParent
 from infctl.store.records import EndpointRecord
 
+NO_TRANSFER = {"bootstrap_host": "2.2.2.2", "bootstrap_room": 0}  # SGLang's marker, not an address that it contacts
 _encode = msgspec.json.Encoder().encode
 
 
@@ -60,10 +60,10 @@ def cache_salt(endpoint_salt: str, extra: dict[str, Any]) -> str:
     return endpoint_salt
 
 
-def bootstrap_fields(prefill: EndpointRecord, rid: str) -> dict[str, Any]:
-    """Return the fields by which the two halves of a pair find each other; the room is unique to the attempt."""
+def bootstrap_fields(prefill: EndpointRecord, room: int) -> dict[str, Any]:
+    """Return the fields by which the two halves of a pair find each other."""
     return {
         "bootstrap_host": urlsplit(prefill.url).hostname,
         "bootstrap_port": prefill.bootstrap_port,
-        "bootstrap_room": room_of(rid),
+        "bootstrap_room": room,
     }

@@ -127,3 +127,20 @@ def test_halves_pair_only_within_a_template() -> None:
     crossed = {"p2-1": 8, "d1-1": 8}
     assert route([P1, new_p, D1, new_d], WANTED, crossed) is NoRoute.ALL_FULL
     assert free([P1, new_p, D1, new_d], crossed, Priority.STANDARD, AdmissionLimits()) == 0
+
+
+def test_a_pair_that_has_not_passed_its_canary_is_the_last_resort() -> None:
+    d1, d2 = replace(D1, passed=frozenset({"p2-1"})), replace(D2, passed=frozenset())
+    assert route([P1, P2, d1, d2], WANTED, {"p2-1": 7, "d1-1": 7}) == Route(d1, P2)
+    assert serving([P1, P2, d1, d2], WANTED) == [d1, P2], "admission counts only what routing would use"
+    assert route([P1, P2, d1, d2], WANTED, {"d1-1": 8}) is NoRoute.ALL_FULL
+    assert route([P1, d2, worker("a")], WANTED, {"a-1": 7}) == Route(worker("a"))
+    assert route([P1, d2], WANTED, {}) == Route(d2, P1) and serving([P1, d2], WANTED) == [d2, P1]
+    assert route([P1, P2, d1, d2], WANTED, {}, pin="d2").speaker == d2
+
+
+def test_a_pair_that_answered_wrongly_is_never_used() -> None:
+    d1 = replace(D1, passed=frozenset(), wrong=frozenset({"p1-1"}))
+    assert route([P1, d1], WANTED, {}, last_resort=True) is NoRoute.NONE_READY
+    assert route([P1, P2, d1], WANTED, {"p2-1": 7}) == Route(d1, P2)
+    assert route([P1, d1, D2], WANTED, {"d2-1": 7}) == Route(D2, P1)

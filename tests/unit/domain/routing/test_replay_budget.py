@@ -5,7 +5,7 @@ from __future__ import annotations
 from infctl.domain.model import Endpoint
 from infctl.domain.request.poison import blame, proven
 from infctl.domain.routing.admission import Priority
-from infctl.domain.routing.replay_budget import FLOOR, budget, faster, fits, in_time, urgency
+from infctl.domain.routing.replay_budget import FLOOR, BestRate, budget, faster, fits, in_time, urgency
 from infctl.domain.routing.selection import Requirements, pick
 
 
@@ -54,3 +54,12 @@ def test_only_a_run_that_began_with_three_marks_convicts() -> None:
 def test_a_trial_is_short_however_long_the_run_was_that_ended_the_engine() -> None:
     assert proven(28, 20) and not proven(27, 20)
     assert proven(72, 5000) and not proven(71, 5000)
+
+
+def test_a_rate_refuses_requests_only_while_it_is_well_known() -> None:
+    slow = BestRate().measured(2000, 0.0, 40.0)  # a compile
+    assert slow.trusted(41.0) == 0.0
+    known = slow.measured(2000, 41.0, 42.0).measured(2000, 42.0, 43.0)
+    assert known.trusted(44.0) == 2000.0
+    assert known.measured(10, 100.0, 101.0).trusted(104.0) == 0.0, "a short prompt does not keep it alive"
+    assert known.measured(2000, 200.0, 201.0).trusted(202.0) == 0.0

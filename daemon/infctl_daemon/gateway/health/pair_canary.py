@@ -1,0 +1,228 @@
+"""Sends a canary through the KV transfer of every new prefill/decode pair, and of every pair whose transfer failed.
+
+The known answer is what the prefill worker generates on its own, a token at a time and without any transfer. A pair
+that does not answer is the last resort. One that answers wrongly gets no requests (R9). Both are checked again until
+they pass. Pairs that are older than this gateway serve while they are checked.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Any
+
+import aiohttp
+import msgspec
+import structlog
+
+from infctl.domain.model import EndpointState
+from infctl.domain.routing.pairs import PairState, possible_pairs
+from infctl.store.records import EndpointRecord
+from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.errors import engine_message, first_line
+from infctl_daemon.gateway.journal.records import RecordPublisher
+from infctl_daemon.gateway.metrics import PAIR_CANARIES
+from infctl_daemon.gateway.routing.engine_client import EngineClient
+from infctl_daemon.gateway.routing.watcher import RoutingWatcher
+from infctl_daemon.gateway.streams.transfer import bind
+from infctl_daemon.gateway.upstream.frame_schema import read_full
+from infctl_daemon.gateway.upstream.request import NO_TRANSFER, bootstrap_fields
+
+log = structlog.get_logger()
+TICK = 0.2
+TOKENS = 5  # of one answer; the first comes from the prefill worker, the others depend on the transferred KV
+PROMPTS = 3  # that must all get a wrong answer: two workers may round a near tie differently
+PER_WORKER = 4  # checks at once
+TIMEOUT, LONGEST_TIMEOUT = 10.0, 160.0  # it doubles with each failure, because a canary queues like any request
+LONGEST_PAUSE = 30.0
+
+Pair = tuple[str, str]  # the prefill launch and the decode launch
+
+
+class _NoAnswer(Exception):
+    """A worker refused the canary, or did not finish it."""
+
+
+@dataclass(slots=True)
+class _Check:
+    """A pair that has yet to pass. `reported`: an event has said that it failed."""
+
+    due: float = 0.0
+    failures: int = 0
+    running: bool = False
+    reported: bool = False
+
+
+@dataclass(slots=True)
+class _KnownAnswer:
+    ids: list[int] = field(default_factory=list)
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
+class PairCanary:
+    """`run()` must be running for any pair to pass."""
+
+    def __init__(
+        self,
+        context: GatewayContext,
+        table: RoutingWatcher,
+        engines: EngineClient,
+        records: RecordPublisher,
+        http: aiohttp.ClientSession,
+    ) -> None:
+        self._context = context
+        self._table = table
+        self._engines = engines
+        self._records = records
+        self._http = http
+        self._checks: dict[Pair, _Check] = {}
+        self._known: dict[str, _KnownAnswer] = defaultdict(_KnownAnswer)  # by prefill launch
+        self._running: Counter[str] = Counter()
+
+    def transfer_failed(self, prefill: str, decode: str) -> None:
+        """Make the pair the last resort until it has passed again."""
+        if self._table.pair_state(prefill, decode) is PairState.PASSED:
+            self._table.set_pair(prefill, decode, PairState.UNCHECKED)
+            log.warning("pair.suspected", prefill=prefill, decode=decode, why="a KV transfer failed")
+            self._checks.setdefault((prefill, decode), _Check())
+
+    async def run(self) -> None:
+        table = self._table
+        await table.ready.wait()
+        older, seen = {record.launch for record in table.records()}, None
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                if (candidates := table.candidates()) is not seen:
+                    seen = candidates
+                    self._find_pairs(older)
+                for pair, check in self._due():
+                    check.running = True
+                    self._running.update(pair)
+                    tasks.create_task(self._check(pair, check))
+                await asyncio.sleep(TICK)
+
+    def _find_pairs(self, older: set[str]) -> None:
+        """Add the new pairs, and forget launches that have ended."""
+        table = self._table
+        self._checks = {pair: check for pair, check in self._checks.items() if all(map(table.record, pair))}
+        for launch in [launch for launch in self._known if table.record(launch) is None]:
+            del self._known[launch]
+        for pair in possible_pairs(table.endpoints()):
+            if pair not in self._checks and table.pair_state(*pair) is PairState.UNCHECKED:
+                self._checks[pair] = _Check()
+                if older.issuperset(pair):
+                    table.set_pair(*pair, PairState.PASSED)
+
+    def _due(self) -> Iterator[tuple[Pair, _Check]]:
+        if not self._checks:
+            return
+        now = self._context.now()
+        ready = {e.launch for e in self._table.endpoints() if e.state is EndpointState.READY}
+        for pair, check in sorted(self._checks.items(), key=lambda item: item[1].due):
+            free = all(launch in ready and self._running[launch] < PER_WORKER for launch in pair)
+            if free and not check.running and check.due <= now:
+                yield pair, check
+
+    async def _check(self, pair: Pair, check: _Check) -> None:
+        prefill, decode = map(self._table.record, pair)
+        timeout = min(LONGEST_TIMEOUT, TIMEOUT * 2 ** min(check.failures, 10))
+        try:
+            if prefill is None or decode is None:
+                return
+            async with asyncio.timeout(timeout):
+                why = await self._wrong_answer(prefill, decode)
+            self._conclude(prefill, decode, check, "wrong" if why else "passed", why)
+        except (_NoAnswer, TimeoutError) as error:
+            assert prefill is not None and decode is not None
+            self._conclude(prefill, decode, check, "failed", str(error) or f"no answer within {timeout:g} s")
+        finally:
+            check.running = False
+            self._running -= Counter(pair)
+
+    def _conclude(self, prefill: EndpointRecord, decode: EndpointRecord, check: _Check, outcome: str, why: str) -> None:
+        table, pair = self._table, (prefill.launch, decode.launch)
+        self._context.metrics.count(PAIR_CANARIES, outcome)
+        known = table.pair_state(*pair)
+        if outcome == "passed":
+            self._checks.pop(pair, None)
+            table.set_pair(*pair, PairState.PASSED)
+            log.info("pair.passed", prefill=prefill.launch, decode=decode.launch)
+            if check.reported:
+                self._announce("pair.recovered", prefill, decode, "passed")
+            return
+        check.due = self._context.now() + min(LONGEST_PAUSE, 2.0 ** min(check.failures, 10))
+        check.failures += 1
+        state = PairState.WRONG if outcome == "wrong" or known is PairState.WRONG else PairState.UNCHECKED
+        table.set_pair(*pair, state)
+        if (not check.reported or state is not known) and not any(map(table.faulted, pair)):
+            check.reported = True
+            log.warning("pair.failed", prefill=prefill.launch, decode=decode.launch, why=why)
+            self._announce("pair.failed", prefill, decode, f"failed: {why}")
+
+    def _announce(self, kind: str, prefill: EndpointRecord, decode: EndpointRecord, result: str) -> None:
+        message = f"the canary from group/{prefill.group} {result}"
+        self._records.announce(kind, f"group/{decode.group}", decode.launch, message, {"prefill": prefill.launch})
+
+    async def _wrong_answer(self, prefill: EndpointRecord, decode: EndpointRecord) -> str:
+        """Describe the pair's wrong answer, or return "". Each further prompt includes the last known answer."""
+        prompt, why = self._prompt(prefill), ""
+        for start in range(0, PROMPTS * TOKENS, TOKENS):
+            known = await self._known_answer(prefill, prompt, start + TOKENS)
+            answer = await self._generate(prompt + known[:start], TOKENS, prefill, decode)
+            if answer == known[start:]:
+                return ""
+            why = why or f"it answered {answer}, the known answer is {known[start:]}"
+        return why
+
+    def _prompt(self, prefill: EndpointRecord) -> list[int]:
+        tokenizer, pool = self._table.tokenizer(prefill.tokenizer_digest), self._table.pool(prefill.pool)
+        ids = tokenizer.encode(pool.canary_prompt, add_special_tokens=False).ids if tokenizer and pool else []
+        return [token for token in ids if token < prefill.vocab_size] or [1]
+
+    async def _known_answer(self, prefill: EndpointRecord, prompt: list[int], tokens: int) -> list[int]:
+        """Return the prefill worker's own first `tokens` tokens after the prompt."""
+        known = self._known[prefill.launch]
+        async with known.lock:
+            if known.ids[: len(prompt)] != prompt:  # the first use, or the pool has a new prompt
+                known.ids = list(prompt)
+            while len(known.ids) < len(prompt) + tokens:
+                known.ids += await self._generate(known.ids, 1, prefill)
+            return known.ids[len(prompt) : len(prompt) + tokens]
+
+    async def _generate(
+        self, ids: list[int], tokens: int, prefill: EndpointRecord, decode: EndpointRecord | None = None
+    ) -> list[int]:
+        """Generate greedily on a pair, or on its prefill worker alone. Raises _NoAnswer."""
+        rid = f"canary-{os.urandom(8).hex()}"
+        sampling = {"temperature": 0, "max_new_tokens": tokens, "ignore_eos": True}
+        body: dict[str, Any] = {"rid": rid, "input_ids": ids, "sampling_params": sampling}
+        body |= bootstrap_fields(prefill, bind(rid, prefill, decode, len(ids)).room) if decode else NO_TRANSFER
+        posts = {worker.launch: asyncio.create_task(self._post(worker, body)) for worker in (prefill, decode) if worker}
+        try:
+            answers = await asyncio.gather(*posts.values())
+        except BaseException:
+            for launch, post in posts.items():
+                post.cancel()
+                self._engines.abort(launch, rid, lambda: None)
+            raise
+        return answers[-1][:tokens]
+
+    async def _post(self, worker: EndpointRecord, body: dict[str, Any]) -> list[int]:
+        headers = {"authorization": f"Bearer {self._table.api_key(worker.launch)}"}
+        if worker.cache_salt:
+            body = {**body, "cache_salt": worker.cache_salt}
+        try:
+            async with self._http.post(f"{worker.url}/generate", json=body, headers=headers) as response:
+                raw = await response.read()
+            if response.status != 200:
+                raise _NoAnswer(f"group/{worker.group} answered {response.status}: {engine_message(raw)}")
+            answer = read_full(raw)
+        except (aiohttp.ClientError, OSError, ValueError, msgspec.MsgspecError) as error:
+            raise _NoAnswer(f"group/{worker.group} did not answer: {type(error).__name__}") from None
+        reason = (answer.meta_info.finish_reason if answer.meta_info else None) or {}
+        if reason.get("type") == "abort" or not answer.output_ids:
+            raise _NoAnswer(f"group/{worker.group} aborted it: {first_line(str(reason.get('message', '')))}")
+        return answer.output_ids

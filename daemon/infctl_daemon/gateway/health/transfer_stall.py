@@ -1,0 +1,80 @@
+"""Moves requests whose KV transfer stands still. The rules are in `domain.request.transfer_stall`.
+
+Invariant: a request leaves only for a unified worker or a pair that has passed its canary. Otherwise it stays, because
+the link may only be slow.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from infctl.domain.request.transfer_stall import TransferStall
+from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.routing.engine_load import EngineLoad
+from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.scheduler.router import Router
+from infctl_daemon.gateway.streams.attempt import Attempt
+from infctl_daemon.gateway.streams.registry import StreamRegistry
+
+
+class TransferStallDetector:
+    """Runs after each load poll, once a second while a launch has streams."""
+
+    def __init__(self, context: GatewayContext, table: RoutingTable, registry: StreamRegistry, router: Router) -> None:
+        self._context = context
+        self._table = table
+        self._registry = registry
+        self._router = router
+        self._loads: dict[str, EngineLoad] = {}
+        self._transfers: dict[str, dict[Attempt, TransferStall]] = {}  # by prefill launch, oldest first
+
+    def observe_load(self, launch: str, loads: Sequence[EngineLoad]) -> None:
+        attempts = self._registry.attempts_on(launch)
+        pair = loads[0].disaggregation if loads else None
+        if not attempts or pair is None or pair.mode not in ("prefill", "decode"):
+            return
+        load, before = loads[0], self._loads.get(launch)
+        self._loads[launch] = load
+        if pair.mode != "prefill" or (before is not None and before.timestamp == load.timestamp):
+            return
+        now = self._context.now()
+        holds = (pair.prefill_bootstrap_queue_reqs or pair.prefill_inflight_queue_reqs) and not _compiles(load)
+        waiting = {a: None for a in attempts if holds and a.silent and self._can_receive(a.launch)}
+        prefilled, queued = load.total_prefill_uncached_tokens or 0, load.num_waiting_uncached_tokens or 0
+        known = self._transfers.get(launch, {})
+        seen = {a: one.looked(prefilled, load.num_running_reqs, now) for a, one in known.items() if a in waiting}
+        seen |= {a: TransferStall.begin(prefilled, queued, _tokens(a)) for a in waiting if a not in known}
+        self._transfers[launch] = seen
+        ahead = 0
+        for attempt, progress in list(seen.items()):
+            ahead += _tokens(attempt) if progress.looks else 0
+            stalled = progress.stalled(now, self._context.limits.stall, ahead, attempt.stream.state.migrations)
+            if stalled and self._may_move(attempt, launch):
+                attempt.transfer_failed("stalled", f"no KV cache arrived for {now - progress.since:.1f} s")
+
+    def forget(self, launch: str) -> None:
+        """Drop the state of a launch that has none of our streams."""
+        self._loads.pop(launch, None)
+        self._transfers.pop(launch, None)
+
+    def _can_receive(self, decode: str) -> bool:
+        """Return whether the decode worker is running and has memory. A stalled one is left to the stall policy."""
+        load = self._loads.get(decode)
+        if load is None or load.num_prealloc_ready_tokens or _compiles(load):
+            return False
+        return decode not in self._table.quarantined()
+
+    def _may_move(self, attempt: Attempt, prefill: str) -> bool:
+        stream = attempt.stream
+        if stream.state.migrations >= stream.state.migration_limit:
+            return False
+        routes = (self._router.alternative(stream, (half,), urgent=True) for half in (prefill, attempt.launch))
+        return any(route is not None and route.checked for route in routes)
+
+
+def _compiles(load: EngineLoad) -> bool:
+    return load.queues is not None and load.queues.grammar > 0
+
+
+def _tokens(attempt: Attempt) -> int:
+    return attempt.stream.job.prompt_tokens + attempt.base
