@@ -116,8 +116,6 @@ def _engine(given: RawGroup) -> Iterator[Violation]:
                 "a prefill or decode group must have one replica",
                 "make each replica a group of its own",
             )
-        if len(given.hosts()) > 1:
-            yield ("hosts",), "a prefill or decode group must run on one host", ""
     elif engine == "sim" and (given.size("dataParallel") or 1) > 1:
         yield ("dataParallel",), "the simulated engine has one replica only", ""
     if given("deterministic") is True and value_of(given.words("engineArgs"), "--speculative-algorithm") is not None:

@@ -246,8 +246,6 @@ def unsupported(spec: GroupSpec) -> str:
     """Return why this version cannot start the group, or ""."""
     if spec.role not in tuple(Role):
         return f"role {spec.role} is not supported by this version"
-    if spec.role != Role.UNIFIED and len(spec.placement) > 1:
-        return f"role {spec.role} on several hosts is not supported; place each half of a pair on one host"
     if spec.role != Role.UNIFIED and spec.dp > 1:
         return f"role {spec.role} with {spec.dp} replicas is not supported; make each replica its own group"
     return ""

@@ -124,8 +124,6 @@ spec:
          "spec.maxRunning: maxRunning (5) must be a multiple of dataParallel (2) (each replica gets its share)"),
         ({"engine": "sim", "role": "decode", "dataParallel": 2},
          "spec.dataParallel: a prefill or decode group must have one replica (make each replica a group of its own)"),
-        ({"role": "prefill", "node": None, "hosts": [{"node": "n1"}, {"node": "n2"}], "tensorParallel": 2},
-         "spec.hosts: a prefill or decode group must run on one host"),
         ({"engine": "sim", "dataParallel": 2}, "spec.dataParallel: the simulated engine has one replica only"),
         ({"drain": {"deadlineSeconds": 20}},
          "spec.drain.killGraceSeconds: killGraceSeconds (30) must be shorter than deadlineSeconds (20) "
