@@ -11,7 +11,6 @@ BIN := $(VENV)/bin
 STAMP := $(VENV)/.infctl-stamp
 ARGS ?=
 ALL ?=
-MOONCAKE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/infctl/mooncake
 
 QUICK_TESTS := tests/test_smoke.py tests/unit tests/hygiene
 # The slowest folders come first, so that all workers finish at about the same time.
@@ -89,11 +88,11 @@ sglang: ## Install SGLang 1.0.1 and a tiny model into the cache (about 7 GB; SGL
 	@.ci/sglang_env.sh
 
 .PHONY: mooncake
-mooncake: ## Install Mooncake into the cache, for real prefill/decode pairs (140 MB; needs libibverbs, libnuma and liburing)
-	@test -d $(MOONCAKE) || $(PYTHON) -m pip install --quiet --no-deps --target $(MOONCAKE) mooncake-transfer-engine-non-cuda==0.3.13.post1
+mooncake: ## Install Mooncake into the cache, for real prefill/decode pairs (140 MB; its libraries need root and apt)
+	@.ci/mooncake.sh
 
 .PHONY: conformance-sglang
-conformance-sglang: $(STAMP) sglang ## Run the conformance and fault tests on the real SGLang
+conformance-sglang: $(STAMP) sglang mooncake ## Run the conformance and fault tests on the real SGLang
 	$(BIN)/pytest -m 'sglang and not long' $(ARGS)
 
 .PHONY: demo-sglang

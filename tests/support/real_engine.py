@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import shlex
+import subprocess
 from pathlib import Path
 
 from infctl.client.local.interpreter import sglang_python
@@ -11,6 +13,7 @@ from tests.support.needs import need
 
 SGLANG_PYTHON = sglang_python()
 SGLANG_MODEL = cache_home() / "models" / "tiny-llama"
+MOONCAKE = cache_home() / "mooncake"
 REAL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 
@@ -18,6 +21,13 @@ def need_sglang() -> None:
     """Skip the test if SGLang is not installed. In CI, fail it."""
     installed = SGLANG_PYTHON.exists() and (SGLANG_MODEL / "config.json").exists()
     need("" if installed else "SGLang is not installed: run `make sglang`")
+
+
+def need_mooncake() -> None:
+    """Skip the test if SGLang or Mooncake is not installed. In CI, fail it."""
+    need_sglang()
+    missing = subprocess.call([SGLANG_PYTHON, "-c", "import mooncake.engine"], env={"PYTHONPATH": str(MOONCAKE)})
+    need("Mooncake does not load: run `make mooncake`" if missing else "")
 
 
 def fast_start(*, fork: bool = True, torch_compile: bool = False) -> dict[str, str]:
@@ -31,9 +41,14 @@ def fast_start(*, fork: bool = True, torch_compile: bool = False) -> dict[str, s
     }
 
 
-def fast_python(folder: Path, *, fork: bool) -> Path:
-    """Write an environment whose interpreter starts SGLang faster, and return the interpreter."""
-    env = fast_start(fork=fork, torch_compile=True)
+def fast_python(folder: Path, *, fork: bool, pairs: bool = False) -> Path:
+    """Write an environment whose interpreter starts SGLang faster, and return the interpreter.
+
+    With `pairs` it also has Mooncake, and compiles nothing.
+    """
+    env = fast_start(fork=fork, torch_compile=not pairs)
+    if pairs:
+        env["PYTHONPATH"] += f"{os.pathsep}{MOONCAKE}"
     path = f'PYTHONPATH={shlex.quote(env.pop("PYTHONPATH"))}:"$PYTHONPATH"' if fork else ""  # the plugin is on it
     variables = [f"{name}={value}" for name, value in env.items()]
     python = folder / "bin" / "python"

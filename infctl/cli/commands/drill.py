@@ -159,7 +159,8 @@ def run(
             if fresh:
                 code = 0
                 # the relays that simulate network faults would disturb the other drills, and so would a controller
-                needs = [{"kv_store": one.kv_store, "replicated": one.replicated, "wired": one.wired} for one in drills]
+                kinds = ("paired", "kv_store", "replicated", "wired")
+                needs = [{kind: getattr(one, kind) for kind in kinds} for one in drills]
                 for options in sorted({tuple(need.items()) for need in needs}):
                     some = [drill for drill, need in zip(drills, needs, strict=True) if need == dict(options)]
                     if code != INTERRUPTED:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import resource
 import signal
 from dataclasses import dataclass
@@ -13,10 +14,12 @@ from infctl.client.drill.child_process import ChildProcess
 from infctl.client.drill.endpoints import EndpointWatcher
 from infctl.client.drill.kv_store import take_away
 from infctl.client.drill.replicas import pause, roll_out
+from infctl.client.local.paired import cut_transfers, transfers_cut
 from infctl.client.local.plan import Layout
 from infctl.client.local.processes import ProcessRecord, boot_id, send
 from infctl.client.local.wires import cut
 from infctl.client.ops.intents import WrittenIntent, follow, write_intent
+from infctl.client.state.read import read_prefixes
 from infctl.domain.drill.daemon_fault import DaemonFault
 from infctl.domain.drill.model import Act, Part
 from infctl.domain.drill.plan import Hit, Process
@@ -34,6 +37,7 @@ from infctl.store.stamp import intent_id, now_text
 RESTART_S = 60.0  # time for one group's streams to finish or migrate
 BEGIN_S = 10.0  # the intent expires if the daemon has not started by then
 SLACK_S = 20.0
+TRANSFER_S = 60.0  # wait for a transfer to be held, and then for its request to go elsewhere
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +56,8 @@ async def strike(hit: Hit, near: FaultContext) -> str:
     """Inject the fault and return evidence of it. Raises Conflict if the target is gone, or InfctlError."""
     if hit.order is not None:
         return await by_daemon(near.store, near.keys, hit.order, near.reason)
+    if hit.source and near.folder:
+        return await _in_transfer(hit, near, Layout(near.folder))
     silent = await cut(near.folder, hit.lines, hit.ways) if hit.lines and near.folder else 0
     match hit.fault.act:
         case Act.RESTART if hit.pool:
@@ -80,6 +86,31 @@ async def strike(hit: Hit, near: FaultContext) -> str:
             for group in hit.groups:
                 await _restart(group, near)
     return f"{hit.fault.act} done"
+
+
+async def _in_transfer(hit: Hit, near: FaultContext, layout: Layout) -> str:
+    """Hold the source's transfers halfway. Then kill it, or wait for a request to leave it; "" if neither happened."""
+    earlier = await _left_source(near, hit.source)
+    cut_transfers(layout, hit.source)
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(TRANSFER_S):
+            while not transfers_cut(layout, hit.source):  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+            if hit.processes:
+                return f"{await _signal(hit, signal.SIGKILL, 'ZX', 'killed')} halfway through a transfer"
+            while not (moved := await _left_source(near, hit.source) - earlier):  # noqa: ASYNC110
+                await asyncio.sleep(0.25)
+            return f"stream/{min(moved)} stalled halfway and went on through another pair"
+    if hit.processes:  # the drill waits for its replacement
+        await _signal(hit, signal.SIGKILL, "ZX", "killed")
+    return ""
+
+
+async def _left_source(near: FaultContext, source: str) -> set[str]:
+    """Return the streams that have migrated and got their KV from another prefill group."""
+    streams = (await read_prefixes(near.store, near.keys, ("streams",))).streams.values()
+    moved = (one for one in streams if one.state in ("DECODING", "COMPLETED") and one.migrations)
+    return {one.stream for one in moved if one.transfer and one.transfer.group != source}
 
 
 async def _signal(hit: Hit, number: signal.Signals, states: str, word: str) -> str:

@@ -14,7 +14,7 @@ from typing import Any
 
 from infctl.client.drill.child_process import ChildProcess
 from infctl.client.drill.endpoints import EndpointWatcher
-from infctl.client.drill.faults import FaultContext, strike
+from infctl.client.drill.faults import TRANSFER_S, FaultContext, strike
 from infctl.client.drill.inventory import look
 from infctl.client.drill.replicas import wait_for_replacement
 from infctl.client.drill.target import DrillTarget
@@ -103,7 +103,8 @@ class FaultInjector:
         if hit.undo not in (Undo.NOTHING, Undo.BY_ITSELF):
             processes = [(one.title, one.pid, one.start) for one in hit.processes]
             what = {"undo": hit.undo, "processes": processes, "lines": hit.lines}
-            keeper.tell(do="hold", id=number, seconds=fault.lasts + HOLD_S, **what)
+            seconds = fault.lasts + HOLD_S + (TRANSFER_S if hit.source else 0.0)
+            keeper.tell(do="hold", id=number, seconds=seconds, **what)
             await keeper.until(self._event("held", number), 10.0, "cannot register the fault's undo action")
             self._held.add(number)
         return hit

@@ -62,6 +62,7 @@ async def look(target: DrillTarget) -> ClusterLayout:
         nodes=tuple(nodes),
         allows=policy.drills.enabled,
         pool=_pool(s, POOL),
+        paired=cluster.paired,
         kv_store=cluster.kv_store and all(one.kv_identity for one in s.endpoints.values()),
     )
 
@@ -79,7 +80,8 @@ def _group(s: Snapshot, name: str, on: Counter[str]) -> Group:
     ready = endpoint is not None and endpoint.state == "ready" and endpoint.launch == launch
     gpus = [Gpu(gpu.name, gpu.node, gpu.record.pci) for gpu in every_gpu(s) if name in gpu.record.groups]
     spec = s.groups[name]
-    return Group(name, launch, ready, on[launch], gpus=tuple(gpus), node=spec.node, replica=bool(spec.template_hash))
+    replica = bool(spec.template_hash)
+    return Group(name, launch, ready, on[launch], gpus=tuple(gpus), node=spec.node, replica=replica, role=spec.role)
 
 
 def _with_processes(s: Snapshot, group: Group, lines: tuple[str, ...]) -> Group:

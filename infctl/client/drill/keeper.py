@@ -21,6 +21,7 @@ from typing import Any
 from infctl.client.drill.kv_store import bring_back
 from infctl.client.local import wires
 from infctl.client.local.cluster import LocalCluster
+from infctl.client.local.paired import restore_transfers
 from infctl.client.local.plan import Layout
 from infctl.client.local.processes import ProcessRecord, boot_id, send, wait_gone
 from infctl.domain.drill.plan import Undo
@@ -90,6 +91,8 @@ class Keeper:
                 await wires.cut(self._cluster.layout.root, held.lines, ())
             case Undo.MOUNT:
                 bring_back(self._cluster.layout)
+            case Undo.RESUME:
+                restore_transfers(self._cluster.layout)
             case Undo.POWER:
                 for process in held.processes:
                     send(process, signal.SIGKILL)

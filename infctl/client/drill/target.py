@@ -92,20 +92,27 @@ async def live_ground(place: ClusterTarget, pool: str) -> AsyncIterator[DrillTar
 
 @asynccontextmanager
 async def fresh_ground(
-    engine: Engine, say: Callable[[str], None], *, wired: bool = False, replicated: bool = False, kv_store: bool = False
+    engine: Engine,
+    say: Callable[[str], None],
+    *,
+    wired: bool = False,
+    replicated: bool = False,
+    kv_store: bool = False,
+    paired: bool = False,
 ) -> AsyncIterator[DrillTarget]:
     """Target a temporary cluster, removed on exit. For the options, see `LocalCluster`."""
     root = Path(tempfile.mkdtemp(prefix="infctl-drill-"))
-    gpus = engine is Engine.SIM and not replicated
+    gpus = engine is Engine.SIM and not (replicated or paired)
     cluster = LocalCluster(
         Layout(root),
         say,
-        etcd_members=ETCD_MEMBERS,
-        gateways=GATEWAYS,
+        etcd_members=1 if paired else ETCD_MEMBERS,
+        gateways=1 if paired else GATEWAYS,
         gpus=gpus,
         wired=wired,
         replicated=replicated,
         kv_store=kv_store,
+        paired=paired,
     )
     try:
         running = await cluster.start(engine)

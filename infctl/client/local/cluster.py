@@ -27,6 +27,7 @@ from infctl.adapters.etcd_cluster import EmbeddedCluster
 from infctl.client.local import wires
 from infctl.client.local.containers import remove_containers
 from infctl.client.local.group_watch import GroupWatch, tail
+from infctl.client.local.paired import paired_documents
 from infctl.client.local.plan import (
     GATEWAY,
     GROUPS,
@@ -87,7 +88,8 @@ class LocalCluster:
 
     With `gpus`, each rank gets a simulated GPU that drills can fail. With `wired`, there are two nodes with one group
     each, and all connections pass through a relay that can block them. With `replicated`, there are two nodes, and
-    the controller makes the groups from a template. With `kv_store`, hand-written groups share KV.
+    the controller makes the groups from a template. With `kv_store`, hand-written groups share KV. With `paired`, there
+    are two prefill groups and two decode groups.
     """
 
     def __init__(
@@ -103,6 +105,7 @@ class LocalCluster:
         wired: bool = False,
         replicated: bool = False,
         kv_store: bool = False,
+        paired: bool = False,
         options: DaemonOptions = DaemonOptions(),
     ) -> None:
         self.layout = layout
@@ -116,6 +119,7 @@ class LocalCluster:
         self.wired = wired
         self.replicated = replicated
         self.kv_store = kv_store
+        self.paired = paired
         self._listen = listen
         self._options = options
         self._displaced: set[str] = set()  # gateways whose port was taken between our check and their bind
@@ -131,6 +135,9 @@ class LocalCluster:
             wires.lay(self.layout.root, endpoints, (*self.nodes, *self.gateways), GROUPS)
         ports = wires.ports_of(self.layout.root) if self.wired else None
         made = documents(chosen, gpus=self.gpus, nodes=tuple(self.nodes.values()), ports=ports)
+        if self.paired:
+            made = paired_documents(chosen, self.layout)
+        names = [document["metadata"]["name"] for document in made[1:]]
         if self.kv_store:
             self.layout.kv_store.mkdir(exist_ok=True)
             made[0]["spec"]["kvStore"] = {"path": str(self.layout.kv_store)}
@@ -140,7 +147,7 @@ class LocalCluster:
                 return await self._launch_replicas(store, endpoints, chosen)
             if self.gpus and await store.get(self.keys.policy) is None:  # keep an existing policy
                 made.insert(0, breakable())
-            groups = GroupWatch(store, self.keys, self.layout, GROUPS, self._say, chosen.start_deadline)
+            groups = GroupWatch(store, self.keys, self.layout, names, self._say, chosen.start_deadline)
             return await self.launch(store, endpoints, specs_of(made), groups)
         finally:
             await store.close()

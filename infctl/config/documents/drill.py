@@ -24,11 +24,12 @@ _FOLDER = files("infctl.config").joinpath("data", "drills")
 FITS: dict[Act, frozenset[Target]] = {
     Act.KILL: frozenset(
         {Target.RANK, Target.WORKER, Target.GATEWAY, Target.DAEMON, Target.ETCD, Target.HOST, Target.KV_STORE}
+        | {Target.PREFILL, Target.DECODE}
     ),
     Act.FREEZE: frozenset(
         {Target.RANK, Target.WORKER, Target.GATEWAY, Target.ETCD, Target.KV_INDEX, Target.CONTROLLER}
     ),
-    Act.CUT: frozenset(WIRED),
+    Act.CUT: WIRED | {Target.KV_TRANSFER},
     Act.LEAVE: frozenset({Target.CLIENTS}),
     Act.BURST: frozenset({Target.CLIENTS}),
     Act.RESTART: frozenset({Target.GROUPS, Target.REPLICAS}),

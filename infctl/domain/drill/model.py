@@ -24,6 +24,9 @@ class Part(StrEnum):
 
     RANK = "rank"
     WORKER = "worker"  # every process of a group
+    PREFILL = "prefill"  # every process of a prefill group, halfway through a KV transfer
+    DECODE = "decode"  # every process of a decode group
+    KV_TRANSFER = "kv-transfer"  # the transfers of one prefill group, halfway through each
     GPU = "gpu"  # of one rank of a group
     GATEWAY = "gateway"
     DAEMON = "daemon"
@@ -50,6 +53,7 @@ class Which(StrEnum):
 
 # these need network links that only a drill's own cluster has
 WIRED = frozenset({Part.HOST, Part.WORKER_ETCD, Part.GATEWAY_ETCD, Part.TO_WORKER, Part.FROM_WORKER})
+PAIRED = frozenset({Part.PREFILL, Part.DECODE, Part.KV_TRANSFER})  # these need its prefill/decode pairs
 LIVE_ROLLOUT_S = 4 * 3600.0  # every group of a real pool loads its model, one after the other
 
 
@@ -127,7 +131,12 @@ class Drill:
     @property
     def wired(self) -> bool:
         """Whether the drill cuts network links."""
-        return any(fault.act is Act.CUT for fault in self.faults)
+        return any(fault.act is Act.CUT and fault.part in WIRED for fault in self.faults)
+
+    @property
+    def paired(self) -> bool:
+        """Whether the drill needs prefill/decode pairs."""
+        return any(fault.part in PAIRED for fault in self.faults)
 
     @property
     def kv_store(self) -> bool:

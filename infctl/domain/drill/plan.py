@@ -45,6 +45,7 @@ class Group:
     node: str = ""
     lines: tuple[str, ...] = ()
     replica: bool = False  # the controller made it
+    role: str = "unified"
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +88,7 @@ class ClusterLayout:
     allows: bool = False
     live: bool = False
     pool: Pool | None = None
+    paired: bool = False  # its prefill groups obey the drill's transfer faults
     kv_store: bool = False  # every group uses a KV store that the drill may take away
 
 
@@ -102,6 +104,7 @@ class Undo(StrEnum):
     MAKE_ROOM = "make-room"
     MEND = "mend"  # restore the links
     MOUNT = "mount"  # bring the KV store back
+    RESUME = "resume"  # let KV transfers go on
     POWER = "power"  # restart the host
     BY_ITSELF = "by-itself"  # the daemon reverts it, even if the drill dies
 
@@ -112,7 +115,7 @@ class Hit:
 
     `moves`: it proves something only if `streams` are running. `lines` are cut in the directions `ways`. The endpoints
     of the groups `unlisted` must leave the store before the fault is reverted. `pool` is the one whose
-    controller is tested.
+    controller is tested. The transfers of the prefill group `source` are held halfway first.
     """
 
     fault: Fault
@@ -129,6 +132,7 @@ class Hit:
     ways: tuple[str, ...] = (UP, DOWN)
     unlisted: tuple[str, ...] = ()
     pool: str = ""
+    source: str = ""
 
     @property
     def renews(self) -> bool:
@@ -179,6 +183,8 @@ def aim(fault: Fault, scene: ClusterLayout, most_groups: int) -> Hit | PlanRefus
             return _at_controller(fault, scene, most_groups)
         case Part.TO_WORKER | Part.FROM_WORKER | Part.WORKER_ETCD | Part.HOST:
             return _at_lines(fault, scene, most_groups)
+        case Part.PREFILL | Part.DECODE | Part.KV_TRANSFER:
+            return _at_pair(fault, scene, most_groups)
         case Part.KV_INDEX:
             return _at_kv_index(fault, scene)
         case Part.KV_STORE:
@@ -278,6 +284,25 @@ def _at_controller(fault: Fault, scene: ClusterLayout, most: int) -> Hit | PlanR
         undo=Undo.START,
         pool=pool.name,
     )
+
+
+def _at_pair(fault: Fault, scene: ClusterLayout, most: int) -> Hit | PlanRefusal:
+    """Plan the loss of the busiest decode group, or a fault in the transfers of the first prefill group."""
+    if not scene.paired:
+        return PlanRefusal("this drill needs its own prefill/decode pairs", "infctl drill run NAME --fresh")
+    role = "decode" if fault.part is Part.DECODE else "prefill"
+    groups = [group for group in scene.groups if group.role == role or not group.ready]
+    # streams count on their decode group, so among prefill groups this takes the first, which also wins ties in routing
+    which = fault.which if role == "decode" else Which.IDLE
+    hit = _at_group(replace(fault, part=Part.WORKER, which=which), replace(scene, groups=tuple(groups)), most)
+    if isinstance(hit, PlanRefusal):
+        return hit
+    if fault.part is Part.DECODE:
+        return replace(hit, fault=fault)
+    source = hit.groups[0]
+    if fault.part is Part.PREFILL:
+        return replace(hit, fault=fault, undo=Undo.RESUME, source=source)
+    return Hit(fault, f"the KV transfers of group/{source}", undo=Undo.RESUME, source=source)
 
 
 def _at_kv_index(fault: Fault, scene: ClusterLayout) -> Hit | PlanRefusal:

@@ -107,6 +107,8 @@ def _effect(hit: Hit, felt: str, facts: Observations) -> Check:
         moved = sum(answer.recomputed > 0 for answer in facts.answers)
         holds = len(gone) == len(hit.launches) and (moved > 0 or not hit.moves)
         seen = f"{len(gone)} of {len(hit.launches)} launches replaced, {moved} streams moved"
+        if hit.source:  # requests without a token recompute nothing that their clients could see
+            return Check(name, holds and bool(felt), f"{len(gone)} launch replaced, {felt or 'but not in a transfer'}")
         if hit.pool:  # a host that comes back relaunches its groups too, but the controller must have done it
             return Check(name, holds and bool(felt), f"{seen}, {felt or 'but not by the controller'}")
         return Check(name, holds, seen)

@@ -1,21 +1,17 @@
 """Each kind of request that needs the engine plugin, cut at its first, a middle and its last token on real SGLang."""
 
 import os
-import subprocess
 
 import pytest
 
 from infctl.client.local.plan import Engine, Layout, profile
-from infctl.config.context import cache_home
 from tests.support.cluster import running
-from tests.support.needs import need
-from tests.support.real_engine import SGLANG_PYTHON, fast_start, need_sglang
+from tests.support.real_engine import MOONCAKE, fast_start, need_mooncake, need_sglang
 from tests.support.stateful_requests import ENGINE_ARGS, KINDS, THINKING_ARGS, THINKING_KINDS, held, interrupted
 
 pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.long, pytest.mark.timeout(1800)]
 
 START_S = 900.0
-MOONCAKE = cache_home() / "mooncake"
 ALL = ["grammar", "penalties", "seed", "stop_regex", "thinking_budget"]
 
 
@@ -59,8 +55,7 @@ async def test_a_prefill_decode_pair_continues_from_any_token(tmp_path):
     path = os.pathsep.join([fast_start()["PYTHONPATH"], str(MOONCAKE)])
     env = {"PYTHONPATH": path, "MOONCAKE_PROTOCOL": "tcp", "MC_FORCE_TCP": "1", "SGLANG_CPU_OMP_THREADS_BIND": "0"}
     spec = spec_of(tmp_path, "--disaggregation-transfer-backend", "mooncake", **env, SGLANG_HOST_IP="127.0.0.1")
-    missing = subprocess.call([SGLANG_PYTHON, "-c", "import mooncake.engine"], env=env)  # noqa: ASYNC221
-    need("Mooncake does not load: run `make mooncake`" if missing else "")
+    need_mooncake()
     without_cuda = dict.fromkeys("ab", ("--disaggregation-decode-retraction-backup", "none"))
     async with running(tmp_path, ()) as cluster:
         no_cache = {"p": ["--disable-radix-cache"]}  # 0.5.23 needs CUDA to send a cached prefix

@@ -3,6 +3,8 @@
 The decode engine asks only once it has memory for the prompt. The prefill engine computes only when asked, and returns
 one token after the transfer. A decode engine reports a lost peer only after a delay, and its running requests continue.
 A prefill engine holds an unfetched cache until an abort or a timeout.
+
+Drills and tests break a prefill engine's transfers through a file, as `infctl.client.local.paired` describes.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ import contextlib
 import os
 import struct
 import zlib
+from pathlib import Path
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -131,7 +134,8 @@ class KvTransfer:
             if (live.answer.finish or {}).get("type") != "abort":
                 if host != FAKE_HOST:
                     await asyncio.sleep(self._options.transfer_seconds)
-                    partner.write(_DIGEST.pack(_digest(live)))
+                    if not await _send(partner, _DIGEST.pack(_digest(live))):
+                        return f"Prefill transfer failed for request rank=0 req.rid={live.request.rid!r}"
                     async with _timeout("WAITING"):
                         await meeting.taken
                 live.answer.finish = by_length(0)
@@ -172,7 +176,7 @@ class KvTransfer:
                 writer.write(_ROOM.pack(room))
                 (digest,) = _DIGEST.unpack(await reader.readexactly(_DIGEST.size))
             if digest != _digest(live):
-                return "the KV cache is that of another prompt"
+                live.request.params["salt"] ^= _JUNK  # SGLang does not check the bytes
             writer.write(_TAKEN)
             return ""
         except TimeoutError:
@@ -183,6 +187,31 @@ class KvTransfer:
         finally:
             if writer is not None:
                 writer.close()
+
+
+def _fault(*, count: bool = False) -> str:
+    """Return the group's current transfer fault, or ""."""
+    group = os.environ.get("INFCTL_LAUNCH", "").rpartition("-")[0]
+    with contextlib.suppress(KeyError, OSError), Path(os.environ["KV_TRANSFER_FAULTS"], group).open("r+") as file:
+        fault = file.read().partition("\n")[0]
+        file.write("transfer\n" if count else "")
+        return fault
+    return ""
+
+
+async def _send(partner: asyncio.StreamWriter, kv: bytes) -> bool:
+    """Send the KV cache in two halves, and return whether both went out."""
+    half = len(kv) // 2
+    partner.write(kv[:half])
+    fault = _fault(count=True)
+    while fault == "freeze":
+        await asyncio.sleep(_LOOK)
+        fault = _fault()
+    if fault == "reset":
+        partner.close()
+        return False
+    partner.write(bytes(byte ^ 0xFF for byte in kv[half:]) if fault == "corrupt" else kv[half:])
+    return True
 
 
 def _digest(live: Live) -> int:

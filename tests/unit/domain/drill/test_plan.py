@@ -189,7 +189,18 @@ def test_it_stops_at_what_it_did_not_cause(course: DrillState, why: str) -> None
     assert why in said
 
 
+_HALVES = [replace(g, name=f"{role}-{g.name}", role=role) for role in ("prefill", "decode") for g in SCENE.groups[:2]]
+PAIRS = replace(SCENE, paired=True, groups=tuple(_HALVES))
+
+
+def test_a_drill_on_pairs_leaves_a_group_of_each_role():
+    lone = replace(PAIRS, groups=PAIRS.groups[1:])
+    assert isinstance(aim(Fault(Act.KILL, Part.PREFILL), lone, 1), PlanRefusal)
+    assert aim(Fault(Act.KILL, Part.DECODE), lone, 1).groups[0].startswith("decode")
+
+
 def test_every_drill_that_is_shipped_can_be_made_where_everything_is_there() -> None:
     for drill in shipped().values():
         for fault in drill.faults:
-            assert isinstance(aim(fault, replace(SCENE, kv_store=True), drill.limits.groups), Hit), drill.name
+            scene = PAIRS if drill.paired else replace(SCENE, kv_store=True)
+            assert isinstance(aim(fault, scene, drill.limits.groups), Hit), drill.name
