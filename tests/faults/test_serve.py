@@ -184,7 +184,7 @@ async def until_only_generations_are_left(endpoint):
     left = []
     async with store_on(endpoint) as store:
         try:
-            await until(gone, 120, "the pool's keys are gone", every=0.2)
+            await until(gone, 60, "the pool's keys are gone", every=0.2)
         finally:
             print(left)
 

@@ -113,6 +113,8 @@ class WatchHandler:
                 self._loops[group].post(ev.SpecDeleted(Cause.DELETED if spec is None else Cause.MOVED))
                 self._counted()
             if known is not None and spec is None:
+                if group in self._loops:
+                    self._loops[group].drop_status()
                 self.intents.group_gone(group)
             return
         world.specs[group] = (spec, revision)

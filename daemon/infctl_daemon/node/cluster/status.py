@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 
 from infctl.domain.errors import StoreError
-from infctl.ports.store import Store
+from infctl.ports.store import Compare, Delete, Store
 
 SPACING = 0.1
 
@@ -14,7 +14,7 @@ SPACING = 0.1
 class StatusWriter:
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._wanted: dict[str, bytes] = {}
+        self._wanted: dict[str, bytes | Compare] = {}  # a value, or the condition of a delete
         self._written: dict[str, bytes] = {}
         self._work = asyncio.Event()
         self._idle = asyncio.Event()
@@ -25,8 +25,16 @@ class StatusWriter:
         mark = compare if compare is not None else value
         if self._written.get(key) == mark and key not in self._wanted:
             return
-        self._wanted[key] = value
         self._written[key] = mark
+        self._schedule(key, value)
+
+    def delete(self, key: str, unless: str) -> None:
+        """Schedule a delete in place of any pending write. It is skipped if the key `unless` exists by then."""
+        self._written.pop(key, None)
+        self._schedule(key, Compare.absent(unless))
+
+    def _schedule(self, key: str, wanted: bytes | Compare) -> None:
+        self._wanted[key] = wanted
         self._idle.clear()
         self._work.set()
 
@@ -38,7 +46,10 @@ class StatusWriter:
             for key in list(self._wanted):
                 value = self._wanted.pop(key)
                 try:
-                    await self._store.put(key, value)
+                    if isinstance(value, Compare):
+                        await self._store.txn([value], [Delete(key)])
+                    else:
+                        await self._store.put(key, value)
                 except StoreError:
                     self._wanted.setdefault(key, value)
                     self._work.set()

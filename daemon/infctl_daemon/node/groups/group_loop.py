@@ -166,6 +166,12 @@ class GroupLoop:
         self.held = why
         self.publish_status()
 
+    def drop_status(self) -> None:
+        """Delete a removed replica's status. Its last write may have come after the controller's own delete."""
+        if self._resting_replica:
+            keys = self._context.keys
+            self._context.status.delete(keys.group_status(self.name), unless=keys.group_spec(self.name))
+
     def publish_status(self) -> None:
         """Write the group's status if it changed. Once a new owner's daemon is up, leave that to it."""
         world = self._context.world
@@ -183,7 +189,7 @@ class GroupLoop:
             reason = STUCK
         known = world.specs.get(self.name)
         if known is None and self._resting_replica:
-            return  # the controller has deleted the status with the group
+            return  # the status was deleted with the group
         self._resting_replica = bool(known and known[0].template_hash) and state.phase in _NO_LAUNCH and not processes
         status = GroupStatus(
             group=self.name,

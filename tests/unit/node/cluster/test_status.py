@@ -1,0 +1,27 @@
+"""A removed replica leaves no status behind, and its successor's status is safe."""
+
+from __future__ import annotations
+
+import asyncio
+
+from infctl.adapters.memory_store import MemoryStore
+from infctl_daemon.node.cluster.status import StatusWriter
+
+
+async def test_a_delete_replaces_a_pending_write_unless_the_name_is_used_again() -> None:
+    store = MemoryStore()
+    writer = StatusWriter(store)
+    await store.put("gone/status", b"stopping")
+    await store.put("reused/spec", b"")
+    await store.put("reused/status", b"the new owner's")
+    for group in ("gone", "reused", "again"):
+        writer.set(f"{group}/status", b"idle")
+        writer.delete(f"{group}/status", unless=f"{group}/spec")
+    writer.set("again/status", b"idle")
+    task = asyncio.create_task(writer.run())
+    try:
+        await writer.flush(60)
+    finally:
+        task.cancel()
+    found = [await store.get(f"{group}/status") for group in ("gone", "reused", "again")]
+    assert [kv and kv.value for kv in found] == [None, b"the new owner's", b"idle"]
