@@ -440,6 +440,7 @@ class LaunchLoad(msgspec.Struct, frozen=True, kw_only=True):
     failures: int = 0
     waiting: int = 0  # this gateway's requests there that have no first token yet
     kv_usage: float | None = None  # the share of the engine's KV memory in use
+    unpaired: int = 0  # 1: half of a pair that has passed the pair canary with none of its possible partners
 
 
 class GatewayRecord(Record, frozen=True, kw_only=True):

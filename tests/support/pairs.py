@@ -21,9 +21,9 @@ from infctl.client.drill.target import DrillTarget
 from infctl.client.local.cluster import NODED, LocalCluster, specs_of
 from infctl.client.local.group_watch import GroupWatch
 from infctl.client.local.paired import ROLES, cut_transfers, paired_documents, restore_transfers, transfers_cut
-from infctl.client.local.plan import MODEL, NODE, Engine, Layout, profile
+from infctl.client.local.plan import GATEWAY, MODEL, NODE, Engine, Layout, profile
 from infctl.store.codec import decode
-from infctl.store.records import EndpointRecord, Secret, StreamRecord
+from infctl.store.records import EndpointRecord, GatewayRecord, Secret, StreamRecord
 from infctl_daemon.engine.kv_store import PAGE_TOKENS
 from tests.support.kv_store import PAGES, STORED, pool_with_store, prompt_of
 from tests.support.log_file import whole_lines
@@ -291,6 +291,12 @@ async def a_new_pair_with_wrong_answers_gets_no_requests(pairs: Pairs) -> None:
     await until(found, START_S, "its pairs have failed the canary", every=0.5)
     records = await pairs.burst()
     assert {one.transfer.group for one in records} == {PREFILLS[1]} and {one.group for one in records} == set(DECODES)
+
+    async def reported():
+        loads = (await pairs.read(pairs.keys.gateway(GATEWAY), GatewayRecord)).launches
+        return [launch.rpartition("-")[0] for launch, load in loads.items() if load.unpaired] == [broken]
+
+    await until(reported, 60, "the controller can see that it has no partner", every=0.2)
     assert "the known answer is" in pairs.logged("pair.failed")[-1]["why"]
 
 

@@ -26,7 +26,7 @@ from infctl_daemon.controller.snapshot import Snapshot
 from infctl_daemon.engine.argv import uses_gpus
 
 T = TypeVar("T")
-_SUMMED = ("streams", "tokens", "waiting", "attempts", "failures", "prompt_tokens", "cached_tokens")
+_SUMMED = ("streams", "tokens", "waiting", "attempts", "failures", "unpaired", "prompt_tokens", "cached_tokens")
 _AVERAGED = ("kv_usage", "ttft_ms", "itl_ms", "prefill_tokens_per_s")
 _REPLICA = re.compile(r"(.+?)(-prefill|-decode)?-\d+")
 

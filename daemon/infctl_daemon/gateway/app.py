@@ -190,7 +190,7 @@ class Gateway:
         )
         self.stream_info = StreamInfoCache(self.token_log)
         self.stream_metrics = StreamMetrics(context, table)
-        self.load = LoadReport(context, table, registry, self.detector.prefills)
+        self.load = LoadReport(context, table, registry, self.detector.prefills, pairs.unpaired)
         table.on_fault = self._fault
         # Telemetry comes first: the others forget a stream when it closes.
         registry.observers = [self.records, self.stream_info, self.stream_metrics, self.load]

@@ -1,18 +1,52 @@
 """Faults in the KV transfer of a pair, on the simulator. `tests/faults/sglang/test_pairs.py` runs them on SGLang."""
 
+import asyncio
+
 import pytest
 import pytest_asyncio
 
+from infctl.client.local.paired import cut_transfers
 from infctl.client.local.plan import Engine
+from infctl.domain.request.trace_context import trace_of
 from tests.support import pairs as windows
+from tests.support.collector import Collector
+from tests.support.drills import Dev
+from tests.support.stream_client import until
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(300)]
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def pairs(tmp_path_factory):
+async def collector():
+    async with Collector() as one:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", one.url)
+            yield one
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def pairs(tmp_path_factory, collector):
     async with windows.paired(tmp_path_factory.mktemp("pairs"), Engine.SIM, "--sim-prefill-rate", "20000") as cluster:
         yield cluster
+
+
+async def test_the_trace_and_explain_show_the_steps_of_a_pair(pairs, collector, tmp_path):
+    seen, task, first = await pairs.held()
+    cut_transfers(pairs.layout, first.transfer.group, "reset")
+    last = await pairs.moved(task, first)
+    await pairs.settle()
+
+    def spans(name):
+        return [span for span in collector.trace(trace_of(seen.stream)) if span.name == name]
+
+    await until(lambda: len(spans("transfer")) == 2, 60, "the trace")
+    sources, rooms = zip(*((one.transfer.group, str(one.transfer.room)) for one in (first, last)), strict=True)
+    assert {span.said["infctl.group"] for span in spans("prefill")} == set(sources)
+    assert {span.said["infctl.room"] for span in spans("transfer")} == set(rooms)
+    endpoints = ",".join(member.endpoint for member in pairs.cluster.etcd.running.values())
+    done = await asyncio.to_thread(Dev(tmp_path).infctl, "explain", f"stream/{seen.stream}", "--endpoints", endpoints)
+    page = " ".join(done.stdout.split())
+    assert f"Prefill group/{sources[1]}" in page and "Publish no shared KV store Transfer complete, 64 tokens" in page
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,7 @@ from infctl.domain.model import EndpointState
 from infctl.domain.routing.pairs import PairState, possible_pairs
 from infctl.store.records import EndpointRecord
 from infctl_daemon.gateway.context import GatewayContext
-from infctl_daemon.gateway.errors import engine_message, first_line
+from infctl_daemon.gateway.errors import INTERNAL_ERROR, engine_message, first_line
 from infctl_daemon.gateway.journal.records import RecordPublisher
 from infctl_daemon.gateway.metrics import PAIR_CANARIES
 from infctl_daemon.gateway.routing.engine_client import EngineClient
@@ -89,6 +89,12 @@ class PairCanary:
             log.warning("pair.suspected", prefill=prefill, decode=decode, why="a KV transfer failed")
             self._checks.setdefault((prefill, decode), _Check())
 
+    def unpaired(self) -> set[str]:
+        """Return the launches that have a possible partner, but have passed with none."""
+        waiting = {launch for pair in self._checks for launch in pair}
+        decodes = [e for e in self._table.endpoints() if e.passed] if waiting else []
+        return waiting.difference((e.launch for e in decodes), *(e.passed or () for e in decodes))
+
     async def run(self) -> None:
         table = self._table
         await table.ready.wait()
@@ -128,19 +134,23 @@ class PairCanary:
 
     async def _check(self, pair: Pair, check: _Check) -> None:
         prefill, decode = map(self._table.record, pair)
-        timeout = min(LONGEST_TIMEOUT, TIMEOUT * 2 ** min(check.failures, 10))
+        if prefill is not None and decode is not None:
+            timeout = min(LONGEST_TIMEOUT, TIMEOUT * 2 ** min(check.failures, 10))
+            self._conclude(prefill, decode, check, *await self._outcome(prefill, decode, timeout))
+        check.running = False
+        self._running -= Counter(pair)
+
+    async def _outcome(self, prefill: EndpointRecord, decode: EndpointRecord, timeout: float) -> tuple[str, str]:
+        """Return the outcome and its reason. It never raises, because that would end the gateway."""
         try:
-            if prefill is None or decode is None:
-                return
             async with asyncio.timeout(timeout):
                 why = await self._wrong_answer(prefill, decode)
-            self._conclude(prefill, decode, check, "wrong" if why else "passed", why)
         except (_NoAnswer, TimeoutError) as error:
-            assert prefill is not None and decode is not None
-            self._conclude(prefill, decode, check, "failed", str(error) or f"no answer within {timeout:g} s")
-        finally:
-            check.running = False
-            self._running -= Counter(pair)
+            return "failed", str(error) or f"no answer within {timeout:g} s"
+        except Exception:
+            log.exception("pair.canary_crashed", prefill=prefill.launch, decode=decode.launch)
+            return "failed", INTERNAL_ERROR
+        return "wrong" if why else "passed", why
 
     def _conclude(self, prefill: EndpointRecord, decode: EndpointRecord, check: _Check, outcome: str, why: str) -> None:
         table, pair = self._table, (prefill.launch, decode.launch)

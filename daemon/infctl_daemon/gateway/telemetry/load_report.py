@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 from infctl.domain.model import EndpointState, Role
@@ -31,6 +31,7 @@ class LoadReport(StreamObserver):
     table: RoutingTable
     registry: StreamRegistry
     prefills: PendingPrefill
+    unpaired: Callable[[], set[str]]
     latency: LatencyTracker = field(default_factory=LatencyTracker)
     hits: CacheHits = field(default_factory=CacheHits)
     attempts: RecentCounts = field(default_factory=RecentCounts)
@@ -66,7 +67,8 @@ class LoadReport(StreamObserver):
         latencies = self.latency.latencies(running, now)
         found: dict[str, LaunchLoad] = {}
         attempts, failures = self.attempts.totals(now), self.failures.totals(now)
-        recent = filter(self.table.record, (*self.hits.recent(now), *attempts))
+        unpaired = self.unpaired()
+        recent = filter(self.table.record, (*self.hits.recent(now), *attempts, *unpaired))
         for launch in {**running, **latencies, **dict.fromkeys(recent)}:
             streams = [attempt.stream for attempt in self.registry.attempts_on(launch)]
             latency = latencies.get(launch, LatencyStats())
@@ -89,6 +91,7 @@ class LoadReport(StreamObserver):
                 failures=min(failures[launch], attempts[launch]),
                 waiting=sum(attempt.silent for attempt in self.registry.attempts_on(launch)),
                 kv_usage=self.prefills.kv_usage.get(launch),
+                unpaired=int(launch in unpaired),
             )
         return found
 

@@ -65,6 +65,7 @@ class Load:
     ttft_ms: float | None = None
     itl_ms: float | None = None
     prefill_tokens_per_s: float | None = None
+    unpaired: int = 0  # gateways on which it has passed the pair canary with no partner
 
 
 @dataclass(frozen=True, slots=True)

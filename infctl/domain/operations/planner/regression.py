@@ -24,6 +24,7 @@ TTFT_MARGIN_MS = 500.0
 ITL_MARGIN_MS = 10.0
 FAILING_FOR = 10.0
 SLOW_FOR = 90.0
+UNPAIRED_FOR = 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +42,11 @@ def find_regression(roles: Iterable[Replicas], timers: Timers, rollout: Hashable
         # what happens on a failing node or GPU says nothing about the template
         new = [group for group in replicas.new if group.name not in replicas.trouble]
         found += _crashes(new, replicas.old, timers, rollout)
+        # such a group gets no requests, so it fails none
+        for group in new:
+            if group.ready and group.load.unpaired:
+                proven = timers.age("unpaired", rollout, group.name, UNPAIRED_FOR) >= UNPAIRED_FOR
+                found.append(Regression(f"no pair with group/{group.name} has passed its canary", proven))
         ours, theirs = ([group.load for group in groups if group.ready] for groups in (new, replicas.old))
         if sum(load.attempts for load in theirs) < MIN_ATTEMPTS or not any(load.attempts for load in ours):
             continue
