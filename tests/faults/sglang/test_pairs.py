@@ -1,0 +1,105 @@
+"""A fault in each window of a request on real prefill/decode pairs, with Mooncake over TCP."""
+
+import asyncio
+
+import pytest
+import pytest_asyncio
+
+from infctl.client.drill.run import DrillRun
+from infctl.client.local.plan import Engine
+from infctl.config.documents.drill import find
+from infctl.domain.drill.model import for_slow_engine
+from tests.support import pairs as windows
+from tests.support.real_engine import fast_python, need_mooncake
+from tests.support.sglang_site.fault_hooks import hold_at
+from tests.support.stream_client import Seen, until, watch
+
+pytestmark = [
+    pytest.mark.faults,
+    pytest.mark.sglang,
+    pytest.mark.asyncio(loop_scope="module"),
+    pytest.mark.timeout(1200),
+]
+
+LONG_DRILLS = ("cut-kv-transfer", "kill-decode")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def engine(tmp_path_factory):
+    need_mooncake()
+    python = fast_python(tmp_path_factory.mktemp("sglang"), fork=True, pairs=True)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("INFCTL_SGLANG_ENV", str(python.parents[1]))
+        yield
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def cluster(tmp_path_factory):
+    async with windows.paired(tmp_path_factory.mktemp("pairs"), Engine.SGLANG, "--enable-metrics") as running:
+        yield running
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def pairs(cluster):
+    yield cluster
+    await cluster.settle()
+
+
+@pytest.mark.long
+async def test_the_kv_of_a_dead_prefill_worker_comes_from_the_store(tmp_path_factory):
+    async with windows.paired(tmp_path_factory.mktemp("store"), Engine.SGLANG, kv_store=True) as pairs:
+        await windows.a_dead_prefill_workers_kv_comes_from_the_store(pairs)
+
+
+@pytest.mark.long
+async def test_halves_span_hosts_and_a_unified_group_takes_over(tmp_path_factory):
+    async with windows.paired(tmp_path_factory.mktemp("hosts"), Engine.SGLANG, spanning=True) as pairs:
+        await windows.a_unified_group_takes_over_from_halves_on_two_hosts(pairs)
+
+
+@pytest.mark.long
+async def test_the_engine_times_the_transfer(pairs):
+    records = await pairs.burst()
+    assert all(one.transfer.tokens == len(windows.PROMPT) and one.migrations == 0 for one in records)
+    assert any(one.transfer.seconds for one in records)
+    assert await pairs.counted("kv_transfers", "mismatched") == 0
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["kill-prefill", *(pytest.param(one, marks=pytest.mark.long) for one in LONG_DRILLS)])
+async def test_drill(pairs, name):
+    outcome = await DrillRun(for_slow_engine(find(name)), pairs.target, print).play()
+    assert [check for check in outcome.checks if not check.holds] == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "window",
+    [
+        windows.a_frozen_transfer_moves_to_another_source,
+        windows.a_cut_transfer_moves_to_another_source,
+        windows.a_client_that_leaves_frees_both_workers,
+        windows.too_little_deadline_is_refused_unless_the_prompt_is_cached,
+        windows.a_prefill_worker_dies,
+        windows.a_decode_worker_dies_in_the_transfer,
+        windows.a_new_pair_with_wrong_answers_gets_no_requests,
+    ],
+)
+async def test_window(pairs, window):
+    await window(pairs)
+
+
+@pytest.mark.long
+async def test_a_client_leaves_before_its_prompt_is_computed(pairs):
+    await windows.a_client_that_leaves_frees_both_workers(pairs, "hold-prefill")
+
+
+@pytest.mark.long
+async def test_a_prefill_worker_dies_before_its_kv_is_complete_and_a_decode_worker_while_it_streams(pairs):
+    await windows.a_prefill_worker_dies(pairs, "hold-prefill")
+    seen, half = Seen(), windows.TOKENS // 2
+    task = asyncio.create_task(watch(pairs.url, pairs.request(logit_bias=hold_at(half)), seen))
+    await until(lambda: len(seen.ids) == half, 120, "half of the answer")
+    first = await pairs.record(seen, "DECODING")
+    await pairs.kill(first.group)
+    assert (await pairs.moved(task, first)).group != first.group
