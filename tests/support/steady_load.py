@@ -131,6 +131,6 @@ class Operator:
         if self.template["modelPath"] not in self.outputs:
             await self.learn_outputs()
         failed = [(seen.status, seen.error, seen.broken) for *_, seen in load.results if seen.error or seen.broken]
-        assert failed == []
+        assert not failed, failed
         for prompt, tokens, seen in load.results:
             assert seen.done and seen.ids in [outputs[prompt][:tokens] for outputs in self.outputs.values()]

@@ -162,10 +162,9 @@ async def test_a_rollout_of_arguments_on_sglang(tmp_path: Path) -> None:
         }
         await operator.start()
         before = await operator.launches()
-        async with operator.load() as load:
+        async with operator.load():
             arguments += ["--chunked-prefill-size", "1024"]
             await operator.roll_out()
-        print(f"{len(load.results)} requests, {load.moved} moved")
         assert not before & await operator.launches()
         for group in await operator.endpoints():
             assert "--chunked-prefill-size" in (await cluster.tree(group))[0].cmdline()

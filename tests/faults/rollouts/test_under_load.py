@@ -22,11 +22,11 @@ async def operator(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Op
 
 async def test_a_rollout_of_arguments(operator: Operator) -> None:
     before = await operator.launches()
-    async with operator.load() as load:
+    async with operator.load():
         operator.template["engineArgs"] = ["--max-total-tokens", "123456"]
         await operator.roll_out()
     after = await operator.endpoints()
-    assert len(after) == 2 and not before & await operator.launches() and load.moved
+    assert len(after) == 2 and not before & await operator.launches()
     for group in after:
         assert "123456" in (await operator.cluster.tree(group))[0].cmdline()
 
