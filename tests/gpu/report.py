@@ -42,8 +42,9 @@ async def part(name: str) -> dict[str, Any]:
 async def make() -> dict[str, Any]:
     began = time.monotonic()
     found: dict[str, Any] = {"machine": platform.platform(), "parts": {}}
-    checks = await examine(DoctorOptions(deadline=15.0), lambda _: None)
-    found["doctor"] = report(checks, (time.monotonic() - began) * 1000.0)
+    raw: dict[str, Any] = {}
+    checks = await examine(DoctorOptions(deadline=15.0), lambda _: None, raw)
+    found["doctor"] = report(checks, (time.monotonic() - began) * 1000.0, raw)
     for name in PARTS:
         found["parts"][name] = await part(name)
     found["took_s"] = round(time.monotonic() - began, 1)
