@@ -101,8 +101,8 @@ log = structlog.get_logger()
 RECORD_TTL = 900.0
 LEASE_ROTATION = 60.0
 ADMIN_CONNECTIONS = 256
-TABLE_WAIT = 30.0  # seconds that a successor waits for its routing table
-ROUTES_WAIT = 5.0  # and then for its leases and tokenizers
+TABLE_WAIT = 30.0  # seconds that a successor waits for its routing table and a first routable group
+ROUTES_WAIT = 5.0  # and then for its leases and the other groups
 
 
 class Gateway:
@@ -318,6 +318,8 @@ class Gateway:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(TABLE_WAIT if routable else ROUTES_WAIT) as deadline:
                 await self.table.ready.wait()
+                while routable and not self.table.endpoints():  # noqa: ASYNC110
+                    await asyncio.sleep(0.05)  # a large tokenizer may still be loading
                 deadline.reschedule(self.context.now() + ROUTES_WAIT)
                 while len(self.table.endpoints()) < routable or not all(lease.current() for lease in leases):  # noqa: ASYNC110
                     await asyncio.sleep(0.05)
