@@ -50,6 +50,7 @@ async def test_a_template_that_serves_worse_reverts(operator: Operator, worse: t
 async def test_only_other_arithmetic_may_change_the_canarys_answer(operator: Operator) -> None:
     await operator.start()
     operator.template["engineArgs"] = ["--sim-seed", "7"]
+    operator.template["restart"] = {"firstDelaySeconds": 8, "maxDelaySeconds": 8}  # for the controller to see why
     assert "spec.canary.prompt" in await operator.roll_out(code=1)
     operator.template["engineArgs"] += ["--dtype", "float32"]
     await operator.roll_out()

@@ -58,7 +58,9 @@ def find_regression(roles: Iterable[Replicas], timers: Timers, rollout: Hashable
 
 def _crashes(new: Sequence[Group], old: Sequence[Group], timers: Timers, rollout: Hashable) -> list[Regression]:
     def restarts(group: Group) -> int:
-        return group.restarts - int(timers.first(("restarts", rollout, group.name), group.restarts))
+        # a restart that is due counts already: only until then does the group's message say why it exited
+        due = group.phase == Phase.BACKOFF
+        return group.restarts + due - int(timers.first(("restarts", rollout, group.name), group.restarts))
 
     usual = max(map(restarts, old), default=0)
     found = []
