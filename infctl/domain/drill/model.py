@@ -161,6 +161,8 @@ def untimed(drill: Drill) -> Drill:
 def for_slow_engine(drill: Drill) -> Drill:
     """Adapt a drill to a real engine on CPU, which starts slowly, serves few requests and is not batch-invariant."""
     traffic = replace(drill.traffic, per_second=min(1.0, drill.traffic.per_second), most=min(4, drill.traffic.most))
+    if drill.paired:  # its groups have one rank each, and may finish a stream before the next one starts
+        traffic = replace(traffic, per_second=8.0, tokens=200)
     limits = replace(drill.limits, seconds=900.0)
     return replace(drill, traffic=traffic, limits=limits, promise=replace(drill.promise, timed=False, exact=False))
 
