@@ -65,7 +65,6 @@ async def test_the_engine_times_the_transfer(pairs):
     assert await pairs.counted("kv_transfers", "mismatched") == 0
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("name", ["kill-prefill", *(pytest.param(one, marks=pytest.mark.long) for one in LONG_DRILLS)])
 async def test_drill(pairs, name):
     outcome = await DrillRun(for_slow_engine(find(name)), pairs.target, print).play()
