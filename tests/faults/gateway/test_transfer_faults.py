@@ -52,8 +52,8 @@ async def test_the_trace_and_explain_show_the_steps_of_a_pair(pairs, collector, 
 @pytest.mark.parametrize(
     "window",
     [
-        windows.a_frozen_transfer_moves_to_another_source,
-        windows.a_cut_transfer_moves_to_another_source,
+        pytest.param(windows.a_frozen_transfer_moves_to_another_source, marks=pytest.mark.long),
+        pytest.param(windows.a_cut_transfer_moves_to_another_source, marks=pytest.mark.long),
         windows.a_client_that_leaves_frees_both_workers,
         windows.too_little_deadline_is_refused_unless_the_prompt_is_cached,
         windows.a_new_pair_with_wrong_answers_gets_no_requests,
