@@ -58,7 +58,7 @@ async def pause(store: Store, keys: Keys, pool: str, seconds: float, reason: str
         with contextlib.suppress(StoreError):  # it expires
             await asyncio.shield(store.revoke(lease.id))
     frozen = (before.groups, before.pool_status) == (after.groups, after.pool_status) and not is_settled(after, pool)
-    return f"the rollout stood still for {seconds:g} s" if frozen else ""
+    return f"the rollout made no progress for {seconds:g} s" if frozen else ""
 
 
 async def wait_for_replacement(store: Store, keys: Keys, pool: str, lost: Collection[str], seconds: float) -> str:

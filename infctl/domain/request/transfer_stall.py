@@ -1,4 +1,4 @@
-"""Detects a KV transfer that stands still while both of its workers run (R6). Times are monotonic seconds.
+"""Detects a KV transfer that stalls while both of its workers run (R6). Times are monotonic seconds.
 
 Engines report no progress of a transfer. So its time counts only while nothing else explains the wait: the prefill
 worker has computed all that was ahead of the request, and the decode worker has memory for it.

@@ -16,7 +16,7 @@ EACH = 64  # replays per group without a first token: enough to keep it busy
 LONG = 1024  # tokens: a shorter prefill says nothing of a worker's speed
 DOUBT = 2.0  # a worker may be this much faster than ever measured
 SAMPLES = 3  # measurements before a rate counts: the first ones may include a compile
-EXPIRES = 60.0  # seconds without a measurement, after which a rate is measured anew
+EXPIRES = 60.0  # seconds without a measurement, after which a rate is measured again
 WAVE = 0.5  # seconds for which queued replays are sent back to back
 EBB = 2.0  # longest wait for a wave to finish, in seconds
 

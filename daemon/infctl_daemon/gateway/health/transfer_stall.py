@@ -1,4 +1,4 @@
-"""Moves requests whose KV transfer stands still. The rules are in `domain.request.transfer_stall`.
+"""Moves requests whose KV transfer has stalled. The rules are in `domain.request.transfer_stall`.
 
 Invariant: a request leaves only for a unified worker or a pair that has passed its canary. Otherwise it stays, because
 the link may only be slow.

@@ -125,7 +125,7 @@ class Attempt:
     def _same_prompt(self, counted: int | None) -> bool:
         """Learn the length of a prompt with images from its first attempt, and fail a replay that has another.
 
-        The engine expands images anew in each attempt, and for some models tokenises all the text again too.
+        The engine expands images again in each attempt, and for some models also tokenises all the text again.
         """
         job = self.stream.job
         if not counted or not job.request.extra.get("image_data"):
