@@ -51,6 +51,7 @@ import importlib, pkgutil, infctl, infctl_daemon, infctl_engine
 
 for package in (infctl, infctl_daemon, infctl_engine):
     for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
-        if not module.name.endswith("__main__"):
+        # Only SGLang loads the KV backend, which subclasses one of its classes.
+        if not module.name.endswith("__main__") and module.name != "infctl_engine.kv_backend":
             importlib.import_module(module.name)
 PYTHON
