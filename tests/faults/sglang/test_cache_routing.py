@@ -8,7 +8,8 @@ import pytest
 
 pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.timeout(1500)]
 
-NOTES = " ".join(f"Shelf {number} holds jars of plum jam." for number in range(16))
+# One short turn each: a prefill of over 2 s counts as a stall, and moves the chat to the other group.
+NOTES = [f"Shelf {number} holds jars of plum jam." for number in range(8)]
 
 
 def test_later_turns_stay_with_their_group_and_are_cached(smollm):
@@ -27,7 +28,8 @@ def test_later_turns_stay_with_their_group_and_are_cached(smollm):
     admin, messages, changes, elsewhere = gateway["status"]["admin"], [], 'outcome="changes"', 'group="smollm2-0"'
     with httpx.Client(timeout=300, trust_env=False) as http:
         before = count(changes), count(elsewhere)
-        prompt, _ = turn(NOTES, **{"x-infctl-group": "smollm2-1"})  # by load alone, the other group would be next
+        for note in NOTES:
+            prompt, _ = turn(note, **{"x-infctl-group": "smollm2-1"})  # by load alone, the other group would be next
         for question in ("What is on shelf 3?", "And on shelf 4?"):
             longer, cached = turn(question)
             assert prompt <= cached < longer
