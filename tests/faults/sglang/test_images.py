@@ -29,7 +29,7 @@ pytestmark = [
 ]
 
 CHAT = "/v1/chat/completions"
-TOKENS, HELD_AT = 24, 13  # over half, because the hold would also stop a replay after that many
+TOKENS, HELD_AT = 24, 13
 TWO_IMAGES = [user(text("Compare"), image(picture(1)), text("with"), image(picture(2, (420, 300), "JPEG")))]
 
 
@@ -99,7 +99,8 @@ async def test_an_image_chat_survives_a_killed_scheduler(cluster, http):
     ids, frames = [], []
 
     async def stream():
-        request = {**body, "logit_bias": hold_at(HELD_AT), "stream": True, "stream_options": {"include_usage": True}}
+        hold = hold_at(TOKENS - HELD_AT)
+        request = {**body, "logit_bias": hold, "stream": True, "stream_options": {"include_usage": True}}
         async with http.stream("POST", CHAT, json=request, headers={"x-infctl-group": "a"}) as response:
             assert response.headers["x-infctl-recovery"].startswith("continuable")
             async for line in response.aiter_lines():
