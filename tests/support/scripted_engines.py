@@ -51,9 +51,10 @@ class Engine:
         self.tokenizer.no_padding()
         self.generated: list[dict[str, Any]] = []
         self.rendered: list[dict[str, Any]] = []
-        self.flowing, self.rendering = asyncio.Event(), asyncio.Event()
-        self.flowing.set()
-        self.rendering.set()
+        self.flowing, self.rendering, self.reporting = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        for event in (self.flowing, self.rendering, self.reporting):
+            event.set()
+        self.polls = 0
         self.pause_after = 0
         self.full = False
         self.receipts = True  # it confirms a replay as the engine plugin does
@@ -116,6 +117,8 @@ class Engine:
         return web.json_response({"reasoning_text": (await request.json())["text"], "text": ""})
 
     async def _loads(self, request: web.Request) -> web.Response:
+        self.polls += 1
+        await self.reporting.wait()
         return web.json_response({"loads": [{"timestamp": time.time(), "num_waiting_reqs": 1, "token_usage": 0.25}]})
 
     async def _download(self, request: web.Request) -> web.Response:

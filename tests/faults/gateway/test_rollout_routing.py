@@ -189,3 +189,17 @@ async def test_the_load_report_counts_only_a_workers_own_failures(stage: Stage) 
     await until(reported, 60, "the report has the attempts")
     good.flowing.set()
     await task
+
+
+async def test_a_load_that_arrives_after_the_last_stream_is_not_reported(stage: Stage) -> None:
+    engine = await stage.add()
+    engine.reporting.clear()
+    _, task = await begin(stage, engine)
+    await until(lambda: engine.polls, 60, "its load is polled")
+    engine.flowing.set()
+    await task
+    engine.reporting.set()
+    for _ in range(2):  # the second report is certain to be newer than the load
+        await change(stage, engine, "ready")
+    load = (await report(stage)).launches[engine.record.launch]
+    assert (load.attempts, load.kv_usage) == (1, None)

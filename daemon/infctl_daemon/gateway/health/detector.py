@@ -113,7 +113,8 @@ class FailureDetector(StreamObserver):
     async def _heartbeat(self, launch: str, timeout: float) -> float | None:
         """Return the launch's newest scheduler timestamp (by its own clock), or None on a timeout."""
         loads = await self.engines.loads(launch, timeout)
-        self.prefills.observe_load(launch, loads)
+        if self.registry.attempts_on(launch):  # else nothing would forget it
+            self.prefills.observe_load(launch, loads)
         self.table.prefixes.observe(launch, loads, self.context.now())
         if loads:
             self.table.observe_load(launch, kv_pressure=any(one.num_prealloc_ready_tokens for one in loads))
