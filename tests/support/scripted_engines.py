@@ -58,6 +58,7 @@ class Engine:
         self.pause_after = 0
         self.full = False
         self.receipts = True  # it confirms a replay as the engine plugin does
+        self.meta: dict[str, Any] = {}  # replaces fields of `meta_info`
         self.refuses = False
         self.fails = False
         self.downloads = 0
@@ -97,13 +98,13 @@ class Engine:
             await response.write(_frame(body, [], reason))
             return response
         carried = body["sampling_params"].get("custom_params", {}).get("infctl_k")
-        receipt = {"infctl_ack": [carried]} if carried and self.receipts else {}
+        more = self.meta | ({"infctl_ack": [carried]} if carried and self.receipts else {})
         wanted = body["sampling_params"]["max_new_tokens"]
         count, token = min(wanted, 20), self.tokenizer.encode(WORD).ids
         for done in range(1, count + 1):
             if done > self.pause_after:
                 await self.flowing.wait()
-            await response.write(_frame(body, token * done, {"type": "length"} if done == count else None, **receipt))
+            await response.write(_frame(body, token * done, {"type": "length"} if done == count else None, **more))
         await response.write(b"data: [DONE]\n\n")
         return response
 

@@ -1,0 +1,47 @@
+"""A worker of a pair that reports another request, revision or prompt than the gateway sent."""
+
+import pytest
+import pytest_asyncio
+
+from tests.support.scrape import scrape
+from tests.support.scripted_engines import WORD, staged
+from tests.support.stream_client import body, until, watch
+
+pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def shared(tmp_path_factory):
+    async with staged(tmp_path_factory.mktemp("stage")) as stage:
+        yield stage
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def stage(shared):
+    yield shared
+    await shared.clear()
+
+
+async def mismatches(stage):
+    return (await scrape(stage.cluster.admin))["infctl_gateway_kv_transfers_total", "mismatched"]
+
+
+def passed_pairs(stage, engines):
+    lines = [line for line in stage.cluster.log("gateway").splitlines() if "pair.passed" in line]
+    return sum(any(one.record.launch in line for one in engines) for line in lines)
+
+
+@pytest.mark.parametrize("changed", [{"id": "another"}, {"weight_version": "other"}, {"prompt_tokens": 999}], ids=str)
+@pytest.mark.parametrize("role", ["prefill", "decode"])
+async def test_it_is_dropped_and_counted_and_another_pair_answers(stage, role, changed):
+    before = await mismatches(stage)
+    first = {one: await stage.add(role=one) for one in ("prefill", "decode")}
+    second = [await stage.add(role=one) for one in first]
+    await until(lambda: passed_pairs(stage, [*first.values(), *second]) == 4, 60, "every pair has passed its canary")
+    first[role].meta = changed
+    first["decode" if role == "prefill" else "prefill"].hold()  # so that the wrong report comes first
+    seen = await watch(stage.cluster.url, body(tokens=5))
+    assert (seen.text, seen.error) == (WORD * 5, None)
+    (old,), (new,), (same,) = ([sent["bootstrap_room"] for sent in one.generated] for one in (first[role], *second))
+    assert old != new == same
+    assert await mismatches(stage) == before + 1
