@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from importlib.util import find_spec
 
-from infctl_engine import penalties, prefill_rate, replay, seeds
+from infctl_engine import penalties, prefill_rate, publish_times, replay, seeds
 
 
 def install() -> None:
@@ -22,7 +22,9 @@ def install() -> None:
 
     since_1_0 = find_spec("sglang.srt.sampling.penalties") is not None
     hooks = replay.HOOKS | (
-        penalties.HOOKS | prefill_rate.HOOKS if since_1_0 else penalties.HOOKS_0_5 | seeds.HOOKS_0_5
+        penalties.HOOKS | prefill_rate.HOOKS | publish_times.HOOKS
+        if since_1_0
+        else penalties.HOOKS_0_5 | seeds.HOOKS_0_5
     )
     for target, hook in hooks.items():
         HookRegistry.register(f"sglang.srt.{target}", hook, HookType.AROUND)

@@ -58,6 +58,10 @@ class Backend(HiCacheStorage):  # type: ignore[misc]
         saved = self._tier.save(self._keys(name, keys), next(iter(before), None), span * (name == _KV), data)
         return [index < saved for index in range(len(keys))]
 
+    def prefilled(self, rid: str, last_key: str) -> None:
+        """Start timing the publishing of a prompt. The plugin calls this, not SGLang."""
+        self._tier.times.prefilled(rid, *self._keys(_KV, [last_key]))
+
     def batch_exists(self, keys: list[str], extra_info: Any = None) -> int:
         return sum(self._tier.present(self._keys(_KV, keys)))
 

@@ -14,7 +14,7 @@ import os
 import threading
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent import futures
 from dataclasses import dataclass
 from functools import partial
@@ -22,11 +22,13 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from infctl_engine import kv_blocks as blocks
+from infctl_engine.publish_times import PublishTimes
 
 log = logging.getLogger("infctl")
 T = TypeVar("T")
 
 COUNTS = "infctl-kv-counts"  # in the launch's temporary directory: one file per rank, for the daemon
+PUBLISHED = "infctl-kv-published"  # likewise
 PAUSE = 30.0  # seconds without the store after it was too slow
 _THREADS = 4
 _WRITE_TIMEOUTS = 10  # no request waits for a write
@@ -106,6 +108,7 @@ class Tier:
         self._logged_at = -math.inf
         self._lock = threading.Lock()
         self.counts: Counter[str] = Counter()
+        self.times = PublishTimes()
 
     def present(self, keys: Sequence[str], *, prefix: bool = True) -> list[bool]:
         """Check which blocks are published. With `prefix`, all after the first missing one count as missing."""
@@ -139,7 +142,7 @@ class Tier:
                         raise _Slow("loading is slower than computing")
         tokens *= self._first
         self._count(reused=loaded * tokens, recomputed=(len(keys) - loaded) * tokens)
-        self._report()
+        self._report(COUNTS, self.counts)
         return loaded
 
     def save(self, keys: Sequence[str], after: str | None, tokens: int, data: Callable[[int], memoryview]) -> int:
@@ -159,7 +162,9 @@ class Tier:
                         self._count(written=tokens * self._first * written)
                 finally:
                     given_up.set()  # the engine may now reuse the memory that late writes still read
-            self._report()
+            self._report(COUNTS, self.counts)
+            if self.times.published(keys[:saved]) and self._first:
+                self._report(PUBLISHED, self.times.seconds)
         return saved
 
     def _record(self, key: str) -> Path:
@@ -210,7 +215,7 @@ class Tier:
         except Exception as error:
             reason = "slow" if isinstance(error, _Slow) else "full" if isinstance(error, _Full) else "unavailable"
             self._count(**{reason: 1})
-            self._report()
+            self._report(COUNTS, self.counts)
             if time.monotonic() > self._logged_at + PAUSE:
                 self._logged_at = time.monotonic()
                 log.warning("infctl: going on without the KV store (%s): %s", reason, error)
@@ -219,12 +224,12 @@ class Tier:
         with self._lock:
             self.counts.update(more)
 
-    def _report(self) -> None:
-        """Leave the counts for the daemon on the local disk, which works when the store does not."""
+    def _report(self, name: str, numbers: Mapping[str, float]) -> None:
+        """Leave the numbers for the daemon on the local disk, which works when the store does not."""
         if not (temporary := os.environ.get("TMPDIR")):
             return
         with self._lock, contextlib.suppress(OSError):
-            file = Path(temporary, COUNTS, str(os.getpid()))
+            file = Path(temporary, name, str(os.getpid()))
             file.parent.mkdir(exist_ok=True)
-            file.with_suffix(".new").write_text(json.dumps(self.counts))
+            file.with_suffix(".new").write_text(json.dumps(numbers))
             file.with_suffix(".new").replace(file.with_suffix(".json"))

@@ -11,6 +11,7 @@ class TransferRecord(msgspec.Struct, kw_only=True, omit_defaults=True):
     `tokens` is 0 if only the engine can count them, as with images. `revisions` are the names that the engines may
     report for their weights. `shared`: the source also publishes its KV to the pool's store. `done_ms` is the Unix time
     at which the source confirmed the transfer; `seconds` is its duration after the prefill, if the engine reports it.
+    `publish_seconds` is the time from the prefill until the store had the prompt, once that is known.
     """
 
     group: str
@@ -22,3 +23,4 @@ class TransferRecord(msgspec.Struct, kw_only=True, omit_defaults=True):
     failed: bool = False  # although both workers were running
     done_ms: float = 0.0
     seconds: float | None = None
+    publish_seconds: float | None = None

@@ -16,6 +16,7 @@ import aiohttp
 
 from infctl.adapters.etcd import EtcdStore
 from infctl.client.drill.inventory import look
+from infctl.client.drill.kv_store import left_in_store
 from infctl.client.drill.leftovers import busy
 from infctl.client.drill.target import DrillTarget
 from infctl.client.local.cluster import NODED, LocalCluster, specs_of
@@ -25,6 +26,8 @@ from infctl.client.local.plan import GATEWAY, MODEL, NODE, Engine, Layout, profi
 from infctl.store.codec import decode
 from infctl.store.records import EndpointRecord, GatewayRecord, Secret, StreamRecord
 from infctl_daemon.engine.kv_store import PAGE_TOKENS
+from tests.support.collector import Collector
+from tests.support.drills import Dev
 from tests.support.kv_store import PAGES, STORED, pool_with_store, prompt_of
 from tests.support.log_file import whole_lines
 from tests.support.stream_client import Seen, body, until, watch
@@ -112,6 +115,11 @@ class Pairs:
             return record if record and record.state in states else None
 
         return await until(found, 60, f"the stream is {' or '.join(states)}")
+
+    async def explained(self, seen) -> str:
+        endpoints = ",".join(member.endpoint for member in self.cluster.etcd.running.values())
+        words = "explain", f"stream/{seen.stream}", "--endpoints", endpoints
+        return " ".join((await asyncio.to_thread(Dev(self.layout.logs).infctl, *words)).stdout.split())
 
     async def held(self, fault="freeze", group="", prompt=PROMPT):
         """Start a request that meets the fault, and leave the fault on its prefill group only."""
@@ -269,6 +277,48 @@ async def a_dead_prefill_workers_kv_comes_from_the_store(pairs: Pairs) -> None:
     last = await pairs.moved(task, first, expected.ids)
     assert last.transfer.shared and last.transfer.group != first.transfer.group
     assert await computed(last.transfer.group) - earlier[last.transfer.group] == len(prompt) - STORED
+
+
+async def publishing_is_timed(pairs: Pairs, collector: Collector) -> None:
+    """Needs the `kv_store` cluster, exporting traces to the collector."""
+    seen = Seen()
+    task = asyncio.create_task(watch(pairs.url, pairs.request(prompt_of("long"), 1500), seen, headers=traced("a")))
+
+    async def timed():
+        return (await pairs.record(seen, "DECODING", "COMPLETED")).transfer.publish_seconds
+
+    seconds = await until(timed, 60, "its record has the time")
+    assert f"Publish complete in {seconds * 1000:.0f}ms" in await pairs.explained(seen)
+    task.cancel()
+    assert (await watch(pairs.url, pairs.request(prompt_of("short"), 1), headers=traced("b"))).done
+    for trace in "ab":
+
+        def spans(trace=trace):
+            return [span for span in collector.trace(trace * 32) if span.name in ("prefill", "publish")]
+
+        await until(lambda: len(spans()) == 2, 60, "the trace has the prefill and its publishing")
+        prefill, publish = spans()
+        assert publish.parent == prefill.parent and publish.end > publish.start > prefill.start
+
+
+def traced(digit: str) -> dict[str, str]:
+    return {"traceparent": f"00-{digit * 32}-{digit * 16}-01"}
+
+
+async def cancelled_requests_leave_no_orphan(pairs: Pairs) -> None:
+    """Needs the `kv_store` cluster. Clients leave at once, in the transfer, and after their first token."""
+    seen, task, _ = await pairs.held(prompt=prompt_of("held"))
+    task.cancel()
+    await pairs.record(seen, "CANCELLED")
+    restore_transfers(pairs.layout)
+    for tokens in (0, 1):
+        seen = Seen()
+        task = asyncio.create_task(watch(pairs.url, pairs.request(prompt_of(tokens), 1500), seen))
+        await until(lambda s=seen, n=tokens: s.stream and len(s.ids) >= n, 60, "it has begun", every=0.001)
+        task.cancel()
+        await pairs.record(seen, "CANCELLED")
+    await pairs.settle()
+    assert await left_in_store(pairs.layout, pairs.keys.cluster) == 0
 
 
 async def a_decode_worker_dies_in_the_transfer(pairs: Pairs) -> None:

@@ -76,6 +76,7 @@ from infctl_daemon.gateway.streams.request_registry import RequestRegistry
 from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.telemetry.fault_impact import LEASE_EVERY, RETENTION
 from infctl_daemon.gateway.telemetry.load_report import LoadReport
+from infctl_daemon.gateway.telemetry.publishing import PublishWatcher
 from infctl_daemon.gateway.telemetry.stream_info import StreamInfoCache
 from infctl_daemon.gateway.telemetry.stream_metrics import StreamMetrics
 from infctl_daemon.gateway.telemetry.tracer import Tracer
@@ -141,7 +142,7 @@ class Gateway:
         self.breakers = CircuitBreakers(context.now, context.counters)
         table.has_engine_ca = ca is not None
         table.open_circuits = self.breakers.open_circuits
-        table.daemons = DaemonProbe(http, settings.etcd.tls, ca)
+        table.daemons = self._daemons = DaemonProbe(http, settings.etcd.tls, ca)
         self._lease_grace = LeaseGrace(table, http, context.limits.probe, table.daemons)
         self.kv_feeds = KvFeeds(context, table, DaemonProbe(self._session(), settings.etcd.tls, ca))
         self.engines = EngineClient(table, http)
@@ -195,6 +196,7 @@ class Gateway:
         # Telemetry comes first: the others forget a stream when it closes.
         registry.observers = [self.records, self.stream_info, self.stream_metrics, self.load]
         registry.observers += [self.tracer] if self.tracer else []
+        registry.observers += [PublishWatcher(context, table, self._daemons, registry, self.records, self.tracer)]
         registry.observers += [self.requests, self.token_log, self.detector, self.dispatcher]
 
     def _tracer(self) -> Tracer | None:

@@ -67,7 +67,10 @@ def _routing(ctx: PageContext, r: StreamRecord, choice: RoutingChoice) -> list[s
 def _pair(page: Page, r: StreamRecord, transfer: TransferRecord) -> None:
     """Add the steps of the last attempt on a prefill/decode pair."""
     page.fact("Prefill", f"group/{transfer.group}", f"launch {transfer.source}")
-    page.fact("Publish", "to the pool's KV store, in the background" if transfer.shared else "no shared KV store")
+    if transfer.publish_seconds is not None:
+        page.fact("Publish", f"complete in {transfer.publish_seconds * 1000:.0f}ms", "to the pool's KV store")
+    else:
+        page.fact("Publish", "no new blocks reported while it ran" if transfer.shared else "no shared KV store")
     if transfer.failed:
         state = "failed"
     elif transfer.done_ms or not (r.prefill or r.state in ("MIGRATING", "CANCELLING", "CANCELLED", "FAILED")):

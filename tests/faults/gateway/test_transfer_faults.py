@@ -1,7 +1,5 @@
 """Faults in the KV transfer of a pair, on the simulator. `tests/faults/sglang/test_pairs.py` runs them on SGLang."""
 
-import asyncio
-
 import pytest
 import pytest_asyncio
 
@@ -10,7 +8,6 @@ from infctl.client.local.plan import Engine
 from infctl.domain.request.trace_context import trace_of
 from tests.support import pairs as windows
 from tests.support.collector import Collector
-from tests.support.drills import Dev
 from tests.support.stream_client import until
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(300)]
@@ -30,7 +27,7 @@ async def pairs(tmp_path_factory, collector):
         yield cluster
 
 
-async def test_the_trace_and_explain_show_the_steps_of_a_pair(pairs, collector, tmp_path):
+async def test_the_trace_and_explain_show_the_steps_of_a_pair(pairs, collector):
     seen, task, first = await pairs.held()
     cut_transfers(pairs.layout, first.transfer.group, "reset")
     last = await pairs.moved(task, first)
@@ -43,9 +40,7 @@ async def test_the_trace_and_explain_show_the_steps_of_a_pair(pairs, collector, 
     sources, rooms = zip(*((one.transfer.group, str(one.transfer.room)) for one in (first, last)), strict=True)
     assert {span.said["infctl.group"] for span in spans("prefill")} == set(sources)
     assert {span.said["infctl.room"] for span in spans("transfer")} == set(rooms)
-    endpoints = ",".join(member.endpoint for member in pairs.cluster.etcd.running.values())
-    done = await asyncio.to_thread(Dev(tmp_path).infctl, "explain", f"stream/{seen.stream}", "--endpoints", endpoints)
-    page = " ".join(done.stdout.split())
+    page = await pairs.explained(seen)
     assert f"Prefill group/{sources[1]}" in page and "Publish no shared KV store Transfer complete, 64 tokens" in page
 
 
@@ -66,9 +61,10 @@ async def test_window(pairs, window):
         await pairs.settle()
 
 
-@pytest.mark.long
-async def test_the_kv_of_a_dead_prefill_worker_comes_from_the_store(tmp_path_factory):
+async def test_pairs_with_a_kv_store(tmp_path_factory, collector):
     async with windows.paired(tmp_path_factory.mktemp("store"), Engine.SIM, kv_store=True) as cluster:
+        await windows.publishing_is_timed(cluster, collector)
+        await windows.cancelled_requests_leave_no_orphan(cluster)
         await windows.a_dead_prefill_workers_kv_comes_from_the_store(cluster)
 
 

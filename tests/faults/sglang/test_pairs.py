@@ -10,6 +10,7 @@ from infctl.client.local.plan import Engine
 from infctl.config.documents.drill import find
 from infctl.domain.drill.model import for_slow_engine
 from tests.support import pairs as windows
+from tests.support.collector import Collector
 from tests.support.real_engine import fast_python, need_mooncake
 from tests.support.sglang_site.fault_hooks import hold_at
 from tests.support.stream_client import Seen, until, watch
@@ -46,9 +47,13 @@ async def pairs(cluster):
 
 
 @pytest.mark.long
-async def test_the_kv_of_a_dead_prefill_worker_comes_from_the_store(tmp_path_factory):
-    async with windows.paired(tmp_path_factory.mktemp("store"), Engine.SGLANG, kv_store=True) as pairs:
-        await windows.a_dead_prefill_workers_kv_comes_from_the_store(pairs)
+async def test_pairs_with_a_kv_store(tmp_path_factory, monkeypatch):
+    async with Collector() as collector:
+        monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", collector.url)
+        async with windows.paired(tmp_path_factory.mktemp("store"), Engine.SGLANG, kv_store=True) as pairs:
+            await windows.publishing_is_timed(pairs, collector)
+            await windows.cancelled_requests_leave_no_orphan(pairs)
+            await windows.a_dead_prefill_workers_kv_comes_from_the_store(pairs)
 
 
 @pytest.mark.long

@@ -89,7 +89,7 @@ class Memory:
             parent = keys[known - 1] if known else None
             self.events.stored(keys[known:], parent, ids[known:], request.adapter, request.cache_salt)
             if self._shared:
-                self._shared.save(keys, request.space, known)
+                self._shared.save(keys, request.space, known, "" if request.out or request.to_prefill else request.rid)
 
     def _keys(self, request: Request, ids: Iterable[int]) -> list[int]:
         state, space = self.start(request), request.space

@@ -30,11 +30,13 @@ class SharedKv:
             self._tier.load(pages, _BYTES, PAGE_TOKENS, lambda _, data: states.append(int.from_bytes(data[-8:])))
         return ((first + len(states)) * PAGE_TOKENS, states[-1]) if states else None
 
-    def save(self, keys: Sequence[int], space: int, known: int) -> None:
-        """Publish, in the background, the pages that end after the first `known` tokens."""
+    def save(self, keys: Sequence[int], space: int, known: int, rid: str) -> None:
+        """Publish, in the background, the pages that end after the first `known` tokens. With a `rid`, time it."""
         first, pages = known // PAGE_TOKENS, _pages(keys)
         new, after = pages[first:], pages[first - 1] if first else None
         if new:
+            if rid:
+                self._tier.times.prefilled(rid, new[-1])
             self._writer.submit(
                 self._tier.save, new, after, PAGE_TOKENS, lambda at: memoryview((int(new[at]) ^ space).to_bytes(_BYTES))
             )

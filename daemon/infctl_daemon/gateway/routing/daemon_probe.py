@@ -5,6 +5,7 @@ Only a clear response from the right daemon about the right launch is evidence. 
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 import os
 import ssl
@@ -91,6 +92,14 @@ class DaemonProbe:
             raise ValueError("its read API cannot be reached from other hosts")
         url = f"{record.read_api}/v1/groups/{record.group}/launches/{record.launch}/kv?feed={feed}&after={sequence}"
         return await self._get(url, api_key, timeout, KV_BYTES)
+
+    async def published(self, record: EndpointRecord, api_key: str, timeout: float) -> dict[str, float]:
+        """Return the seconds that a launch took to publish its newest prompts, by request id. Never raises."""
+        url = f"{record.read_api}/v1/groups/{record.group}/launches/{record.launch}/published"
+        with contextlib.suppress(TimeoutError, aiohttp.ClientError, OSError, ValueError, msgspec.MsgspecError):
+            if api_key and _reachable(record):
+                return msgspec.json.decode(await self._get(url, api_key, timeout, KV_BYTES), type=dict[str, float])
+        return {}
 
     async def _get(self, url: str, api_key: str, timeout: float, max_bytes: int) -> bytes:
         """Return the body of a 200. Raises ValueError for any other response, and what aiohttp raises."""

@@ -7,6 +7,7 @@
     ├─ attempt                    on one worker; parent of the engine's own spans
     │  ├─ prefill                 until the worker's first token; on a pair, until the transfer
     │  ├─ transfer                on a pair: from the complete KV cache to the first token
+    │  ├─ publish                 on a pair: from the complete KV cache until it is in the KV store
     │  └─ decode                  until its last one
     ├─ migration                  from losing a worker to the next one's first token; links to the lost attempt
     │  └─ route                   until it was sent to another worker
@@ -152,25 +153,15 @@ def _on_pair(transfer: TransferRecord, attempt: str, began: float, end: float, w
     source: SpanAttributes = {"infctl.group": transfer.group, "infctl.launch": transfer.source}
     moved: SpanAttributes = {"infctl.room": str(transfer.room), "infctl.tokens": transfer.tokens}
     moved["infctl.timed_by_engine"] = transfer.seconds is not None
-    return [
-        Span(
-            "prefill",
-            span_of(attempt, "prefill"),
-            attempt,
-            began,
-            computed,
-            source | {"infctl.publishes": transfer.shared},
-        ),
-        Span(
-            "transfer",
-            span_of(attempt, "transfer"),
-            attempt,
-            computed,
-            end,
-            moved,
-            failed=why if transfer.failed else "",
-        ),
+    failed = why if transfer.failed else ""
+    spans = [
+        Span("prefill", span_of(attempt, "prefill"), attempt, began, computed, source),
+        Span("transfer", span_of(attempt, "transfer"), attempt, computed, end, moved, failed=failed),
     ]
+    if transfer.publish_seconds is not None:
+        published = computed + transfer.publish_seconds * 1000.0
+        spans.append(Span("publish", span_of(attempt, "publish"), attempt, computed, published, source))
+    return spans
 
 
 def _migration(

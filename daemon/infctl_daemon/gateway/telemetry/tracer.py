@@ -16,7 +16,15 @@ from infctl.domain.request.trace_context import TraceParent, in_share, span_of
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.streams.registry import StreamObserver
 from infctl_daemon.gateway.streams.stream import Stream
-from infctl_daemon.gateway.telemetry.spans import Span, met_fault, spans_of, stream_span, trace_context_of, trace_id
+from infctl_daemon.gateway.telemetry.spans import (
+    Span,
+    attempt_span,
+    met_fault,
+    spans_of,
+    stream_span,
+    trace_context_of,
+    trace_id,
+)
 
 log = structlog.get_logger()
 
@@ -51,6 +59,12 @@ class Tracer(StreamObserver):
             self._exporter.take(trace_id(stream), spans_of(stream, self._table))
         except Exception as error:  # tracing must never fail a stream
             log.error("trace.failed", stream=stream.id, exc_info=error)
+
+    def published(self, stream: Stream, epoch: Epoch) -> None:
+        """Export an attempt's `publish` span, which became known only after the stream had ended."""
+        if self.keeps(stream):
+            wanted = span_of(attempt_span(stream, epoch), "publish")
+            self._exporter.take(trace_id(stream), [span for span in spans_of(stream, self._table) if span.id == wanted])
 
     def written(self, stream: Stream, began: float, *, whole: bool) -> None:
         """Export the span of a response that began at `began` (Unix ms); `stream` is the request's first."""

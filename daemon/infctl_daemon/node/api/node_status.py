@@ -22,6 +22,7 @@ from infctl_daemon.node.groups.group_loop import GroupLoop
 from infctl_daemon.node.groups.local_view import LocalLaunch, of_group, of_part
 from infctl_daemon.node.groups.member_loop import MemberLoop
 from infctl_daemon.node.launch.exit_record import digest
+from infctl_daemon.node.launch.kv_store import publish_times
 from infctl_daemon.node.launch.state import Launch
 from infctl_daemon.proc import exit_records
 from infctl_daemon.proc.exit_records import ExitRecord
@@ -159,6 +160,9 @@ class NodeReporter:
         if current is not None and current.name == launch:
             return digest(current.api_key)
         return next((r.key_digest for r in await self._ended_of(group) if r.launch == launch and not r.node_rank), "")
+
+    async def published(self, launch: str) -> dict[str, float]:
+        return await self.in_thread(publish_times, self._context, launch)
 
     async def serving(self, group: str, launch: str) -> dict[str, Any]:
         """Report whether the launch is serving; `over` means that it never will again.

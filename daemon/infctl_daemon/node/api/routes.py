@@ -46,6 +46,7 @@ class ReadApiRoutes:
         app = web.Application(middlewares=[self._guarded], client_max_size=1024)
         app.router.add_get(f"{LAUNCH}/serving", self.serving)
         app.router.add_get(f"{LAUNCH}/kv", self.kv)
+        app.router.add_get(f"{LAUNCH}/published", self.published)
         app.router.add_get("/v1/tokenizers/{digest}", self.tokenizer)
         app.on_response_prepare.append(self._signed)
         return app
@@ -177,6 +178,11 @@ class ReadApiRoutes:
         if not wait:
             response.force_close()
         return response
+
+    async def published(self, request: web.Request) -> web.Response:
+        """Report how long a launch took to publish its newest prompts. Requires that launch's engine key."""
+        _, launch = await self._with_key(request)
+        return json_response(await self._facts.published(launch))
 
     async def _with_key(self, request: web.Request) -> tuple[str, str]:
         """Return the request's group and launch, if it has that launch's key. Raises ApiError."""

@@ -10,10 +10,10 @@ import asyncio
 import contextlib
 import os
 import time
-from collections import Counter
-from collections.abc import Callable
+from collections import ChainMap, Counter
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -29,11 +29,13 @@ from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch.engine_info import loaded_contents
 from infctl_daemon.node.launch.spawn_request import temporary_of
 from infctl_daemon.node.launch.state import Launch
-from infctl_engine.kv_tier import COUNTS, Settings
+from infctl_engine.kv_tier import COUNTS, PUBLISHED, Settings
 
+T = TypeVar("T")
 SWEEP_EVERY = 10.0
 SWEEP_DEADLINE = 300.0
 COUNT_EVERY = 1.0
+REPORT_BYTES = 64 * 1024
 FAILURES = 2  # failed starts with the store before one is tried without it
 
 
@@ -137,10 +139,20 @@ async def keep_counting(context: NodeContext, launch: Launch) -> None:
 
 
 def _counts(folder: Path) -> Counter[str]:
-    """Sum the ranks' files, which the engines' user may have replaced with anything. Blocking."""
     total = Counter[str]()
+    for counts in _reports(folder, dict[str, int]):
+        total.update(counts)
+    return total
+
+
+def publish_times(context: NodeContext, launch: str) -> dict[str, float]:
+    """Return the seconds from the prefill to the published prompt, for the launch's newest requests. Blocking."""
+    return dict(ChainMap(*_reports(temporary_of(context, launch) / PUBLISHED, dict[str, float])))
+
+
+def _reports(folder: Path, kind: type[T]) -> Iterator[T]:
+    """Read the ranks' files, which the engines' user may have replaced with anything. Blocking."""
     with contextlib.suppress(OSError, msgspec.MsgspecError):
         for path in folder.glob("*.json"):
             with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
-                total.update(msgspec.json.decode(file.read(4096) or b"", type=dict[str, int]))
-    return total
+                yield msgspec.json.decode(file.read(REPORT_BYTES) or b"", type=kind)
