@@ -10,6 +10,7 @@ from infctl.domain.group.state import Phase
 from infctl.domain.operations.planner.actions import Create
 from infctl.domain.operations.planner.cluster import Cluster, DrainedBy
 from infctl.domain.operations.planner.plan import Plan
+from infctl.domain.operations.planner.spec import State
 from infctl.store.controller_records import PoolStatus, RoleStatus
 from infctl.store.records import EventRecord
 from infctl_daemon.controller.inputs import convert, is_too_old
@@ -38,7 +39,7 @@ def statuses(s: Snapshot, cluster: Cluster, plan: Plan) -> dict[str, PoolStatus]
 
 def changes(before: PoolStatus | None, status: PoolStatus) -> Iterator[EventRecord]:
     subject = f"pool/{status.pool}"
-    if before is None or (before.state, before.target) != (status.state, status.target):
+    if before is None or _rollout(before) != _rollout(status):
         yield event(f"rollout.{status.state}", subject, status.message, template_hash=status.target)
     for role, now in status.roles.items():
         was = before.roles.get(role) if before else None
@@ -47,6 +48,12 @@ def changes(before: PoolStatus | None, status: PoolStatus) -> Iterator[EventReco
         if now.unplaced and not (was and was.unplaced):
             why = "".join(f"; node/{node}: {why}" for node, why in list(now.why_unplaced.items())[:3])
             yield event("pool.unplaced", subject, f"no room for {now.unplaced} of the {role} groups{why}")
+
+
+def _rollout(status: PoolStatus) -> tuple[str, str]:
+    """Return the state and target. A pool that only waits for a restarted or added group has no rollout."""
+    done = status.state == State.PROGRESSING and status.history and status.history[0].state == State.COMPLETE
+    return State.COMPLETE if done else status.state, status.target
 
 
 def _goal(status: PoolStatus) -> object:

@@ -37,6 +37,14 @@ async def test_a_settled_pool_causes_no_writes(monkeypatch: pytest.MonkeyPatch) 
         assert cluster.events()["rollout.complete"] == 1
 
 
+async def test_waiting_for_more_groups_is_not_reported_as_a_rollout(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with memory_cluster(monkeypatch, 2) as cluster:
+        await running(cluster, 1)
+        await running(cluster, 2)
+        events = cluster.events()
+        assert (events["pool.scaled"], events["rollout.progressing"], events["rollout.complete"]) == (1, 1, 1)
+
+
 @pytest.mark.parametrize("change", ["pause", "scale", "cordon"])
 async def test_a_write_that_the_operator_has_overtaken_fails(monkeypatch: pytest.MonkeyPatch, change: str) -> None:
     async with memory_cluster(monkeypatch, 2) as cluster:
