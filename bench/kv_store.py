@@ -25,6 +25,7 @@ from huggingface_hub import snapshot_download
 from tokenizers import Tokenizer
 
 from bench.report import make_report
+from bench.verdict import interval
 from infctl.client.local.plan import Engine, Layout, profile
 from tests.support.cluster import Cluster, running
 from tests.support.lenient_timers import lenient_timers
@@ -47,15 +48,16 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
             clusters[arm] = await stack.enter_async_context(_cluster(folder / arm, model, "--padded" in args))
         for arm, cluster in clusters.items():
             assert all(bool(one.kv_identity) == (arm == "with") for one in await cluster.ready("a", "b", timeout=900))
-        short, _ = await _cost(clusters, prompt[:SHORT], 2 if quick else 6)
-        long, right = await _cost(clusters, prompt, 1 if quick else 4)
+        short, _ = await _cost(clusters, prompt[:SHORT], 2 if quick else 24)
+        long, right = await _cost(clusters, prompt, 1 if quick else 8)
         gaps = {arm: await _gap_ms(cluster, prompt, right) for arm, cluster in clusters.items()}
-    results = {"gap_ms": gaps}
+    results: dict[str, Any] = {"gap_ms": gaps, "interval_90": {}}
     ratios = {"gap": round(gaps["with"] / gaps["without"], 3)}
     for name, rounds in (("long", long), ("short", short)):
         for index, kind in enumerate(("request", "engine_cpu")):
             results[f"{name}_{kind}_ms"] = {arm: round(median(one[arm][index] for one in rounds)) for arm in ARMS}
-            ratios[f"{name}_{kind}"] = round(median(one["with"][index] / one["without"][index] for one in rounds), 3)
+            each = [round(one["with"][index] / one["without"][index], 3) for one in rounds]
+            ratios[f"{name}_{kind}"], results["interval_90"][f"{name}_{kind}"] = round(median(each), 3), interval(each)
     return make_report(results, ["sglang", "sglang with a KV store"], ratios)
 
 
@@ -86,10 +88,11 @@ async def _cost(clusters: dict[str, Cluster], prompt: list[int], rounds: int) ->
     measured, outputs = [], []
     for number in range(rounds):
         measured.append({})
+        group, salt = "ab"[number // 2 % 2], f"{len(prompt)} {number}"
         for arm in ARMS[:: 1 if number % 2 else -1]:
-            processes = await clusters[arm].tree("a")
+            processes = await clusters[arm].tree(group)
             cpu, began = -sum(sum(one.cpu_times()[:2]) for one in processes), time.monotonic()
-            seen = await watch(clusters[arm].url, body(prompt, TOKENS, cache_salt=f"{len(prompt)} {number}"), group="a")
+            seen = await watch(clusters[arm].url, body(prompt, TOKENS, cache_salt=salt), group=group)
             seconds = time.monotonic() - began
             cpu += sum(sum(one.cpu_times()[:2]) for one in processes)
             assert (len(seen.ids), seen.cached) == (TOKENS, 0), seen
