@@ -14,21 +14,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.command import Run
+from tests.support.drills import living
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
-
-
-def living(folder: Path) -> list[str]:
-    """Processes that were started with the folder in their environment."""
-    found = []
-    for entry in Path("/proc").iterdir():
-        if entry.name.isdigit() and entry.name != str(os.getpid()):
-            try:
-                if str(folder) in (entry / "environ").read_text(errors="replace"):
-                    found.append((entry / "cmdline").read_text(errors="replace").replace("\0", " "))
-            except OSError:
-                continue
-    return found
 
 
 @pytest.fixture

@@ -201,8 +201,12 @@ def _run(argv: list[str], env: dict[str, str]) -> None:
         _server, theirs = _socket_pair()
         if os.fork() == 0:
             _server.close()
+            _show_in_proc(["fork-server"], {})  # it outlives the program by a moment, and must not pass for it
+            os.chdir("/")
+            theirs.send(b"ready")
             _serve(theirs)
         theirs.close()
+        _server.recv(16)
         install()
     else:
         subprocess._fork_exec = _real_fork_exec

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from tests.support.command import DEFAULT_SIGINT
+from tests.support.drills import living
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 
@@ -49,19 +50,6 @@ def report_of(done: subprocess.CompletedProcess[str]) -> dict[str, Any]:
     return found
 
 
-def left_behind(tmp_path: Path) -> list[str]:
-    """Processes that were started in the test's folder and still live."""
-    found = []
-    for entry in Path("/proc").iterdir():
-        if entry.name.isdigit():
-            try:
-                if str(tmp_path) in (entry / "environ").read_text(errors="replace"):
-                    found.append((entry / "cmdline").read_text(errors="replace").replace("\0", " "))
-            except OSError:
-                continue
-    return found
-
-
 @pytest.mark.parametrize("fault", ["kill-rank", "freeze-rank", "kill-group"])
 def test_the_stream_outlives_its_worker(tmp_path: Path, fault: str) -> None:
     done = run_demo(tmp_path, "--fault", fault, "--json")
@@ -77,7 +65,7 @@ def test_the_stream_outlives_its_worker(tmp_path: Path, fault: str) -> None:
     # a busy machine may take its time, but not for ever
     assert 0 <= report["detect_ms"] < 30_000 and report["gap_ms"] < 30_000
     assert report["net_gap_ms"] == pytest.approx(report["gap_ms"] - report["prefill_ms"], abs=0.2)
-    assert left_behind(tmp_path) == []
+    assert living(tmp_path) == []
     assert not list(tmp_path.glob("infctl-demo-*"))
 
 
@@ -142,5 +130,5 @@ def test_interrupted_it_leaves_nothing_behind(tmp_path: Path, number: signal.Sig
         if process.poll() is None:
             process.kill()
             process.wait(10)
-    assert left_behind(tmp_path) == []
+    assert living(tmp_path) == []
     assert not list(tmp_path.glob("infctl-demo-*"))
