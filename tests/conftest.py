@@ -1,8 +1,9 @@
-"""Hooks for all tests: start processes from the fork server, and attach their last log lines to a failure."""
+"""Hooks for all tests: start processes from the fork server, attach their logs to a failure, and free disk space."""
 
 from __future__ import annotations
 
 import os
+import shutil
 import time
 
 import pytest
@@ -29,3 +30,21 @@ def pytest_runtest_makereport(item):
         if lines := log_tail.since(folder, item.stash.get(STARTED, 0.0)):
             report.sections.append(("process logs", "\n".join(lines)))
     return report
+
+
+def remove_etcd_wals(folder):
+    """Each etcd preallocates 64 to 128 MB for its write-ahead log, and pytest retains the folders of three runs."""
+    for wal in list(folder.glob("**/member/wal")):
+        shutil.rmtree(wal, ignore_errors=True)
+
+
+@pytest.fixture
+def tmp_path(tmp_path):
+    yield tmp_path
+    remove_etcd_wals(tmp_path)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _remove_wals_of_shared_clusters(tmp_path_factory):
+    yield
+    remove_etcd_wals(tmp_path_factory.getbasetemp())
