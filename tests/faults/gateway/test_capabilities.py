@@ -3,11 +3,10 @@
 import asyncio
 
 import pytest
-import pytest_asyncio
 
 from infctl.store.codec import decode
 from infctl.store.stream_records import PromptRecord
-from tests.support.scripted_engines import WORD, staged
+from tests.support.scripted_engines import WORD
 from tests.support.stream_client import Seen, body, come_back, until, watch
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
@@ -15,18 +14,6 @@ pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
 ABLE = {"capabilities": ["grammar", "penalties", "seed"]}
 GRAMMAR = body(tokens=8, regex="a+")
 WHOLE = {**GRAMMAR, "stream": False, "stream_options": None}
-
-
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def shared(tmp_path_factory):
-    async with staged(tmp_path_factory.mktemp("stage")) as stage:
-        yield stage
-
-
-@pytest_asyncio.fixture(loop_scope="module")
-async def stage(shared):
-    yield shared
-    await shared.clear()
 
 
 async def held(stage, engine, request, path="/v1/completions", **headers):

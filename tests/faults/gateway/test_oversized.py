@@ -28,12 +28,6 @@ async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Stag
         yield stage
 
 
-@pytest_asyncio.fixture(loop_scope="module")
-async def stage(shared: Stage) -> AsyncIterator[Stage]:
-    yield shared
-    await shared.clear()
-
-
 def untouched(engine: Engine) -> bool:
     return not engine.generated and not engine.rendered
 

@@ -5,28 +5,14 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-import pytest_asyncio
 
 from infctl.store.codec import encode
 from infctl.store.records import PoolSpec
-from tests.support.scripted_engines import staged
 from tests.support.stream_client import until
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
 
 ONE, TWO = list(range(300, 700)), list(range(301, 701))
-
-
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def shared(tmp_path_factory):
-    async with staged(tmp_path_factory.mktemp("stage")) as stage:
-        yield stage
-
-
-@pytest_asyncio.fixture(loop_scope="module")
-async def stage(shared):
-    yield shared
-    await shared.clear()
 
 
 async def generate(stage, ids, headers=None, **more):

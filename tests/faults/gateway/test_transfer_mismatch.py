@@ -1,25 +1,12 @@
 """A worker of a pair that reports another request, revision or prompt than the gateway sent."""
 
 import pytest
-import pytest_asyncio
 
 from tests.support.scrape import scrape
-from tests.support.scripted_engines import WORD, staged
+from tests.support.scripted_engines import WORD
 from tests.support.stream_client import body, until, watch
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
-
-
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def shared(tmp_path_factory):
-    async with staged(tmp_path_factory.mktemp("stage")) as stage:
-        yield stage
-
-
-@pytest_asyncio.fixture(loop_scope="module")
-async def stage(shared):
-    yield shared
-    await shared.clear()
 
 
 async def mismatches(stage):

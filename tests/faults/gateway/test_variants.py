@@ -30,12 +30,6 @@ async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Stag
         yield stage
 
 
-@pytest_asyncio.fixture(loop_scope="module")
-async def stage(shared: Stage) -> AsyncIterator[Stage]:
-    yield shared
-    await shared.clear()
-
-
 def texts(answer: Any) -> list[str]:
     choices = answer.get("choices", [answer])
     return [choice["message"]["content"] if "message" in choice else choice["text"] for choice in choices]
