@@ -20,13 +20,11 @@ def main(argv: Sequence[str] | None = None) -> None:
 
 
 def _leave(code: int) -> NoReturn:
-    """Exit without interpreter teardown, which takes a sixth of a short command's run time."""
-    import atexit
+    """Exit without interpreter teardown, which is slow and waits for threads. `atexit` handlers do not run."""
     import os
 
     from infctl.cli import io
 
-    atexit._run_exitfuncs()  # noqa: SLF001
     io.close_quietly()
     os._exit(code)
 
