@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import threading
 import time
 from collections.abc import Iterable
 from typing import Any
 
-from infctl_engine.replay import Hooks, Original
+from infctl_engine.replay import Hooks, Original, log
 
 KEPT = 256  # requests
 
@@ -42,11 +41,14 @@ def _trim(newest_last: dict[str, Any]) -> None:
 
 def _after_prefill(original: Original, scheduler: Any, req: Any, *args: Any, **kwargs: Any) -> Any:
     result = original(scheduler, req, *args, **kwargs)
-    with contextlib.suppress(Exception):  # as a rule, because the engine has no KV store
+    try:
         cache = scheduler.tree_cache
-        prefilled = cache.cache_controller.storage_backend.prefilled
-        if req.output_ids and (key := cache.get_last_hash_value(req.last_node)):  # not after an earlier chunk
-            prefilled(req.rid, key)
+        backend: Any = cache.cache_controller.storage_backend if scheduler.enable_hicache_storage else None
+        # A user's own storage backend has no `prefilled`, and a chunk before the last has no output.
+        if hasattr(backend, "prefilled") and req.output_ids and (key := cache.get_last_hash_value(req.last_node)):
+            backend.prefilled(req.rid, key)
+    except Exception:
+        log.exception("infctl: cannot time the publishing of a prompt")
     return result
 
 

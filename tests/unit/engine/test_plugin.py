@@ -12,7 +12,7 @@ import pytest
 
 from infctl.store.records import GroupSpec
 from infctl_daemon.engine import capabilities, plugin
-from infctl_engine import penalties, replay, seeds
+from infctl_engine import penalties, publish_times, replay, seeds
 
 
 def spec(**fields):
@@ -100,3 +100,11 @@ def test_the_hooks_of_whole_batches_let_the_engine_go_on():
     assert penalties.count_last_tokens(original, object()) == original()
     assert seeds.prepare_forward(original, None, object()) == original()
     assert seeds.sample(original, None, None, SimpleNamespace(infctl_seeds={0: 1}), None) == original()
+
+
+def test_a_change_in_sglang_that_breaks_the_publish_timer_is_logged_and_fails_no_prefill(caplog):
+    (hook,) = publish_times.HOOKS.values()
+    assert hook(lambda *_: "done", SimpleNamespace(enable_hicache_storage=False, tree_cache=None), Mock()) == "done"
+    assert not caplog.records
+    assert hook(lambda *_: "done", SimpleNamespace(enable_hicache_storage=True, tree_cache=None), Mock()) == "done"
+    assert "cannot time the publishing" in caplog.text
