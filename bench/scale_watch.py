@@ -61,7 +61,7 @@ class Heard:
 async def view(store: Store, keys: Keys, heard: Heard, stack: AsyncExitStack) -> None:
     live = await stack.enter_async_context(gathering(store, keys, EVERYTHING, heard.key))
     while live.missing:
-        await live.news()
+        await live.next_changes()
 
 
 async def gateway(store: Store, keys: Keys, heard: Heard, stack: AsyncExitStack) -> None:

@@ -31,8 +31,8 @@ _DENIED = re.compile(r"dmesg: .{0,40}failed|not seeing messages from|No journal 
 class SavedKernelLog:
     """Yields the driver's messages as the kernel wrote them, and "" for other lines. Raises UsageError for non-text.
 
-    `number` and `text` are those of the current line. Afterwards, `empty` says that the log had no content, and `doubt`
-    why the messages may be incomplete, or "".
+    `number` and `text` are those of the current line. Afterwards, `empty` says that the log had no content, and
+    `warning` why the messages may be incomplete, or "".
     """
 
     def __init__(self, log: BinaryIO, name: str) -> None:
@@ -42,7 +42,7 @@ class SavedKernelLog:
         self.empty = True
 
     @property
-    def doubt(self) -> str:
+    def warning(self) -> str:
         if self._problem:
             return self._problem + (f" (and {self._problems - 1} more)" if self._problems > 1 else "")
         return "" if self.empty or self._has_text else "it holds no readable text; is it encoded or encrypted?"

@@ -191,7 +191,7 @@ async def _until_closed(store: Store, keys: Keys, written: WrittenIntent, deadli
             running = any(status.state == State.RUNNING for status in last.values())
             if silent and not running and now - began > START_WITHIN:
                 raise InfctlError(
-                    f"{_nobody(silent, last)} accepted the request within {duration(START_WITHIN)}; it has expired",
+                    f"{_no_daemon(silent, last)} accepted the request within {duration(START_WITHIN)}; it has expired",
                     reason="NotTakenUp",
                     hint=f"infctl describe node/{silent[0]}",
                 )
@@ -216,7 +216,7 @@ async def _check_gateway(store: Store, keys: Keys, written: WrittenIntent, *, ov
         raise DeadlineExceeded(f"{target} has not reported by the deadline", hint=f"infctl describe {target}")
 
 
-def _nobody(silent: Sequence[str], heard: Sized) -> str:
+def _no_daemon(silent: Sequence[str], heard: Sized) -> str:
     return f"no daemon on {', '.join(f'node/{node}' for node in silent)}" if heard else "no daemon"
 
 

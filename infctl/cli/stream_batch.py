@@ -87,7 +87,7 @@ async def run(
             async for outcome in coming:
                 outcomes.append(outcome)
                 if output == "text":
-                    _tell(outcome, wish.kind)
+                    _print_outcome(outcome, wish.kind)
     finally:
         clock.cancel()
         if output == "json":
@@ -113,25 +113,25 @@ def show_plan(outcomes: Sequence[Outcome], kind: IntentKind, output: str) -> Non
         _print_as_json(outcomes)
         return
     for outcome in outcomes:
-        _tell(outcome, kind)
+        _print_outcome(outcome, kind)
 
 
-def _tell(outcome: Outcome, kind: IntentKind) -> None:
+def _print_outcome(outcome: Outcome, kind: IntentKind) -> None:
     message = f": {outcome.message}" if outcome.message else ""
-    io.out(io.printable(f"stream/{outcome.stream} {_word(outcome.fate, kind)}{message}"))
+    io.out(io.printable(f"stream/{outcome.stream} {_fate_label(outcome.fate, kind)}{message}"))
 
 
 def _print_as_json(outcomes: Sequence[Outcome]) -> None:
     print_json(as_documents(outcomes))
 
 
-def _word(fate: Fate, kind: IntentKind) -> str:
+def _fate_label(fate: Fate, kind: IntentKind) -> str:
     done = "cancelled" if kind is IntentKind.CANCEL else "migrated"
     return done if fate is Fate.DONE else f"would be {done}" if fate is Fate.PLANNED else fate.value
 
 
 def summary(outcomes: Sequence[Outcome], kind: IntentKind) -> str:
     """Return a summary such as `12 streams: 9 migrated, 2 refused, 1 ended`."""
-    counts = [(_word(fate, kind), sum(o.fate is fate for o in outcomes)) for fate in Fate]
+    counts = [(_fate_label(fate, kind), sum(o.fate is fate for o in outcomes)) for fate in Fate]
     head = f"{len(outcomes)} stream{'' if len(outcomes) == 1 else 's'}"
     return f"{head}: {', '.join(f'{n} {word}' for word, n in counts if n)}"

@@ -45,17 +45,17 @@ def chosen_by(
 
     return StreamFilter(
         names=names,
-        groups=_words(group, "--group"),
-        nodes=_words(node, "--node"),
-        states=states_of(_words(state, "--state")),
-        contracts=contracts_of(_words(contract, "--contract")),
-        clients=_words(client, "--client"),
+        groups=_parse_names(group, "--group"),
+        nodes=_parse_names(node, "--node"),
+        states=states_of(_parse_names(state, "--state")),
+        contracts=contracts_of(_parse_names(contract, "--contract")),
+        clients=_parse_names(client, "--client"),
         older=seconds_of(older, "--older") if older else 0.0,
         younger=seconds_of(younger, "--younger") if younger else 0.0,
     )
 
 
-def _words(text: str, flag: str) -> frozenset[str]:
+def _parse_names(text: str, flag: str) -> frozenset[str]:
     """Parse a list such as `a,group/b` into bare names. Raises UsageError."""
     words = frozenset(word.strip().rpartition("/")[2] for word in text.split(",")) if text else frozenset()
     if "" in words:

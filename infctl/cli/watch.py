@@ -62,7 +62,7 @@ async def watch_kinds(
                 positions, _ = await live_positions(now, place, now.streams)
                 told = [_at_position(change, positions) for change in told]
             if lines is not None:
-                lines.tell(told, first=batch.first)
+                lines.print_changes(told, first=batch.first)
             elif output is Output.NAME:
                 for change in told:
                     io.out(f"{change.kind.value}/{change.document['metadata']['name']}")
@@ -100,7 +100,7 @@ class _Table:
         self._headers = headers
         self._widths: list[int] = []
 
-    def tell(self, told: list[Change], *, first: bool) -> None:
+    def print_changes(self, told: list[Change], *, first: bool) -> None:
         now = datetime.now().astimezone()
         rows = []
         for change in told:

@@ -53,7 +53,7 @@ def known_names(kind: str, endpoints: str = "", context: str = "", cluster: str 
             found = read(endpoint, f"/infctl/v1/{place.cluster}/{_PREFIXES[kind]}/", until, place.tls)
         except (OSError, ValueError):
             continue
-        _keep(path, where, found)
+        _write_cache(path, where, found)
         return found
     return cached if age < STALE else []
 
@@ -162,7 +162,7 @@ def _cached(path: str, where: str) -> tuple[list[str], float]:
     return (names, age if age >= 0 else STALE) if first == where else ([], STALE)
 
 
-def _keep(path: str, where: str, names: list[str]) -> None:
+def _write_cache(path: str, where: str, names: list[str]) -> None:
     """Write the cache. Best effort: a full disk must not break completion."""
     fresh = f"{path}.{os.getpid()}"
     try:

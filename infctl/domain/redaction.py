@@ -27,23 +27,23 @@ _FIELD = (
 _SHAPES = r"sk-[A-Za-z0-9_-]{16,}|hf_[A-Za-z0-9]{16,}|gh[pousr]_[A-Za-z0-9]{20,}|AKIA[0-9A-Z]{16}|k[0-9a-f]{48}"
 
 
-def _kept(before: str, secret: str, flags: re.RegexFlag = re.IGNORECASE) -> tuple[re.Pattern[str], str]:
+def _pattern_after(before: str, secret: str, flags: re.RegexFlag = re.IGNORECASE) -> tuple[re.Pattern[str], str]:
     """Build a pattern that redacts `secret` and keeps the text `before` it."""
     return re.compile(f"({before}){secret}", flags), rf"\1{GONE}"
 
 
 _PATTERNS = (
-    _kept(r"\bauthorization[\"']?\s{0,4}[:=]\s{0,4}[\"']?", r"(?:(?:bearer|basic|digest)\s+)?[^\s\"',}]+"),
-    _kept(r"\b(?:bearer|basic)\s+", r"[A-Za-z0-9+/=._~-]{8,}"),
+    _pattern_after(r"\bauthorization[\"']?\s{0,4}[:=]\s{0,4}[\"']?", r"(?:(?:bearer|basic|digest)\s+)?[^\s\"',}]+"),
+    _pattern_after(r"\b(?:bearer|basic)\s+", r"[A-Za-z0-9+/=._~-]{8,}"),
     # only the flag's last word counts: --tokenizer-path and --max-total-tokens are not secrets
-    _kept(rf"{_FLAG}(?:=|\s+)", _VALUE),
-    _kept(rf"[\"']{_FLAG}[\"']\s{{0,4}},\s{{0,4}}", _VALUE),
-    _kept(rf"\b{_VARIABLE}[\"']?\s?[=:]\s?", _VALUE, re.RegexFlag(0)),
+    _pattern_after(rf"{_FLAG}(?:=|\s+)", _VALUE),
+    _pattern_after(rf"[\"']{_FLAG}[\"']\s{{0,4}},\s{{0,4}}", _VALUE),
+    _pattern_after(rf"\b{_VARIABLE}[\"']?\s?[=:]\s?", _VALUE, re.RegexFlag(0)),
     # api_key='x', "password": "x"; None is no secret
-    _kept(rf"\b{_FIELD}[\"']?\s{{0,4}}[=:]\s{{0,4}}", rf"(?!None\b|null\b){_VALUE}"),
-    _kept(r"://", r"[^\s/@:]{1,256}:[^\s/@]{1,256}(?=@)"),
-    _kept("", rf"\b(?:{_SHAPES})\b", re.RegexFlag(0)),
-    _kept("", r"\beyJ[\w-]{8,}\.[\w-]{8,}\.[\w-]{8,}", re.RegexFlag(0)),
+    _pattern_after(rf"\b{_FIELD}[\"']?\s{{0,4}}[=:]\s{{0,4}}", rf"(?!None\b|null\b){_VALUE}"),
+    _pattern_after(r"://", r"[^\s/@:]{1,256}:[^\s/@]{1,256}(?=@)"),
+    _pattern_after("", rf"\b(?:{_SHAPES})\b", re.RegexFlag(0)),
+    _pattern_after("", r"\beyJ[\w-]{8,}\.[\w-]{8,}\.[\w-]{8,}", re.RegexFlag(0)),
 )
 _PEM = re.compile(r"-----BEGIN [A-Z ]{0,40}PRIVATE KEY-----.*?(?:-----END [A-Z ]{0,40}PRIVATE KEY-----|\Z)", re.DOTALL)
 _MAY_HOLD = re.compile(r"key|token|secret|pass|credential|bearer|basic|authorization|://|sk-|hf_|gh[pousr]_|akia|eyj|"
@@ -112,14 +112,14 @@ def _without(lines: Iterable[str]) -> Iterator[str]:
             left_out += 1
             continue
         if left_out:
-            yield _said(left_out)
+            yield _omission_note(left_out)
             left_out = 0
         yield line
     if left_out:
-        yield _said(left_out)
+        yield _omission_note(left_out)
 
 
-def _said(lines: int) -> str:
+def _omission_note(lines: int) -> str:
     return f"[{lines} line{'' if lines == 1 else 's'} with prompts or answers left out]"
 
 

@@ -97,7 +97,7 @@ class Progress:
         return zlib.crc32(struct.pack(f"<{answers}I", *crcs))
 
     def _unmarked(self, chunk: Chunk) -> Chunk | None:
-        once = _said_once(chunk)
+        once = _once_key(chunk)
         known, said = (self._once, once) if once else (self._since, json.dumps({**chunk.body, "created": 0}))
         if said in known:
             return None
@@ -115,7 +115,7 @@ class Progress:
         return Chunk(chunk.body, chunk.index, text, ids, chunk.finish_reason, chunk.usage)
 
 
-def _said_once(chunk: Chunk) -> str:
+def _once_key(chunk: Chunk) -> str:
     """Return a key for an event that occurs only once per choice, else ""."""
     if chunk.finish_reason is not None:
         return f"finish {chunk.index}"

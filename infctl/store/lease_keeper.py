@@ -135,7 +135,7 @@ class LeaseKeeper:
                 self._clock = self._known.renewed(ttl, sent_at)
                 failed = False
                 self._answered.set()
-            self._tell()
+            self._notify()
 
     async def _guard(self) -> None:
         """Report the deadline on time, even during a renewal."""
@@ -146,10 +146,10 @@ class LeaseKeeper:
                 continue
             # after the deadline only a response changes the state
             self._answered.clear()
-            self._tell()
+            self._notify()
             await self._answered.wait()
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         holding = self.holding
         if holding is self._told:
             return

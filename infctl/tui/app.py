@@ -115,7 +115,7 @@ class Dashboard(App[str]):
         self.held = False
         self._on_whole, self._complete = on_whole, False
         self.failure: Exception | None = None
-        self.jobs = Jobs(self._heard)
+        self.jobs = Jobs(self._on_job_output)
         self.detail: Detail | None = None
         self._wide = False
         self._places: dict[str, GridState] = {}
@@ -300,7 +300,7 @@ class Dashboard(App[str]):
         self._paint_grid()
 
     def _with_live_stats(self, document: Doc) -> Doc:
-        return self.board.close.look(self.board.snapshot, document, time.monotonic())
+        return self.board.close.with_live_values(self.board.snapshot, document, time.monotonic())
 
     def _looked_at(self) -> tuple[Kind, Sequence[Row]]:
         still = self.held or self.detail is not None or self.beat is None
@@ -510,11 +510,11 @@ class Dashboard(App[str]):
             return "actions are disabled: the context is protected; use the command line"
         return f"actions are disabled: {'ctrl+l unlocks them' if self.locked else 'the data is stale'}"
 
-    def _heard(self, job: Job) -> None:
+    def _on_job_output(self, job: Job) -> None:
         from infctl.tui.dialog import Dialog
 
         if isinstance(self.screen, Dialog):
-            self.screen.heard(job)
+            self.screen.refresh_output(job)
         elif job.code is not None:
             good = job.code == 0
             last = flat(job.lines[-1]) if job.lines else f"exit code {job.code}"

@@ -76,7 +76,7 @@ class Dialog(ModalScreen[None]):
         head: Line = ((f"{self._action.label.capitalize()} ", "bold"), (self._what(), "bold"))
         self.query_one("#what", Lines).show([head, *((((f"  {t}", ""),)) for t in self._listed())])
         self.call_after_refresh(self._show_command)  # needs the final width of the box
-        self.call_after_refresh(self._say, self._asking.all)
+        self.call_after_refresh(self._show_jobs, self._asking.all)
         self.query_one("#cancel", Button).focus()
         for plan in self._plans:
             self._asking.start(plan.words)
@@ -99,14 +99,14 @@ class Dialog(ModalScreen[None]):
 
     def _planned(self, _: Job) -> None:
         if not self._begun:
-            self._say(self._asking.all)
+            self._show_jobs(self._asking.all)
 
-    def heard(self, job: Job) -> None:
+    def refresh_output(self, job: Job) -> None:
         """Refresh the output after a command has printed a line or exited."""
         if job in self._begun:
-            self._say(self._begun)
+            self._show_jobs(self._begun)
 
-    def _say(self, jobs: Iterable[Job]) -> None:
+    def _show_jobs(self, jobs: Iterable[Job]) -> None:
         """Show the effect and the dry-run output; after confirmation, the commands' output."""
         said = self.query_one("#said", Lines)
         width = max(20, said.size.width)
@@ -133,12 +133,12 @@ class Dialog(ModalScreen[None]):
         said.styles.height = min(most, max(1, said.virtual_size.height))
         said.can_focus = said.virtual_size.height > most
 
-    def _words(self) -> list[tuple[str, ...]]:
+    def _commands(self) -> list[tuple[str, ...]]:
         reason = self.query_one("#reason", Input).value.strip()
         return commands(self._action, self._kind, self._targets, self._cluster, reason)
 
     def _show_command(self) -> None:
-        words, command = self._words(), self.query_one("#command", Lines)
+        words, command = self._commands(), self.query_one("#command", Lines)
         texts = hang("$ ", line(words[0]), "    ", max(20, command.size.width))
         lines: list[Line] = [((text, "cyan"),) for text in texts[: self._most]]
         lines += [(("    ... ctrl+y copies the full command", ""),)] if len(texts) > self._most else []
@@ -159,7 +159,7 @@ class Dialog(ModalScreen[None]):
 
     @on(Button.Pressed, "#go")
     def _go(self) -> None:
-        self._begun = [self._jobs.start(words) for words in self._words()]
+        self._begun = [self._jobs.start(words) for words in self._commands()]
         for input in self.query(Input):
             input.disabled = True
         self.query_one("#go", Button).display = False
@@ -172,5 +172,5 @@ class Dialog(ModalScreen[None]):
         self.dismiss(None)
 
     def action_copy(self) -> None:
-        self.app.copy_to_clipboard("\n".join(line(words) for words in self._words()))
+        self.app.copy_to_clipboard("\n".join(line(words) for words in self._commands()))
         self.notify("copied")

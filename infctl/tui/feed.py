@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Protocol
 
 from infctl.client.connect import ClusterTarget, open_cluster
-from infctl.client.state.etcd_status import EtcdStatus, looks
+from infctl.client.state.etcd_status import EtcdStatus, poll_status
 from infctl.client.state.read import EVERYTHING
 from infctl.client.state.recording import Recorder, Recording, apply
 from infctl.client.state.watch import LiveSnapshot, gathering
@@ -73,7 +73,7 @@ class ClusterFeed:
         etcd: list[EtcdStatus | None] = [None]
         async with (
             open_cluster(self._place) as (store, keys),
-            looks(store, etcd) as polled,
+            poll_status(store, etcd) as polled,
             gathering(store, keys, EVERYTHING, tap) as live,
         ):
             try:
@@ -84,7 +84,7 @@ class ClusterFeed:
                         async with asyncio.timeout(AT_LEAST):
                             # gateways publish their load constantly, which alone does not justify an early update
                             while live.away == away and all(parts[0] == "gateways" for parts in changed):
-                                changed |= await live.news()
+                                changed |= await live.next_changes()
                     if not live.missing:
                         await polled.wait()  # `--once` prints the first complete update
                     now = datetime.now().astimezone()
@@ -109,7 +109,7 @@ class ClusterFeed:
 
 
 def _age(live: LiveSnapshot) -> float | None:
-    return time.monotonic() - live.heard_at if live.heard_at else None
+    return time.monotonic() - live.current_at if live.current_at else None
 
 
 class RecordingFeed:

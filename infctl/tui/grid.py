@@ -106,7 +106,7 @@ class Grid(ScrollView, can_focus=True):
             self.virtual_size = size
         if rebuild:
             self._see_cursor()
-        if self._look() or rebuild:
+        if self._format_visible() or rebuild:
             self._repaint()
         else:
             self._repaint_changed()
@@ -214,14 +214,14 @@ class Grid(ScrollView, can_focus=True):
     def on_resize(self) -> None:
         """Paint the rows that the resize revealed."""
         self._see_cursor()
-        if self._look():
+        if self._format_visible():
             self._repaint()
         else:
             self._repaint_changed()
 
     def watch_scroll_y(self, old_value: float, new_value: float) -> None:
         super().watch_scroll_y(old_value, new_value)
-        if self._look():
+        if self._format_visible():
             self._repaint()
 
     def notify_style_update(self) -> None:
@@ -229,7 +229,7 @@ class Grid(ScrollView, can_focus=True):
         self._styles.clear()
 
     # painting
-    def _look(self) -> bool:
+    def _format_visible(self) -> bool:
         """Format the visible rows and return whether a column had to grow."""
         now, columns, widths, wider = self._now, self._columns, self.place.widths, False
         documents = [self._closer(row.document) for row in self.on_screen]

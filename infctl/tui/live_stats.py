@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 
 from infctl.client.connect import ClusterTarget
 from infctl.client.query.positions import live_positions
-from infctl.client.query.top import ask_daemons
+from infctl.client.query.top import fetch_gpu_samples
 from infctl.view.dashboard.board import Board
 from infctl.view.dashboard.row import Row
 from infctl.view.kinds import Kind
@@ -25,5 +25,5 @@ async def poll_visible_rows(board: Board, place: ClusterTarget, rows: Callable[[
             board.close.take_streams((await live_positions(board.snapshot, place, names))[0], time.monotonic())
         elif shown and kind is Kind.GPU:
             nodes = {node for node, _ in (row.key for row in shown)}
-            board.close.take_gpus((await ask_daemons(board.snapshot, place, nodes))[0], time.monotonic())
+            board.close.take_gpus((await fetch_gpu_samples(board.snapshot, place, nodes))[0], time.monotonic())
         await asyncio.sleep(AGAIN)

@@ -17,7 +17,7 @@ from infctl.store.gpu_records import GpuRecord
 from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.keys import Keys
 from infctl.store.records import EventRecord, NodeLease, NodeStatus
-from infctl.view.gpu.sample import clock_words
+from infctl.view.gpu.sample import format_clock_reasons
 from infctl.view.state.gpus import find_gpu
 from infctl.view.state.snapshot import Snapshot
 from tests.cli.conftest import AT, UUIDS, gpus
@@ -298,6 +298,6 @@ def test_clear_rejects_invalid_requests(infctl: Run, endpoint: str) -> None:
 
 
 def test_unknown_throttle_bits_are_shown_in_hex() -> None:
-    assert clock_words(0) == "nothing"
-    assert clock_words(0x1 | 0x80) == "idle, power brake"
-    assert clock_words(0x10000) == "0x10000"
+    assert format_clock_reasons(0) == "nothing"
+    assert format_clock_reasons(0x1 | 0x80) == "idle, power brake"
+    assert format_clock_reasons(0x10000) == "0x10000"

@@ -54,7 +54,7 @@ class World:
 
         one = msgspec.structs.replace(self.pool)
         found = ModelIdentity(**{**{n: getattr(self.model, n) for n in ModelIdentity.__slots__}, **identity_})
-        return Canary(Says(ids), found, one, f"node-of-{group}", group=group, say=say)
+        return Canary(Says(ids), found, one, f"node-of-{group}", group=group, emit=say)
 
     async def check(self, group: str, ids: tuple[int, ...], **identity_: Any) -> WrongAnswer | None:
         return await self.canary(group, ids, **identity_).check(self.store, KEYS, 5.0)

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from infctl.domain.group.canary_quorum import ENOUGH, MOST_REFUSED, Quorum, Vote, VoteEffect, hear
+from infctl.domain.group.canary_quorum import ENOUGH, MOST_REFUSED, Quorum, Vote, VoteEffect, count_vote
 
 X, Y, Z = (1, 1), (2, 2), (3, 3)
 GROUPS = ("a", "b", "c", "d")
@@ -17,7 +17,7 @@ def told(*words: tuple[str, tuple[int, ...]], operator: tuple[int, ...] = ()) ->
     """What came of each word, and whether its group may serve."""
     known, found = None, []
     for group, ids in words:
-        verdict = hear(known, Vote(group, ids), operator)
+        verdict = count_vote(known, Vote(group, ids), operator)
         known = verdict.answers
         found.append((verdict.heard, verdict.right))
     return found
@@ -61,22 +61,22 @@ def test_the_operators_word_wins_over_everyone() -> None:
         (VoteEffect.NOTHING, True),
     ]
     confirmed = Quorum(Y, confirmed=True, voices=(Vote("a", Y), Vote("b", Y)))
-    verdict = hear(confirmed, Vote("a", X), operator=X)
+    verdict = count_vote(confirmed, Vote("a", X), operator=X)
     assert (verdict.heard, verdict.right, verdict.answers.by_operator) == (VoteEffect.RECORDED, True, True)
 
 
 def test_a_word_that_the_operator_took_back_is_forgotten() -> None:
-    given_ = hear(None, Vote("a", X), operator=X).answers
-    verdict = hear(given_, Vote("b", Y))
+    given_ = count_vote(None, Vote("a", X), operator=X).answers
+    verdict = count_vote(given_, Vote("b", Y))
     assert (verdict.heard, verdict.right, verdict.answers.ids) == (VoteEffect.RECORDED, True, Y)
 
 
 def test_an_answer_of_an_older_version_is_provisional_and_needs_two_voices() -> None:
     old = Quorum(X)
     assert "no longer known" in old.source
-    first = hear(old, Vote("a", X))
+    first = count_vote(old, Vote("a", X))
     assert (first.heard, first.answers.confirmed) == (VoteEffect.NOTHING, False)
-    assert hear(first.answers, Vote("b", X)).answers.confirmed
+    assert count_vote(first.answers, Vote("b", X)).answers.confirmed
 
 
 class Pool(RuleBasedStateMachine):
@@ -90,7 +90,7 @@ class Pool(RuleBasedStateMachine):
     @rule(group=st.sampled_from(GROUPS), ids=st.sampled_from((X, Y, Z)))
     def speaks(self, group: str, ids: tuple[int, ...]) -> None:
         before = self.known
-        verdict = hear(before, Vote(group, ids))
+        verdict = count_vote(before, Vote(group, ids))
         self.last[group] = ids
         self.known = verdict.answers
         assert verdict.right == (verdict.answers.ids == ids)
@@ -102,7 +102,7 @@ class Pool(RuleBasedStateMachine):
             assert before is not None and not before.confirmed
             # confirmed by the last words of at least two groups, at this moment
             assert sum(word == verdict.answers.ids for word in self.last.values()) >= ENOUGH
-        again = hear(self.known, Vote(group, ids))
+        again = count_vote(self.known, Vote(group, ids))
         assert (again.answers, again.heard, again.right) == (self.known, VoteEffect.NOTHING, verdict.right)
 
     @invariant()
@@ -125,5 +125,5 @@ TestPool = Pool.TestCase
 def test_what_is_kept_is_bounded(words: list[tuple[int, int]]) -> None:
     known = None
     for group, word in words:
-        known = hear(known, Vote(f"g{group}", (word,))).answers
+        known = count_vote(known, Vote(f"g{group}", (word,))).answers
         assert len(known.refused) <= MOST_REFUSED

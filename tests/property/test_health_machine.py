@@ -106,7 +106,7 @@ class HealthWorld(WeightedWorld):
             # two looks in a row may find a stamp still before the stall time is over: what time alone adds is said at
             # the next event
             ready = machine.findings(self.health, self.heard_at)[-1]
-            found = machine.doubt(self.health, self.heard_at)
+            found = machine.suspicion(self.health, self.heard_at)
             if ready.holds:
                 assert self.doubted is None
             else:

@@ -28,7 +28,7 @@ from infctl_daemon.proc import kill, procfs
 from infctl_daemon.proc.container import Container, ContainerDriver, ExitStatus, Kind, SpawnRequest
 from infctl_daemon.proc.engine_user import EngineUser
 from infctl_daemon.proc.procfs import ProcessId
-from infctl_daemon.proc.systemd_unit import ask
+from infctl_daemon.proc.systemd_unit import run_command
 from infctl_daemon.proc.tree import ProcessTree, WatchedProcess
 
 # a child, a grandchild in a session of its own, and an orphan in another: its session's leader is gone
@@ -116,7 +116,7 @@ async def arguments_and_environment_arrive_byte_for_byte(driver: ContainerDriver
     assert told.log.stat().st_mode & 0o077 == 0
     if container.kind == "systemd":
         unit = container.name.partition(":")[2]
-        _, shown = await ask("systemctl", "show", "--all", unit)
+        _, shown = await run_command("systemctl", "show", "--all", unit)
         assert f"Id={unit}" in shown and "kept" not in shown
     await nothing_left(driver, container)
 
@@ -272,7 +272,7 @@ async def sixty_four_started_at_once_miss_no_death(driver: ContainerDriver, fold
         tree.begin("main")
         trees.append(tree)
     engines = [tree for i, tree in enumerate(trees) if i not in doomed]
-    watching = [asyncio.create_task(w) for tree in trees for w in (tree.keep_scanning(), tree.keep_asking())]
+    watching = [asyncio.create_task(w) for tree in trees for w in (tree.keep_scanning(), tree.poll_exits())]
     ranks: list[WatchedProcess] = []
 
     def loaded() -> bool:

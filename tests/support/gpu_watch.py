@@ -32,7 +32,7 @@ class Watched:
         self.used: tuple[GpuAssignment, ...] = ()
         context: Any = SimpleNamespace(
             node="n1", state_dir=folder, log=get("test"), world=self.world, gpu_doubts={},
-            events=SimpleNamespace(say=self._say), containers=SimpleNamespace(user=None),
+            events=SimpleNamespace(emit=self._say), containers=SimpleNamespace(user=None),
         )  # fmt: skip
         self.context = context
         log = gpus.kernel.path

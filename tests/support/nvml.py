@@ -13,12 +13,12 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from infctl_daemon.gpu.nvml.probes import FIELDS, word
+from infctl_daemon.gpu.nvml.probes import FIELDS, code_name
 from tests.support.needs import need
 
 SOURCE = Path(__file__).parent / "nvml_stub" / "nvml_stub.c"
 NAME = "libnvidia-ml.so.1"
-_CODES = {word(code): code for code in range(1000)}
+_CODES = {code_name(code): code for code in range(1000)}
 _FIRST_INSTANCE = 64  # the stand-in's GPUs from here on serve as MIG instances
 # a report's field: the stand-in's word for it, and the calls that fail if it is missing (without `nvmlDevice`)
 _REPLAYED = {

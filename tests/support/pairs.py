@@ -15,7 +15,7 @@ from pathlib import Path
 import aiohttp
 
 from infctl.adapters.etcd import EtcdStore
-from infctl.client.drill.inventory import look
+from infctl.client.drill.inventory import read_inventory
 from infctl.client.drill.kv_store import left_in_store
 from infctl.client.drill.leftovers import busy
 from infctl.client.drill.target import DrillTarget
@@ -89,7 +89,9 @@ class Pairs:
         restore_transfers(self.layout)
 
         async def passed():
-            groups = {group.name: group for group in (await look(self.target)).groups if group.ready and group.ranks}
+            groups = {
+                group.name: group for group in (await read_inventory(self.target)).groups if group.ready and group.ranks
+            }
             status = json.loads(await self.get(f"{self.admin}/v1/status"))
             if len(groups) < len(self.groups) or status["quarantined"]:
                 return False
@@ -103,7 +105,7 @@ class Pairs:
 
     async def kill(self, name):
         """Kill the group's processes, and wait until it has left routing."""
-        group = next(group for group in (await look(self.target)).groups if group.name == name)
+        group = next(group for group in (await read_inventory(self.target)).groups if group.name == name)
         for process in group.processes:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(process.pid, signal.SIGKILL)

@@ -97,18 +97,20 @@ class Writes:
     async def announce(self, record: EventRecord) -> bool:
         """Write an event about the controller itself."""
         self._log.warning(record.kind, subject=record.subject, why=record.message)
-        return await self._leadership.write([], [Put(self._keys.event(event_id()), encode(record), await self._kept())])
+        return await self._leadership.write(
+            [], [Put(self._keys.event(event_id()), encode(record), await self._retention_lease())]
+        )
 
     async def _write(self, pool: str, compares: list[Compare], ops: list[Op], events: Sequence[EventRecord]) -> bool:
         keys = self._keys
         current = self._s.unchanged(keys.pool_spec(pool), keys.pool_status(pool), keys.pool_rollout(pool))
-        told = [Put(keys.event(event_id()), encode(record), await self._kept()) for record in events]
+        told = [Put(keys.event(event_id()), encode(record), await self._retention_lease()) for record in events]
         done = await self._leadership.write([Compare.absent(keys.controller_pause), *current, *compares], [*ops, *told])
         for record in events if done else ():
             self._log.info(record.kind, subject=record.subject, why=record.message)
         return done
 
-    async def _kept(self) -> int:
+    async def _retention_lease(self) -> int:
         if self._uses % KEYS_PER_LEASE == 0:
             self._lease = (await self._store.grant(KEPT)).id
         self._uses += 1
@@ -147,7 +149,7 @@ class Writes:
             ops.append(Delete(f"{keys.group(group)}launches/", prefix=True))
         for intent in s.open_intents():
             if intent.target == f"group/{group}" and intent.kind in FOR_DAEMONS:
-                name, lease = intent.intent, await self._kept()
+                name, lease = intent.intent, await self._retention_lease()
                 closed = IntentStatus(
                     intent=name, executor=CONTROLLER, state=str(State.EXPIRED), outcome="expired",
                     message="the controller removed the group", updated_at=now_text(),

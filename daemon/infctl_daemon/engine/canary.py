@@ -37,8 +37,8 @@ _ARITHMETIC = (
     "--prefill-attention-backend", "--decode-attention-backend", "--moe-runner-backend", "--device",
 )  # fmt: skip
 
-# emits an event, like `EventWriter.say`
-Say = Callable[..., None]
+# emits an event, like `EventWriter.emit`
+EmitEvent = Callable[..., None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +65,7 @@ class Canary:
     input_ids: list[int] | None = None
     expected: tuple[int, ...] = ()
     group: str = ""
-    say: Say | None = None
+    emit: EmitEvent | None = None
     confirmed: bool = False
     source: str = ""
     role: Role = Role.UNIFIED
@@ -116,7 +116,9 @@ class Canary:
             return None
         key = keys.pool_answer(self.pool.name, self.role)
         voice = Vote(self.group or self.node, ids, now_text())
-        verdict = await known_answer.tell(store, key, self._question, voice, self._operators(), f"node/{self.node}")
+        verdict = await known_answer.record_vote(
+            store, key, self._question, voice, self._operators(), f"node/{self.node}"
+        )
         self._announce(verdict, voice)
         if not verdict.right:
             setting = "answer" if verdict.answers.by_operator else "prompt"
@@ -140,7 +142,7 @@ class Canary:
 
     def _announce(self, verdict: VoteResult, voice: Vote) -> None:
         kind = known_answer.event_of(verdict.heard)
-        if not kind or self.say is None:
+        if not kind or self.emit is None:
             return
         known = verdict.answers
         message = f"{list(known.ids)}, {known.source}"
@@ -148,7 +150,7 @@ class Canary:
             message = f"group/{voice.group} answered {list(voice.ids)}, the known answer is {message}"
         elif known.refused:
             message += f"; refused: {', '.join(f'group/{v.group}' for v in known.refused)}"
-        self.say(kind, f"pool/{self.pool.name}", message=message, group=voice.group, revision=self.model.published)
+        self.emit(kind, f"pool/{self.pool.name}", message=message, group=voice.group, revision=self.model.published)
 
     async def carry_over(self, model: ModelIdentity) -> None:
         """Take the completed identity of a launch that an older daemon started, and file the launch's answer under
@@ -160,7 +162,7 @@ class Canary:
         voice = Vote(self.group or self.node, self.expected, now_text())
         with contextlib.suppress(InfctlError):
             await self._prompt()
-            await known_answer.tell(store, key, self._question, voice, self._operators(), f"node/{self.node}")
+            await known_answer.record_vote(store, key, self._question, voice, self._operators(), f"node/{self.node}")
 
     async def _refresh(self) -> None:
         """Switch to the pool's answer if it has been confirmed since."""
@@ -168,7 +170,7 @@ class Canary:
             return
         store, key = self._known
         with contextlib.suppress(StoreError):
-            known = await known_answer.look(store, key, self._question, LOOKUP_TIMEOUT)
+            known = await known_answer.read_answer(store, key, self._question, LOOKUP_TIMEOUT)
             if known is not None and known.confirmed:
                 self._adopt(known)
 

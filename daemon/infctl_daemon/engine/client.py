@@ -90,7 +90,7 @@ class EngineClient:
         self._at = at.hostname or "", at.port or (443 if self._tls else 80), self._tls
         self._head = f" HTTP/1.1\r\nhost: {at.netloc}\r\nauthorization: Bearer {api_key}\r\n\r\n".encode()
 
-    async def _ask(
+    async def _request(
         self, method: str, path: str, timeout: float, body: Any = None, *, fresh: bool = False
     ) -> tuple[int, Any]:
         """Return the status and the JSON body, or None if there is none. Raises NotReady."""
@@ -117,19 +117,19 @@ class EngineClient:
 
     async def answers(self, timeout: float = 1.0) -> int:
         """Return the status of `/ready`; `/health` would wait for a generation on rank 0. Raises NotReady."""
-        return (await self._ask("GET", "/ready", timeout))[0]
+        return (await self._request("GET", "/ready", timeout))[0]
 
     async def part_loaded(self, timeout: float = 1.0) -> bool:
         """Check whether a member has loaded: on node-rank 1 and up, the server starts only then."""
         try:
-            return (await self._ask("GET", "/health", timeout))[0] == 200
+            return (await self._request("GET", "/health", timeout))[0] == 200
         except NotReady:
             return False
 
     async def ready(self, timeout: float = 1.0) -> bool:
         """Check that the engine has loaded and warmed up. This does not detect a stuck scheduler."""
         try:
-            status, _ = await self._ask("GET", "/ready", timeout)
+            status, _ = await self._request("GET", "/ready", timeout)
         except NotReady:
             return False
         return status == 200
@@ -144,7 +144,7 @@ class EngineClient:
         return Parsers(str(data.get("reasoning_parser") or ""), str(data.get("tool_call_parser") or ""))
 
     async def _model_info(self, timeout: float) -> dict[str, Any]:
-        status, data = await self._ask("GET", "/model_info", timeout)
+        status, data = await self._request("GET", "/model_info", timeout)
         if status != 200 or not isinstance(data, dict):
             raise Rejected(f"/model_info: status {status}")
         return data
@@ -154,12 +154,12 @@ class EngineClient:
 
         They may hold its keys: never log or store them.
         """
-        status, data = await self._ask("GET", "/server_info", timeout, fresh=True)
+        status, data = await self._request("GET", "/server_info", timeout, fresh=True)
         return data if status == 200 and isinstance(data, dict) else {}
 
     async def loads(self, timeout: float = 0.5) -> SchedulerLoads:
         """Read `/v1/loads`. Raises NotReady; a timeout means that the engine's HTTP loop is blocked."""
-        status, data = await self._ask("GET", "/v1/loads?include=core", timeout)
+        status, data = await self._request("GET", "/v1/loads?include=core", timeout)
         loads = data.get("loads") if isinstance(data, dict) else None
         if status != 200 or not isinstance(loads, list):
             raise NotReady(f"/v1/loads: status {status}")
@@ -174,7 +174,7 @@ class EngineClient:
 
     async def version(self, timeout: float = 0.5) -> str:
         """Return the engine's version, from `/v1/loads`. Raises NotReady."""
-        _, data = await self._ask("GET", "/v1/loads?include=core", timeout)
+        _, data = await self._request("GET", "/v1/loads?include=core", timeout)
         version = data.get("version") if isinstance(data, dict) else None
         return version if isinstance(version, str) else ""
 
@@ -183,7 +183,7 @@ class EngineClient:
 
         The count is as old as the timestamps, which busy schedulers update every few batches.
         """
-        status, data = await self._ask("GET", "/v1/loads?include=core,queues,disagg", timeout)
+        status, data = await self._request("GET", "/v1/loads?include=core,queues,disagg", timeout)
         loads = data.get("loads") if isinstance(data, dict) else None
         if status != 200 or not isinstance(loads, list):
             raise NotReady(f"/v1/loads: status {status}")
@@ -192,7 +192,7 @@ class EngineClient:
 
     async def abort(self, rid: str, timeout: float = 1.5) -> None:
         """Abort every request whose id starts with `rid`. Raises NotReady."""
-        await self._ask("POST", "/abort_request", timeout, {"rid": rid})
+        await self._request("POST", "/abort_request", timeout, {"rid": rid})
 
     async def generate(
         self,
@@ -215,7 +215,7 @@ class EngineClient:
             "stream": False,
             "sampling_params": {"temperature": 0, "max_new_tokens": tokens, "ignore_eos": True, **(sampling or {})},
         }
-        status, data = await self._ask("POST", "/generate", timeout, body)
+        status, data = await self._request("POST", "/generate", timeout, body)
         if status != 200 or not isinstance(data, dict):
             raise Rejected(f"/generate: status {status}: {str(data)[:200]}", reason=SHED if status == 503 else None)
         meta = data.get("meta_info") or {}

@@ -36,7 +36,7 @@ class HttpPool:
                 if not line.open:
                     continue
                 try:
-                    return await self._ask(line, head, at)
+                    return await self._send_on(line, head, at)
                 except ConnectionError:
                     if line.heard:
                         raise  # a truncated response, not a stale connection
@@ -45,11 +45,11 @@ class HttpPool:
             _, line = await asyncio.get_running_loop().create_connection(
                 lambda: _Connection(self._lines), host, port, ssl=tls, server_hostname=host if tls else None
             )
-            return await self._ask(line, head, at)
+            return await self._send_on(line, head, at)
 
-    async def _ask(self, line: _Connection, head: bytes, at: At) -> tuple[int, bytes]:
+    async def _send_on(self, line: _Connection, head: bytes, at: At) -> tuple[int, bytes]:
         try:
-            answer = await line.ask(head)
+            answer = await line.request(head)
         except BaseException:
             line.abort()
             raise
@@ -86,7 +86,7 @@ class _Connection(asyncio.Protocol):
         self._sized = False  # the response has a length or is chunked
         self._until_eof = False  # its headers are complete, and the body ends at EOF
 
-    def ask(self, head: bytes) -> asyncio.Future[tuple[int, bytes]]:
+    def request(self, head: bytes) -> asyncio.Future[tuple[int, bytes]]:
         assert self._transport is not None
         self.heard = False
         self._body.clear()

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from infctl.domain.errors import EngineError
-from infctl.domain.group.canary_quorum import Quorum, Vote, VoteEffect, VoteResult, hear
+from infctl.domain.group.canary_quorum import Quorum, Vote, VoteEffect, VoteResult, count_vote
 from infctl.ports.store import Compare, Get, Put, Store
 from infctl.store.codec import BadRecord, Stored, decode_stored, encode
 from infctl.store.records import KnownAnswer
@@ -75,7 +75,7 @@ def _inherited(entries: list[KnownAnswer], question: CanaryRequest, voice: Vote)
     return legacy if legacy and (question.legacy_exact or tuple(legacy.output_ids) == voice.ids) else None
 
 
-async def tell(
+async def record_vote(
     store: Store, key: str, question: CanaryRequest, voice: Vote, operator: tuple[int, ...], by: str
 ) -> VoteResult:
     """Count a group's answer and store what that changed. Raises StoreError."""
@@ -86,7 +86,7 @@ async def tell(
         own = _find(entries, question.revision, question)
         before = own or _inherited(entries, question, voice)
         known = from_record(before) if before else None
-        verdict = hear(known, voice, operator)
+        verdict = count_vote(known, voice, operator)
         if own and verdict.answers == known:
             return verdict
         by_then, at = by, now_text()
@@ -104,7 +104,7 @@ async def tell(
     raise EngineError("too many concurrent changes to the pool's known answer")
 
 
-async def look(store: Store, key: str, question: CanaryRequest, timeout: float) -> Quorum | None:
+async def read_answer(store: Store, key: str, question: CanaryRequest, timeout: float) -> Quorum | None:
     """Return the stored answer to this request. Raises StoreError."""
     kv = await store.get(key, timeout=timeout)
     stored = _stored(kv.value, kv.mod_revision) if kv is not None else None

@@ -41,7 +41,7 @@ DEADLINE, CANARY_DEADLINE = 30.0, 120.0
 REPORTED_LINES = 500
 STATE_DIR = Path("/var/lib/infctl/node")
 
-Say = Callable[[str], None]
+OnProgress = Callable[[str], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,8 +60,8 @@ class DoctorOptions:
     env: Mapping[str, str] = field(default_factory=dict)  # more variables for the canaries
 
 
-async def examine(options: DoctorOptions, say: Say, raw: dict[str, Any]) -> list[DoctorCheck]:
-    """Run every check, those of the host first. `say` reports each slow step; `raw` receives the readings."""
+async def examine(options: DoctorOptions, on_progress: OnProgress, raw: dict[str, Any]) -> list[DoctorCheck]:
+    """Run every check, those of the host first. `on_progress` reports each slow step; `raw` receives the readings."""
     facts = await asyncio.to_thread(doctor_host.collect, options.roots)
     rest = doctor_host.limit_checks(options.state_dir)
     others = pci.other_accelerators(options.roots.sys / "bus/pci/devices")
@@ -72,7 +72,7 @@ async def examine(options: DoctorOptions, say: Say, raw: dict[str, Any]) -> list
     if not (facts.bus.gpus or facts.bus.switches or facts.driver or facts.nodes or options.library):
         passed = f"; {len(facts.bus.passed)} passed through to virtual machines" if facts.bus.passed else ""
         return [DoctorCheck("driver", UNKNOWN, f"no NVIDIA GPU on this host{passed}"), *rest]
-    say(f"querying the driver (up to {options.deadline:.0f} s)")
+    on_progress(f"querying the driver (up to {options.deadline:.0f} s)")
     answer = await take_sample(options.deadline, options.library, options.child)
     sample = answer if isinstance(answer, NodeSample) else None
     raw["nvml"] = asdict(sample) if sample else None
@@ -81,13 +81,13 @@ async def examine(options: DoctorOptions, say: Say, raw: dict[str, Any]) -> list
     if sample is not None and sample.error == 0:
         found.append(doctor_host.count_check(facts, sample))
     found += [*doctor_host.manager_check(facts, sample), *doctor_host.holder_checks(facts)]
-    say("reading the kernel log")
+    on_progress("reading the kernel log")
     found += await asyncio.to_thread(_log, options, sample, raw["kernel_log"])
     found += rest
     for gpu in sample.gpus if sample else ():
         found += gpu_checks(gpu, facts.pids)
     if options.canary:
-        found += await _canaries(options, sample, facts, say, raw["canaries"])
+        found += await _canaries(options, sample, facts, on_progress, raw["canaries"])
     return found
 
 
@@ -117,7 +117,7 @@ def _silent(silent: NoSample) -> DoctorCheck:
 def _log(options: DoctorOptions, sample: NodeSample | None, raw: list[str]) -> list[DoctorCheck]:
     last: deque[str] = deque(maxlen=REPORTED_LINES)
 
-    def kept(lines: Iterable[str]) -> Iterator[str]:
+    def remember_gpu_lines(lines: Iterable[str]) -> Iterator[str]:
         for line in lines:
             if concerns_gpu(line.encode()):
                 last.append(line[:1024])
@@ -128,9 +128,11 @@ def _log(options: DoctorOptions, sample: NodeSample | None, raw: list[str]) -> l
         if path.is_file():
             with path.open("rb") as file:
                 saved = SavedKernelLog(file, str(path))
-                tallies, doubt = doctor_log.tally(kept(saved), parse), saved.doubt
+                tallies, doubt = doctor_log.count_lines(remember_gpu_lines(saved), parse), saved.warning
         else:
-            tallies = doctor_log.tally(kept(doctor_log.kernel_lines(path, time.monotonic() + options.deadline)), parse)
+            tallies = doctor_log.count_lines(
+                remember_gpu_lines(doctor_log.kernel_lines(path, time.monotonic() + options.deadline)), parse
+            )
     except OSError as error:
         return [doctor_log.unreadable(path, error)]
     except UsageError as error:
@@ -142,7 +144,11 @@ def _log(options: DoctorOptions, sample: NodeSample | None, raw: list[str]) -> l
 
 
 async def _canaries(
-    options: DoctorOptions, sample: NodeSample | None, facts: HostFacts, say: Say, raw: list[dict[str, Any]]
+    options: DoctorOptions,
+    sample: NodeSample | None,
+    facts: HostFacts,
+    on_progress: OnProgress,
+    raw: list[dict[str, Any]],
 ) -> list[DoctorCheck]:
     """Run the canaries on all GPUs, if all of them are idle."""
     name = f"canary-{options.canary}"
@@ -159,7 +165,7 @@ async def _canaries(
     for level in range(2, options.canary + 1):
         if level == 3 and any(gpu.mig for gpu in sample.gpus):
             busy = "NCCL cannot connect MIG instances"
-        say(f"running the level {level} canary on {len(gpus)} GPUs (up to {options.canary_deadline:.0f} s)")
+        on_progress(f"running the level {level} canary on {len(gpus)} GPUs (up to {options.canary_deadline:.0f} s)")
         run = run_level2 if level == 2 else run_level3
         seconds = options.canary_deadline
         result = await run(options.python, gpus, seconds, busy=busy, env=options.env, setup=seconds)
@@ -209,11 +215,11 @@ def report(checks: list[DoctorCheck], took_ms: float, raw: dict[str, Any]) -> di
     }
 
 
-async def _run(options: DoctorOptions, say: Say, raw: dict[str, Any]) -> list[DoctorCheck]:
+async def _run(options: DoctorOptions, on_progress: OnProgress, raw: dict[str, Any]) -> list[DoctorCheck]:
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
-    return await examine(options, say, raw)
+    return await examine(options, on_progress, raw)
 
 
 def _options(argv: Sequence[str] | None) -> tuple[DoctorOptions, bool]:
@@ -252,7 +258,7 @@ def _options(argv: Sequence[str] | None) -> tuple[DoctorOptions, bool]:
 def main(argv: Sequence[str] | None = None) -> int:
     options, as_json = _options(argv)
 
-    def say(words: str) -> None:
+    def show_progress(words: str) -> None:
         # the parent may have closed the pipe
         with contextlib.suppress(BrokenPipeError):
             sys.stderr.write(f"{words}\n")
@@ -261,7 +267,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     began = time.monotonic()
     raw: dict[str, Any] = {}
     try:
-        checks = asyncio.run(_run(options, say, raw))
+        checks = asyncio.run(_run(options, show_progress, raw))
     except asyncio.CancelledError:
         return 143
     made = report(checks, (time.monotonic() - began) * 1000.0, raw)

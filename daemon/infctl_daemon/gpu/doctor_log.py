@@ -66,7 +66,7 @@ class LineCount:
     count: int = 0
 
 
-def tally(lines: Iterable[str], parse: Parse) -> list[LineCount]:
+def count_lines(lines: Iterable[str], parse: Parse) -> list[LineCount]:
     """Count equal lines in bounded memory, in order of first appearance."""
     found: dict[tuple[LineKind, str, int | None], LineCount] = {}
     for text in lines:

@@ -44,7 +44,7 @@ class LineWriter:
         self._fd = fd
         self._lock = threading.Lock()
 
-    def tell(self, line: Line) -> None:
+    def send(self, line: Line) -> None:
         raw = memoryview(encode(line))
         with self._lock:
             try:
@@ -126,15 +126,15 @@ def watch(host: HostSampler, inbox: CommandQueue, out: LineWriter, interval: flo
             host.keep_quiet(pci, seconds)
         due = time.monotonic() + interval
         sample = host.sample(named)
-        out.tell(SampleLine(sample, asks))
+        out.send(SampleLine(sample, asks))
         if host.needs_new_process(sample):
             return EXIT_NEW_PROCESS
         if events is None:
-            events = EventThread(host.nv, lambda: host.handles, out.tell)
+            events = EventThread(host.nv, lambda: host.handles, out.send)
             events.start()
         if events.stalled(time.monotonic()) != stalled:
             stalled = not stalled
-            out.tell(EventsLine(not stalled, "the NVML event wait is hung" if stalled else ""))
+            out.send(EventsLine(not stalled, "the NVML event wait is hung" if stalled else ""))
 
 
 def _options(argv: list[str]) -> tuple[str, float]:
@@ -151,11 +151,11 @@ def main() -> int:
     try:
         nv = start_nvml(library)
     except NvmlCallError as refused:
-        out.tell(InitLine(refused.code, str(refused)))
+        out.send(InitLine(refused.code, str(refused)))
         return EXIT_INIT
     host = HostSampler(nv)
     host.begin()
-    out.tell(InitLine(0, "", host.driver, host.library))
+    out.send(InitLine(0, "", host.driver, host.library))
     return watch(host, inbox, out, interval)
 
 

@@ -127,7 +127,7 @@ class Agent:
         )
         self._membership = Membership(
             store, keys, s.node, s.limits.lease_ttl, self._log, self._lease_held, self._lease_ended,
-            earlier=state.node.lease, keep=state.keep_lease, engines_at=s.address,
+            earlier=state.node.lease, keep=state.save_lease, engines_at=s.address,
         )  # fmt: skip
         spare = SpareLease(store)
         engine_tls = EngineTls(s.engine_tls, s.address, s.run_dir / "tls", self._log) if s.engine_tls else None
@@ -190,7 +190,7 @@ class Agent:
         store, keys = self._store, self._keys
         observer = NodeWatcher(store, keys, context.node, self._log, self._intake.changed, self._running)
         context.world.watched = observer.groups
-        self._start(spare.keep(), context.events.run(), context.status.run(), self._membership.run())
+        self._start(spare.maintain(), context.events.run(), context.status.run(), self._membership.run())
         self._start(context.rank_keys.run(), self._settings.cleanup.run(context.state_dir, self.synced, store, keys))
         if context.engine_tls is not None:
             self._start(context.engine_tls.run())

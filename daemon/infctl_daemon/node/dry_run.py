@@ -58,7 +58,7 @@ def main(args: argparse.Namespace) -> int:
     log.configure(args.log_level or "warning")
     try:
         chosen = find_settings(args)
-        seen = asyncio.run(_look(chosen))
+        seen = asyncio.run(_read_cluster(chosen))
     except InfctlError as error:
         return print_error(error)
     groups, parts = plan(seen), seen.parts.findings(supervised=seen.supervised)
@@ -73,14 +73,14 @@ def main(args: argparse.Namespace) -> int:
     return int(any(one.todo for one in findings) or bool(seen.unreadable))
 
 
-async def _look(chosen: NodeSettings) -> Observation:
+async def _read_cluster(chosen: NodeSettings) -> Observation:
     store = EtcdStore(chosen.etcd.endpoints, tls=chosen.etcd.tls)
     try:
         seen = await observe(store, Keys(chosen.cluster), chosen.node)
     finally:
         await store.close()
     records(seen, StateFile(chosen.state_dir))
-    seen.parts.look(StateFile(chosen.state_dir / "parts"))
+    seen.parts.read_local_state(StateFile(chosen.state_dir / "parts"))
     seen.supervised = _held(chosen.state_dir / "lock")
     return seen
 
@@ -144,7 +144,7 @@ def _finding(name: str, seen: Observation) -> PlannedAction:
     registered = seen.registered.get(name)
     if record and name not in seen.lost and seen.supervised and registered and registered.launch == record.launch:
         return PlannedAction(name, state, "")
-    return PlannedAction(name, state, _words(_effects(name, spec, record, seen)))
+    return PlannedAction(name, state, _describe_effects(_effects(name, spec, record, seen)))
 
 
 def _effects(name: str, spec: GroupSpec, record: GroupState | None, seen: Observation) -> Iterable[ev.GroupEffect]:
@@ -178,7 +178,7 @@ _TODO = {
 }
 
 
-def _words(effects: Iterable[ev.GroupEffect]) -> str:
+def _describe_effects(effects: Iterable[ev.GroupEffect]) -> str:
     """Describe the effects in words, falling back to their class names."""
     said = []
     for effect in effects:

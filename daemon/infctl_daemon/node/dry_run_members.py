@@ -50,7 +50,7 @@ class MemberObservation:
             case ("faults", _, launch):
                 self.over[launch] = decode(FaultNotice, value).reason
 
-    def look(self, state: StateFile) -> None:
+    def read_local_state(self, state: StateFile) -> None:
         """Read the state files and check which recorded processes are alive."""
         for group in state.groups():
             known = self.recorded[group] = state.read(group)
@@ -77,7 +77,7 @@ class MemberObservation:
             right = plan is not None and plan.launch == known.launch and known.launch not in self.over
             if supervised and right and group not in self.lost:
                 return PlannedAction(group, state, "")
-        return PlannedAction(group, state, _words(self._effects(group, known, plan)))
+        return PlannedAction(group, state, _describe_effects(self._effects(group, known, plan)))
 
     def _effects(self, group: str, known: GroupState | None, plan: LaunchPlan | None) -> Iterable[ev.MemberEffect]:
         """Return the effects that the member state machine would produce at start-up."""
@@ -118,7 +118,7 @@ _TODO = {
 }
 
 
-def _words(effects: Iterable[ev.MemberEffect]) -> str:
+def _describe_effects(effects: Iterable[ev.MemberEffect]) -> str:
     """Describe the effects in words, falling back to their class names."""
     said = []
     for effect in effects:

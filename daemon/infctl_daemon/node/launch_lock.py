@@ -28,7 +28,7 @@ class LaunchLock:
     async def enter(self, group: str, launch: str, given_up: Callable[[], bool]) -> bool:
         """Wait for the lock. Return False if the launch was given up meanwhile.
 
-        The load timer bounds the wait. Call `look` after giving up.
+        The load timer bounds the wait. Call `wake` after giving up.
         """
         while self.before(group, launch) and not given_up():
             await self._changed.setdefault(group, asyncio.Event()).wait()
@@ -43,9 +43,9 @@ class LaunchLock:
         there.discard(launch)
         if not there:
             self._there.pop(group, None)
-        self.look(group)
+        self.wake(group)
 
-    def look(self, group: str) -> None:
+    def wake(self, group: str) -> None:
         """Wake the group's waiters."""
         if (changed := self._changed.pop(group, None)) is not None:
             changed.set()

@@ -49,7 +49,7 @@ async def serve(chosen: NodeSettings, args: argparse.Namespace, notify: Notifier
     logger = log.get("noded", node=chosen.node, cluster=chosen.cluster)
     agent = Agent(chosen, logger)
 
-    def told() -> None:
+    def on_signal() -> None:
         if agent.stop.is_set():
             logger.warning("second signal: stopping immediately")
             agent.hurry.set()
@@ -60,7 +60,7 @@ async def serve(chosen: NodeSettings, args: argparse.Namespace, notify: Notifier
 
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, told)
+        loop.add_signal_handler(number, on_signal)
     logger.info("starting", endpoints=list(chosen.etcd.endpoints), state_dir=str(chosen.state_dir))
     feed_watchdog(notify)
     reloading = follow_sighup(_reloader(agent, args, logger, notify), logger)

@@ -60,7 +60,7 @@ class WatchHandler:
             match parts:
                 case ("groups", group, "spec"):
                     self._group_changed(group, value, revision)
-                    self.intents.look()
+                    self.intents.start_open()
                 case ("groups", group, "generation") if value is not None and group in self._loops:
                     if (registered := decode(Generation, value)).fenced:
                         self._loops[group].post(ev.GenerationRaised(registered.launch, registered.generation))

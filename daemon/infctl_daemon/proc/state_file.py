@@ -158,10 +158,10 @@ class StateFile:
         except (OSError, msgspec.MsgspecError):
             return NodeState()
 
-    def keep_lease(self, lease: int) -> None:
+    def save_lease(self, lease: int) -> None:
         write_durably(self._node, msgspec.json.encode(msgspec.structs.replace(self.node, lease=lease)))
 
-    def keep_drilled(self, at: float) -> None:
+    def save_drilled(self, at: float) -> None:
         write_durably(self._node, msgspec.json.encode(msgspec.structs.replace(self.node, drilled=at)))
 
     def leftovers(self, group: str) -> tuple[RecordedProcess, ...]:

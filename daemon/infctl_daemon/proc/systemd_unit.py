@@ -58,7 +58,7 @@ def too_old() -> str:
     return f"systemd {version()} is too old: infctl needs {OLDEST} or later" if 0 < version() < OLDEST else ""
 
 
-async def ask(*argv: str, deadline: float = DEADLINE) -> tuple[int, str]:
+async def run_command(*argv: str, deadline: float = DEADLINE) -> tuple[int, str]:
     """Run a systemd command and return its exit code and output. Raises StartFailed on timeout."""
     process = await asyncio.create_subprocess_exec(
         *argv,
@@ -84,7 +84,7 @@ async def ask(*argv: str, deadline: float = DEADLINE) -> tuple[int, str]:
 
 async def show(unit: str) -> dict[str, str]:
     """Return the unit's properties."""
-    _, out = await ask("systemctl", "show", f"--property={_ASKED}", "--", unit)
+    _, out = await run_command("systemctl", "show", f"--property={_ASKED}", "--", unit)
     return dict(line.split("=", 1) for line in out.splitlines() if "=" in line)
 
 
@@ -154,8 +154,8 @@ class SystemdUnit:
         if self.pids():
             return False
         try:
-            await ask("systemctl", "stop", "--", self._unit)
-            await ask("systemctl", "reset-failed", "--", self._unit)  # fails if the unit is already unloaded
+            await run_command("systemctl", "stop", "--", self._unit)
+            await run_command("systemctl", "reset-failed", "--", self._unit)  # fails if the unit is already unloaded
             return (await show(self._unit)).get("LoadState") == "not-found"
         except StartFailed:
             return False
@@ -191,7 +191,7 @@ class SystemdDriver:
         order.log.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         try:
             with ExecRequest(self._folder, order) as entry:
-                code, said = await ask("systemd-run", *self._arguments(unit, order), "--", *entry.argv)
+                code, said = await run_command("systemd-run", *self._arguments(unit, order), "--", *entry.argv)
                 if code:
                     raise StartFailed(f"systemd-run: {said}")
                 await entry.executed()
@@ -227,9 +227,9 @@ class SystemdDriver:
 
     async def _undo(self, unit: str) -> None:
         with contextlib.suppress(StartFailed):
-            await ask("systemctl", "kill", "--signal=KILL", "--", unit)
-            await ask("systemctl", "stop", "--", unit)
-            await ask("systemctl", "reset-failed", "--", unit)
+            await run_command("systemctl", "kill", "--signal=KILL", "--", unit)
+            await run_command("systemctl", "stop", "--", unit)
+            await run_command("systemctl", "reset-failed", "--", unit)
 
     async def find(self, name: str, main: ProcessId) -> Container | None:
         unit = name.removeprefix(PREFIX)
@@ -241,7 +241,9 @@ class SystemdDriver:
         return SystemdUnit(unit, main, cgroup_of(shown.get("ControlGroup", "")))
 
     async def names(self) -> list[str]:
-        _, out = await ask("systemctl", "list-units", "--all", "--plain", "--no-legend", f"infctl-*{self._suffix}")
+        _, out = await run_command(
+            "systemctl", "list-units", "--all", "--plain", "--no-legend", f"infctl-*{self._suffix}"
+        )
         # match launch names only, which excludes infctl's own services and other daemons' units
         ours = re.compile(rf"infctl-.+-[a-z2-7]{{8}}{re.escape(self._suffix)}")
         units = (line.split()[0] for line in out.splitlines() if line.strip())

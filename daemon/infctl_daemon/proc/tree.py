@@ -63,7 +63,7 @@ class ProcScan:
     shm: set[str]
 
 
-def look(
+def read_tree(
     main: ProcessId, known: frozenset[ProcessId], deep: bool, listed: frozenset[int] | None = None, age: float = 0.0
 ) -> ProcScan:
     """Read the launch's processes and titles and, with `deep`, their shared memory.
@@ -131,7 +131,7 @@ class ProcessTree:
         if self.main not in self.watched:
             one = self.watched[self.main] = WatchedProcess(self.main, -1, title=title, alive=False)
             self._empty.set()
-            asyncio.get_running_loop().call_soon(self._tell, one)
+            asyncio.get_running_loop().call_soon(self._report_exit, one)
 
     def _readable(self, one: WatchedProcess) -> None:
         asyncio.get_running_loop().remove_reader(one.fd)
@@ -139,10 +139,10 @@ class ProcessTree:
         one.status = procfs.pidfd_exit_status(one.fd) if one.status is None else one.status
         if not any(w.alive for w in self.watched.values()):
             self._empty.set()
-        self._tell(one)
+        self._report_exit(one)
         self._forget(one)
 
-    def _tell(self, one: WatchedProcess) -> None:
+    def _report_exit(self, one: WatchedProcess) -> None:
         if not one.told:
             one.told = True
             if one.status is None:
@@ -159,7 +159,7 @@ class ProcessTree:
             one.threads.close()
         one.fd = one.stat_fd = -1
 
-    async def keep_asking(self) -> None:
+    async def poll_exits(self) -> None:
         """Detect exits of serving processes early, until cancelled or none is alive."""
         loop = asyncio.get_running_loop()
         asked: list[WatchedProcess] = []
@@ -171,7 +171,7 @@ class ProcessTree:
                 asked = [one for one in self._serving() if self._needs_polling(one)]
             for one in asked:
                 if one.stat_fd >= 0 and not one.told and procfs.is_ending(one.stat_fd):
-                    self._tell(one)
+                    self._report_exit(one)
             if asked:
                 await asyncio.sleep(max(EXIT_POLL, len(asked) * POLL_COST / POLL_SHARE))
             else:
@@ -197,7 +197,7 @@ class ProcessTree:
         if one.told or not one.alive or one.stat_fd < 0:
             return
         if procfs.is_ending(one.stat_fd):
-            self._tell(one)
+            self._report_exit(one)
         elif tries:
             asyncio.get_running_loop().call_later(CONFIRM_POLL, self._signed, one, tries - 1)
         elif one.threads is not None:
@@ -214,7 +214,7 @@ class ProcessTree:
     async def scan(self, *, deep: bool = False, age: float = 0.0) -> int:
         """Scan for new processes, in a snapshot up to `age` seconds old, and return how many were found."""
         listed = self.container.pids() if self.container else None
-        seen = await asyncio.to_thread(look, self.main, frozenset(w.ident for w in self.living), deep, listed, age)
+        seen = await asyncio.to_thread(read_tree, self.main, frozenset(w.ident for w in self.living), deep, listed, age)
         before = len(self.watched)
         for s in seen.stats:
             if s.state not in ("Z", "X"):

@@ -28,7 +28,7 @@ class Liveness:
         self._due = self._loop.time() + patience
         self._timer: asyncio.TimerHandle | None = self._loop.call_at(self._due, self._fire)
 
-    def heard(self) -> None:
+    def received(self) -> None:
         """Record a message; the reader is busy until it calls `waiting`."""
         self._asked = self._reading = False
 
@@ -38,7 +38,7 @@ class Liveness:
         due = self._loop.time() + quiet
         self._set(due - due % _BEAT_S if quiet > 2 * _BEAT_S else due)
 
-    def doubt(self) -> None:
+    def ping_now(self) -> None:
         """Ping now with a short timeout, because another call to this member failed."""
         if self._timer is None or not self._reading:
             return  # the next ping comes soon enough

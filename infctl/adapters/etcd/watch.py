@@ -190,15 +190,15 @@ class EtcdWatch:
         call = member.stream("Watch", _drain(requests))
         given_up: list[float] = []
 
-        def ask() -> None:
+        def request_progress() -> None:
             requests.put_nowait(message("WatchRequest")(progress=message("WatchProgress")()))
 
         def end(patience: float) -> None:
             given_up.append(patience)
             call.cancel()
 
-        liveness = Liveness(PATIENCE_S, ask=ask, end=end)
-        member.on_doubt.add(liveness.doubt)
+        liveness = Liveness(PATIENCE_S, ask=request_progress, end=end)
+        member.on_doubt.add(liveness.ping_now)
         created, fresh = False, Fresh.NO
         try:
             while True:
@@ -209,7 +209,7 @@ class EtcdWatch:
                         raise
                     self._patience = min(self._patience * 2, _PATIENCE_MAX_S) if created else self._patience
                     raise StoreUnavailable(f"{member.target} did not answer for {given_up[0]:g} s") from None
-                liveness.heard()
+                liveness.received()
                 member.heard_at = asyncio.get_running_loop().time()
                 if response.created:
                     created = True
@@ -221,7 +221,7 @@ class EtcdWatch:
                 # the reader's time does not count against the member
                 liveness.waiting(PING_S if fresh is Fresh.YES else _PROBE_S)
         finally:
-            member.on_doubt.discard(liveness.doubt)
+            member.on_doubt.discard(liveness.ping_now)
             liveness.stop()
             requests.put_nowait(None)
             call.cancel()

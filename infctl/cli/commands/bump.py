@@ -59,7 +59,7 @@ async def _bump(group: str, fence_only: bool, given: ConfirmFlags, wait: bool, *
     from infctl.cli.confirmation import Risk, confirm_change
     from infctl.cli.progress import print_progress
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.ops.bump import bump, look
+    from infctl.client.ops.bump import bump, read_launch
     from infctl.client.ops.intents import unheard
     from infctl.client.query.wait import wait_for
     from infctl.view.explain.wait_condition import READY, WaitCondition
@@ -67,7 +67,7 @@ async def _bump(group: str, fence_only: bool, given: ConfirmFlags, wait: bool, *
 
     place = find_cluster(*find_by)
     async with open_cluster(place) as (store, keys):
-        seen = await look(store, keys, group)
+        seen = await read_launch(store, keys, group)
         node, launch = seen.spec.node, seen.generation.launch
         away = bool(await unheard(store, keys, [node]))
         io.err(f"bump group/{group}: generation {seen.generation.generation}, launch {launch} on node/{node}")

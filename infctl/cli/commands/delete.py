@@ -51,11 +51,11 @@ async def _delete(target: str, force: bool, given: ConfirmFlags, endpoints: str,
     from infctl.cli import io
     from infctl.cli.confirmation import Risk, confirm_change
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.ops.delete import check, delete, look_at
+    from infctl.client.ops.delete import check, delete, read_object
 
     place = find_cluster(endpoints, context, cluster)
     async with open_cluster(place) as (store, keys):
-        doomed = await look_at(store, keys, target)
+        doomed = await read_object(store, keys, target)
         if pool := doomed.replica_of:
             io.err(f"warning: {target} is a replica, so the controller will replace it; see infctl scale pool/{pool}")
         check(doomed, force=force)

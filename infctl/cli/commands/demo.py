@@ -59,7 +59,7 @@ def demo(
     if options.engine.value == "sim":
         io.err("engine: simulated, no GPU and no model needed (--engine sglang runs the real one)")
 
-    def say(line: str) -> None:
+    def show_progress(line: str) -> None:
         if line.startswith("\n") and not as_json:
             io.err()
         io.err(io.paint(f"· {line.lstrip()}", "dim", io.stderr()))
@@ -70,7 +70,7 @@ def demo(
             io.flush()
 
     async def play() -> DemoOutcome:
-        return await Demo(options, say, text).run()
+        return await Demo(options, show_progress, text).run()
 
     outcome = run_async(play())
     if as_json:

@@ -95,12 +95,12 @@ def ls(
 
     from infctl.cli.output.data import print_json, print_yaml
     from infctl.cli.output.table import print_cells
-    from infctl.client.drill.history import kept
+    from infctl.client.drill.history import load_all
     from infctl.config.documents.drill import shipped
     from infctl.view.drill.listing import as_documents
     from infctl.view.humanize import age
 
-    documents = as_documents(shipped().values(), kept())
+    documents = as_documents(shipped().values(), load_all())
     if output != "table":
         (print_json if output == "json" else print_yaml)(documents)
         return
@@ -187,11 +187,11 @@ def run(
 async def _show_targets(drills: list[Drill], ground: DrillTarget, seed: int) -> None:
     """Print what each fault would hit now. Raises Conflict if a fault cannot be injected."""
     from infctl.cli import io
-    from infctl.client.drill.inventory import look
+    from infctl.client.drill.inventory import read_inventory
     from infctl.domain.drill.plan import PlanRefusal, aim, drawn
     from infctl.domain.errors import Conflict
 
-    scene = await look(ground)
+    scene = await read_inventory(ground)
     for drill in drills:
         for fault in drawn(drill, seed):
             hit = aim(fault, scene, drill.limits.groups)
@@ -209,7 +209,7 @@ async def _each(drills: list[Drill], ground: DrillTarget, seed: int | None, as_j
 
     from infctl.cli import io
     from infctl.cli.output.data import print_lines
-    from infctl.client.drill.history import keep
+    from infctl.client.drill.history import save
     from infctl.client.drill.run import DrillRun
     from infctl.view.documents.build import as_document
     from infctl.view.drill.report import report as made
@@ -232,7 +232,7 @@ async def _each(drills: list[Drill], ground: DrillTarget, seed: int | None, as_j
             code = 1
             continue
         found = made(outcome)
-        keep(found)
+        save(found)
         if as_json:
             print_lines([as_document(found)])
         else:
@@ -273,10 +273,10 @@ def report(
     check_output(output, "text", "json", "junit", "html")
     from infctl.cli import io
     from infctl.cli.output.data import print_json
-    from infctl.client.drill.history import kept, last_of_each, one
+    from infctl.client.drill.history import last_of_each, load_all, one
     from infctl.view.documents.build import as_document, as_list
 
-    every = kept()
+    every = load_all()
     found = [one(every, name)] if name else last_of_each(every)
     if output == "json":
         print_json(as_list(None, [as_document(each) for each in found], None) | {"kind": "DrillReportList"})

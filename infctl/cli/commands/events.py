@@ -92,7 +92,7 @@ def _filter(about: str, fault: str, chain: frozenset[str], oldest: str) -> Calla
     # Fault impact summaries are kept for days, for `infctl slo`. Show old ones only when a filter asks for them.
     summed = oldest if about or fault or oldest else text_of(now_ms() - SUMMED * 1000.0)
 
-    def keep(event: Doc) -> bool:
+    def matches(event: Doc) -> bool:
         said = event["status"]
         carries = fault in (said["faultId"], said["fields"].get("caused_by"))
         return (
@@ -101,7 +101,7 @@ def _filter(about: str, fault: str, chain: frozenset[str], oldest: str) -> Calla
             and (event["metadata"]["createdAt"] or "") >= (summed if said["type"] == KIND else oldest)
         )
 
-    return keep
+    return matches
 
 
 async def _audit(about: str, oldest: str, output: Output, no_headers: bool, *find_by: str) -> None:

@@ -122,13 +122,13 @@ async def _show(word: str, *find_by: str) -> None:
     from infctl.domain.errors import InfctlError
     from infctl.view.describe.context import PageContext
     from infctl.view.describe.gpu import describe_gpu
-    from infctl.view.gpu.sample import tell_live
+    from infctl.view.gpu.sample import add_sample
 
     place = find_cluster(*find_by)
     snapshot, gpu = await _find(word, EVERYTHING, *find_by)
     page = describe_gpu(PageContext(snapshot, datetime.now().astimezone()), gpu)
     try:
-        tell_live(page, *await live_sample(snapshot, gpu, place))
+        add_sample(page, *await live_sample(snapshot, gpu, place))
     except InfctlError as error:
         hint = f" ({error.hint})" if error.hint else ""
         io.err(io.printable(f"note: no sample: {error.message}{hint}"))

@@ -92,7 +92,7 @@ async def _ls(node: str, output: str, no_headers: bool, *find_by: str) -> None:
     from infctl.view.humanize import age, size
     from infctl.view.state.gpus import short_name
 
-    answers, _, place = await _ask(node, *find_by)
+    answers, _, place = await _fetch(node, *find_by)
     now = datetime.now().astimezone()
     if output != "table":
         (print_json if output == "json" else print_yaml)(as_documents(answers.incidents))
@@ -130,7 +130,7 @@ async def _show(incident: str, node: str, *find_by: str) -> None:
     from infctl.client.diagnose.incidents import one_of
     from infctl.view.gpu.incidents import describe
 
-    answers, _, _ = await _ask(node, *find_by)
+    answers, _, _ = await _fetch(node, *find_by)
     print_page(describe(one_of(answers, incident), datetime.now().astimezone()))
 
 
@@ -163,7 +163,7 @@ async def _export(incident: str, file: str, node: str, *find_by: str) -> None:
     if incident.startswith("fault/"):
         await _export_fault(incident[6:], file, find_cluster(*find_by))
         return
-    answers, leases, place = await _ask(node, *find_by)
+    answers, leases, place = await _fetch(node, *find_by)
     if not node and all(told.id != incident for told in answers.incidents):
         # Try the ID as a fault. If that fails too, `one_of` reports the missing incident.
         with suppress(NotFound):
@@ -211,11 +211,11 @@ async def _export_fault(name: str, file: str, place: ClusterTarget) -> None:
     io.out(f"{path}  {size(path.stat().st_size)}")
 
 
-async def _ask(node: str, *find_by: str) -> tuple[IncidentResults, dict[str, NodeLease], ClusterTarget]:
+async def _fetch(node: str, *find_by: str) -> tuple[IncidentResults, dict[str, NodeLease], ClusterTarget]:
     """Fetch the daemons' incidents, warning about those that fail. Raises NotFound, NodeUnreachable, StoreError."""
     from infctl.cli import io
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.diagnose.incidents import ask_all
+    from infctl.client.diagnose.incidents import fetch_all
     from infctl.client.state.read import read_prefixes
 
     place, here = find_cluster(*find_by), node.removeprefix("node/")
@@ -231,7 +231,7 @@ async def _ask(node: str, *find_by: str) -> tuple[IncidentResults, dict[str, Nod
                 hint="its bundles are in incidents/ under the stateDir of infctl-noded on that host",
             )
         leases = {here: leases[here]}
-    answers = await ask_all(list(leases.values()), place)
+    answers = await fetch_all(list(leases.values()), place)
     for _, error in sorted(answers.silent.items()):
         io.err(io.printable(f"warning: {error.message}"))
     return answers, leases, place

@@ -122,11 +122,11 @@ def _examine(request: DoctorOptions) -> HostReportView:
     from infctl.client.diagnose.host_doctor import examine
     from infctl.view.doctor.host_report import HostCheckView, host_report
 
-    def say(words: str) -> None:
+    def show_progress(words: str) -> None:
         if io.is_tty(io.stderr()):
             io.err(io.paint(f"· {io.printable(words)}", "dim", io.stderr()))
 
-    report = run_async(examine(request, say, _AFTER))
+    report = run_async(examine(request, show_progress, _AFTER))
     checks = [
         HostCheckView(
             check=told.check,

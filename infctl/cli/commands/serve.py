@@ -71,18 +71,20 @@ def serve(
     arguments = read_arguments([*(words or ()), *([f"--port={port}"] if port else [])])
     number = port_of(arguments)
 
-    def say(line: str) -> None:
+    def show_progress(line: str) -> None:
         io.err(io.printable(line))
 
     def plan() -> ServePlan:
         made = make_plan(arguments, kind, python, replicas, warm_up=warm_up, dry_run=dry_run)
         for note in made.notes:
-            say(f"note: {note}")
+            show_progress(f"note: {note}")
         return made
 
     def announce(made: ServePlan, url: str) -> None:
         _print_url(made, url)
-        say(f"next: infctl chat, infctl dashboard; stop with {run.stop_command(number) if detach else 'Ctrl-C'}")
+        show_progress(
+            f"next: infctl chat, infctl dashboard; stop with {run.stop_command(number) if detach else 'Ctrl-C'}"
+        )
 
     if stop:
         stopped = run_async(run.stop(number if "--port" in arguments.taken else None))
@@ -90,7 +92,7 @@ def serve(
     elif dry_run:
         _print_pool(plan())
     else:
-        run_async(run.serve(number, plan, say, announce, detach=detach, cors_origins=cors_origins))
+        run_async(run.serve(number, plan, show_progress, announce, detach=detach, cors_origins=cors_origins))
 
 
 def _print_pool(plan: ServePlan) -> None:

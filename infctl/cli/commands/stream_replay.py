@@ -50,11 +50,11 @@ async def _export(stream: str, file: str, *find_by: str) -> None:
     from infctl.client.connect import find_cluster, open_cluster
     from infctl.client.diagnose.incidents import written_aside
     from infctl.client.diagnose.replay import saved, text_of
-    from infctl.client.query.streams import ask
+    from infctl.client.query.streams import fetch_details
 
     place = find_cluster(*find_by)
     async with open_cluster(place) as (store, keys):
-        told, *others = await ask(store, keys, place, stream, content=True)
+        told, *others = await fetch_details(store, keys, place, stream, content=True)
     if others:
         names = ", ".join(one.record.stream for one in (told, *others))
         raise UsageError(f"stream/{stream} has several choices", reason="Ambiguous", hint=f"name one: {names}")

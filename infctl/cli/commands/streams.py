@@ -131,11 +131,11 @@ async def _watch(chosen: StreamFilter, output: Output, no_headers: bool, *find_b
             snapshot = await read_prefixes(store, keys, ("groups",))
     groups = chosen.places(snapshot)
 
-    def keep(document: Doc) -> bool:
+    def matches(document: Doc) -> bool:
         return chosen.keeps(document, groups, datetime.now().astimezone())
 
     again = LOOK_AGAIN if chosen.older or chosen.younger else 0.0
-    await watch_kinds({Kind.STREAM: []}, output, no_headers, keep, *find_by, again=again)
+    await watch_kinds({Kind.STREAM: []}, output, no_headers, matches, *find_by, again=again)
 
 
 async def _ls(chosen: StreamFilter, sort_by: str, output: Output, no_headers: bool, *find_by: str) -> None:
@@ -198,7 +198,7 @@ async def _show(stream: str, tokens: bool, output: str, *find_by: str) -> None:
     from infctl.cli.output.data import print_json, print_yaml
     from infctl.cli.output.page import print_page
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.query.streams import ask
+    from infctl.client.query.streams import fetch_details
     from infctl.client.state.read import read_prefixes
     from infctl.view.describe.context import PageContext
     from infctl.view.models.resources import API_VERSION
@@ -206,7 +206,7 @@ async def _show(stream: str, tokens: bool, output: str, *find_by: str) -> None:
 
     place = find_cluster(*find_by)
     async with open_cluster(place) as (store, keys):
-        found = await ask(store, keys, place, stream, content=tokens)
+        found = await fetch_details(store, keys, place, stream, content=tokens)
         look = PageContext(await read_prefixes(store, keys, ("events",)), datetime.now().astimezone())
     for told in found:
         if told.silent is not None:
@@ -242,7 +242,7 @@ async def _tail(stream: str, tokens: bool, *find_by: str) -> None:
     from infctl.client.connect import find_cluster, open_cluster
     from infctl.client.query.streams import follow
 
-    place, before, say = find_cluster(*find_by), "", io.err if tokens else io.out
+    place, before, write = find_cluster(*find_by), "", io.err if tokens else io.out
     async with (
         open_cluster(place) as (store, keys),
         aclosing(follow(store, keys, place, stream, content=tokens)) as changes,
@@ -254,7 +254,7 @@ async def _tail(stream: str, tokens: bool, *find_by: str) -> None:
                 io.out(io.printable(now.text), end="")
                 io.flush()
             if line != before or not tokens:
-                say(io.printable(f"{datetime.now():%H:%M:%S} {now.committed} tokens  {line}"))
+                write(io.printable(f"{datetime.now():%H:%M:%S} {now.committed} tokens  {line}"))
                 io.flush()
             before = line
-    say(io.printable(f"ended: {now.error or now.finish_reason}"))
+    write(io.printable(f"ended: {now.error or now.finish_reason}"))

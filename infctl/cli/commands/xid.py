@@ -97,10 +97,10 @@ def parse(
     finally:  # what precedes the damage in a compressed file still counts
         if summary.rows and output == "table":
             _print_summary(summary)
-    if log.doubt and not summary.rows:
-        raise UsageError(f"cannot check {name}: {log.doubt}", hint="save it again: sudo dmesg > kernel.log")
-    if log.doubt:
-        io.err(f"warning: the result may be incomplete: {io.printable(log.doubt)}")
+    if log.warning and not summary.rows:
+        raise UsageError(f"cannot check {name}: {log.warning}", hint="save it again: sudo dmesg > kernel.log")
+    if log.warning:
+        io.err(f"warning: the result may be incomplete: {io.printable(log.warning)}")
     elif log.empty:
         io.err("the log is empty, so nothing was checked; dmesg may need root")
     elif not summary.rows:

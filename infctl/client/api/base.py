@@ -42,7 +42,7 @@ class ReadApi:
     def address(self) -> str:
         return f"{self.KIND}/{self.name}"
 
-    async def told(self, path: str, kind: type[T], *, most: int = MAX_BYTES) -> T:
+    async def fetch(self, path: str, kind: type[T], *, most: int = MAX_BYTES) -> T:
         """Fetch and decode JSON. Raises NotFound, PermissionDenied or the error from `unreachable`."""
         async with self.get(path, ANSWER_S) as answer:
             body = bytearray()

@@ -58,15 +58,15 @@ class DaemonApi(ReadApi):
 
     async def launches(self, group: str) -> list[LaunchInfo]:
         """Return the group's launches, newest first."""
-        return (await self.told(f"/v1/groups/{group}/launches", Launches)).launches
+        return (await self.fetch(f"/v1/groups/{group}/launches", Launches)).launches
 
     async def gpus(self) -> LiveGpus:
         """Return the latest sample of the node's GPUs."""
-        return await self.told("/v1/gpus", LiveGpus)
+        return await self.fetch("/v1/gpus", LiveGpus)
 
     async def incidents(self) -> list[IncidentInfo]:
         """Return incidents, newest first. A daemon without incident support responds with 404."""
-        return (await self.told("/v1/incidents", Incidents)).incidents
+        return (await self.fetch("/v1/incidents", Incidents)).incidents
 
     async def bundle(self, incident: str) -> AsyncIterator[bytes]:
         """Yield an incident's tar.gz in chunks."""

@@ -29,12 +29,12 @@ class GatewayApi(ReadApi):
     async def streams(self, named: str, *, content: bool = False) -> list[StreamInfo]:
         """Return a stream, or all streams of a request. The gateway records who reads `content`."""
         query = "?content=1" if content else ""
-        return (await self.told(f"/v1/streams/{named}{query}", StreamInfoList, most=MAX_BYTES)).streams
+        return (await self.fetch(f"/v1/streams/{named}{query}", StreamInfoList, most=MAX_BYTES)).streams
 
     async def glance(self, streams: Collection[str]) -> dict[str, StreamUpdate]:
         """Return the status of those streams that run on this gateway; of all its streams if they are many."""
         query = f"?ids={','.join(streams)}" if len(streams) <= MAX_IDS else ""
-        return await self.told(f"/v1/streams{query}", dict[str, StreamUpdate], most=MAX_BYTES)
+        return await self.fetch(f"/v1/streams{query}", dict[str, StreamUpdate], most=MAX_BYTES)
 
     async def follow(self, stream: str, *, content: bool = False) -> AsyncIterator[StreamUpdate]:
         """Yield the stream's status at each change until it ends on this gateway."""

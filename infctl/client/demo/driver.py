@@ -25,7 +25,7 @@ from infctl.client.demo.fault import Fault, InjectedFault, Target
 from infctl.client.demo.report import Arrivals, DemoOutcome, first
 from infctl.client.demo.traffic import RequestCounts, dispatches, flush_cache, small_requests
 from infctl.client.demo.verdict import GroupLaunch, Observations, assemble
-from infctl.client.local.cluster import ClusterAddresses, LocalCluster, Say
+from infctl.client.local.cluster import ClusterAddresses, LocalCluster, OnProgress
 from infctl.client.local.observer import Observer
 from infctl.client.local.plan import GROUPS, MODEL, Engine, Layout
 from infctl.domain.errors import DeadlineExceeded, InfctlError, NotReady, StoreError, UsageError
@@ -69,12 +69,12 @@ class Options:
 
 
 class Demo:
-    """One demo run. `say` receives progress (a leading newline interrupts the text), `text` the model's output."""
+    """One demo run. A leading newline in a progress message interrupts the model's output, which `text` receives."""
 
-    def __init__(self, options: Options, say: Say, text: Callable[[str], None]) -> None:
+    def __init__(self, options: Options, on_progress: OnProgress, text: Callable[[str], None]) -> None:
         options.check()
         self.options = options
-        self._say = say
+        self._on_progress = on_progress
         self._text = text
         self._arrivals = [Arrivals() for _ in range(options.streams)]
         self._verdict: list[dict[str, Any]] = []
@@ -85,7 +85,7 @@ class Demo:
     async def run(self) -> DemoOutcome:
         """Run the demo. Raises InfctlError if the cluster does not start or the witness times out."""
         root = Path(tempfile.mkdtemp(prefix="infctl-demo-"))
-        cluster = LocalCluster(Layout(root), self._say)
+        cluster = LocalCluster(Layout(root), self._on_progress)
         try:
             running = await cluster.start(self.options.engine, streams=self.options.streams, model=self.options.model)
             store = EtcdStore([running.endpoint])
@@ -98,13 +98,13 @@ class Demo:
 
     async def _clean(self, cluster: LocalCluster, root: Path) -> None:
         """Stop the cluster, ignoring SIGINT: a second Ctrl-C would leave engines running."""
-        self._say("cleaning up")
+        self._on_progress("cleaning up")
         with _ignore_sigint():
             try:
                 await cluster.stop(hurry=True)
             finally:
                 if self.options.keep:
-                    self._say(f"kept {root}")
+                    self._on_progress(f"kept {root}")
                 else:
                     await asyncio.to_thread(shutil.rmtree, root, True)
 
@@ -158,7 +158,7 @@ class Demo:
         target = Target(decode(GroupStatus, status.value).pid)
         await self._wait(self._reached, reading)
         struck = target.strike(self.options.fault)
-        self._say(f"\n{struck.what} of group/{group}")
+        self._on_progress(f"\n{struck.what} of group/{group}")
         return struck
 
     async def _after(
@@ -182,7 +182,7 @@ class Demo:
             url, key = decode(EndpointRecord, endpoint.value).url, decode(Secret, secret.value).api_key
             if await flush_cache(url, key):
                 return
-        self._say(f"could not flush the cache of group/{group}: prefill_ms will be too low")
+        self._on_progress(f"could not flush the cache of group/{group}: prefill_ms will be too low")
 
     async def _current_launch(self, store: EtcdStore, cluster: LocalCluster, group: str) -> GroupLaunch:
         found = await store.get(cluster.keys.group_generation(group))
@@ -291,11 +291,11 @@ class Demo:
                 if n == 0:
                     self._text("\n")
             case {"kind": "reference", "group": group}:
-                self._say(f"the witness requests an uninterrupted reference run from group/{group}")
+                self._on_progress(f"the witness requests an uninterrupted reference run from group/{group}")
             case {"kind": "referred"}:
                 self._reference_done.set()
             case {"kind": "note", "text": text}:
-                self._say(text)
+                self._on_progress(text)
             case {"kind": "verdict", "streams": streams}:
                 self._verdict.extend(streams)
 

@@ -64,7 +64,7 @@ class Witness:
                 count["faults"] = [*count["faults"], "no reference run to compare with"]
                 count["exact"] = False
             counts.append(count)
-        self._say(kind="verdict", streams=counts)
+        self._emit(kind="verdict", streams=counts)
         return all(c["exact"] and not c["lost"] and not c["repeated"] and not c["faults"] for c in counts)
 
     async def _stream(self, http: httpx.AsyncClient, stream: int) -> str:
@@ -78,7 +78,7 @@ class Witness:
                 if response.status_code != 200:
                     text = (await response.aread()).decode(errors="replace")
                     return self._end(stream, f"status {response.status_code}: {text[:300]}")
-                self._say(kind="opened", stream=stream, id=response.headers.get("x-infctl-request-id", ""))
+                self._emit(kind="opened", stream=stream, id=response.headers.get("x-infctl-request-id", ""))
                 data, event_id = "", ""
                 async for line in response.aiter_lines():
                     now = time.monotonic()
@@ -114,16 +114,16 @@ class Witness:
             received.faults.append(f"a frame without tokens has the id {event_id!r}")
         text = choice.get("text") or choice.get("delta", {}).get("content") or ""
         if ids or text:
-            self._say(kind="frame", stream=stream, n=len(ids), total=len(received.ids), text=text, t=now)
+            self._emit(kind="frame", stream=stream, n=len(ids), total=len(received.ids), text=text, t=now)
 
     def _end(self, stream: int, error: str) -> str:
-        self._say(kind="ended", stream=stream, error=error)
+        self._emit(kind="ended", stream=stream, error=error)
         return error
 
     async def _references(self, http: httpx.AsyncClient) -> list[list[int] | None]:
-        self._say(kind="reference", group=self._args.reference)
+        self._emit(kind="reference", group=self._args.reference)
         found = await asyncio.gather(*(self._reference(http, i) for i in range(self._args.streams)))
-        self._say(kind="referred")
+        self._emit(kind="referred")
         return list(found)
 
     async def _reference(self, http: httpx.AsyncClient, stream: int) -> list[int] | None:
@@ -136,13 +136,13 @@ class Witness:
                 if response.status_code == 200:
                     ids: list[int] = response.json()["choices"][0]["token_ids"]
                     return ids
-                self._say(kind="note", text=f"reference: status {response.status_code}: {response.text[:300]}")
+                self._emit(kind="note", text=f"reference: status {response.status_code}: {response.text[:300]}")
             except (httpx.HTTPError, ValueError, KeyError, IndexError) as error:
-                self._say(kind="note", text=f"reference: {type(error).__name__}: {error}")
+                self._emit(kind="note", text=f"reference: {type(error).__name__}: {error}")
             await asyncio.sleep(1.0)
         return None
 
-    def _say(self, **fields: Any) -> None:
+    def _emit(self, **fields: Any) -> None:
         self._out.write(json.dumps(fields) + "\n")
         self._out.flush()
 

@@ -136,13 +136,13 @@ async def _leases(store: EtcdStore, keys: Keys) -> tuple[list[state.LeaseSample]
             elif kind != "endpoints":  # endpoints share their node's lease
                 asked.append((f"{kind.removesuffix('s')}/{name}", kv.lease))
 
-    async def look(whose: str, lease: int) -> state.LeaseSample | None:
+    async def sample(whose: str, lease: int) -> state.LeaseSample | None:
         try:
             return state.LeaseSample(whose, *await admin.lease(lease, timeout=TIMEOUT))
         except StoreError:  # expired meanwhile, or access denied
             return None
 
-    found = await _gather_bounded(look(whose, lease) for whose, lease in asked)
+    found = await _gather_bounded(sample(whose, lease) for whose, lease in asked)
     return [one for one in found if one is not None], unleased
 
 
@@ -150,7 +150,7 @@ async def _node_clocks(s: Snapshot, files: TlsFiles | None) -> list[state.ClockS
     """Measure each reachable daemon's clock skew from the Date header of its read API."""
     async with httpx.AsyncClient(verify=_trusting(files), trust_env=False, timeout=TIMEOUT) as http:
 
-        async def look(node: str, url: str) -> state.ClockSample | None:
+        async def sample(node: str, url: str) -> state.ClockSample | None:
             began, at = time.time(), time.monotonic()
             try:
                 answer = await http.get(f"{url}/health")
@@ -163,7 +163,7 @@ async def _node_clocks(s: Snapshot, files: TlsFiles | None) -> list[state.ClockS
             return state.ClockSample(f"node/{node}", told - (began + took / 2), 0.5 + took / 2)
 
         addresses = [(name, lease.address) for name, lease in s.node_leases.items() if lease.address]
-        found = await _gather_bounded(look(name, at if "://" in at else f"http://{at}") for name, at in addresses)
+        found = await _gather_bounded(sample(name, at if "://" in at else f"http://{at}") for name, at in addresses)
     return [one for one in found if one is not None]
 
 

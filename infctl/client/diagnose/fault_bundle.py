@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from infctl import __version__
 from infctl.client.api.daemon import open_daemon
 from infctl.client.connect import ClusterTarget, open_cluster
-from infctl.client.diagnose.incidents import TIMEOUT, ask_all, fetch
+from infctl.client.diagnose.incidents import TIMEOUT, fetch, fetch_all
 from infctl.client.state.read import EVERYTHING, read_prefixes
 from infctl.domain.errors import InfctlError, NodeUnreachable, NotFound
 from infctl.store.records import NodeLease
@@ -87,7 +87,7 @@ async def _incidents(s: Snapshot, place: ClusterTarget, ids: frozenset[str], mis
     findings |= {event.fault_id for event in s.events.values() if event.kind.startswith("gpu.")}
     if not ids & findings:
         return {}
-    answers = await ask_all(list(s.node_leases.values()), place)
+    answers = await fetch_all(list(s.node_leases.values()), place)
     missing += [f"incidents of node/{node}: {error.message}" for node, error in sorted(answers.silent.items())]
     files: Files = {}
     for told in [one for one in answers.incidents if one.id in ids][:MAX_INCIDENTS]:

@@ -76,9 +76,9 @@ class DoctorOptions:
 
 
 async def examine(
-    request: DoctorOptions, say: Callable[[str], None] = lambda _: None, after: float = 0.0
+    request: DoctorOptions, on_progress: Callable[[str], None] = lambda _: None, after: float = 0.0
 ) -> HostReport:
-    """Run the doctor; `say` receives the name of each step that takes longer than `after` seconds.
+    """Run the doctor; `on_progress` receives the name of each step that takes longer than `after` seconds.
 
     Raises DeadlineExceeded, or InfctlError if there is no report.
     """
@@ -96,7 +96,7 @@ async def examine(
     last: list[str] = []
     try:
         async with asyncio.timeout(request.limit):
-            talk = asyncio.ensure_future(_report_progress(process.stderr, say, after, last))
+            talk = asyncio.ensure_future(_report_progress(process.stderr, on_progress, after, last))
             out = await _read_all(process.stdout)
             await talk
             code = await process.wait()
@@ -126,7 +126,7 @@ async def _read_all(stdout: asyncio.StreamReader) -> bytes:
 
 
 async def _report_progress(
-    stderr: asyncio.StreamReader, say: Callable[[str], None], after: float, last: list[str]
+    stderr: asyncio.StreamReader, on_progress: Callable[[str], None], after: float, last: list[str]
 ) -> None:
     loop = asyncio.get_running_loop()
     waiting: asyncio.TimerHandle | None = None
@@ -135,7 +135,7 @@ async def _report_progress(
             last[:] = [raw.decode(errors="replace").strip()[:300]]
             if waiting is not None:
                 waiting.cancel()
-            waiting = loop.call_later(after, say, last[0])
+            waiting = loop.call_later(after, on_progress, last[0])
     finally:
         if waiting is not None:
             waiting.cancel()

@@ -34,12 +34,12 @@ class IncidentResults:
     silent: dict[str, InfctlError]
 
 
-async def ask_all(leases: Sequence[NodeLease], place: ClusterTarget) -> IncidentResults:
+async def fetch_all(leases: Sequence[NodeLease], place: ClusterTarget) -> IncidentResults:
     """Fetch these daemons' incidents; their errors are returned, not raised."""
     gate = asyncio.Semaphore(CONCURRENCY)
     silent: dict[str, InfctlError] = {}
 
-    async def ask(lease: NodeLease) -> list[IncidentInfo]:
+    async def fetch_one(lease: NodeLease) -> list[IncidentInfo]:
         async with gate:
             try:
                 async with asyncio.timeout(TIMEOUT), open_daemon(lease, place) as api:
@@ -51,7 +51,7 @@ async def ask_all(leases: Sequence[NodeLease], place: ClusterTarget) -> Incident
                 silent[lease.node] = error
         return []
 
-    found = [info for answer in await asyncio.gather(*map(ask, leases)) for info in answer]
+    found = [info for answer in await asyncio.gather(*map(fetch_one, leases)) for info in answer]
     found.sort(key=lambda info: (info.saved_at, info.node, info.id), reverse=True)
     return IncidentResults(found, silent)
 

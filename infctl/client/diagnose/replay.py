@@ -179,7 +179,7 @@ async def replay(
         "input_ids": [*what.spec.prompt_ids, *ids[:at]],
         "sampling_params": sampling,
     }
-    said = await _ask(store, keys, place, body, group, api_key)
+    said = await _generate(store, keys, place, body, group, api_key)
     return compare(at, ids[at:], said)
 
 
@@ -200,7 +200,7 @@ async def _endpoint(store: Store, keys: Keys, what: StreamExport, group: str) ->
     return endpoint
 
 
-async def _ask(
+async def _generate(
     store: Store, keys: Keys, place: ClusterTarget, body: dict[str, Any], group: str, api_key: str
 ) -> list[int]:
     """Generate on the group through any gateway, and return the token ids."""

@@ -17,7 +17,7 @@ import msgspec
 from infctl import __version__
 from infctl.client.connect import ClusterTarget, open_cluster
 from infctl.client.diagnose.cluster_doctor import examine_cluster
-from infctl.client.diagnose.incidents import ask_all
+from infctl.client.diagnose.incidents import fetch_all
 from infctl.client.state.read import read_prefixes, read_snapshot
 from infctl.domain.errors import StoreError
 from infctl.view.doctor.cluster_report import document
@@ -47,7 +47,7 @@ async def collect(place: ClusterTarget) -> dict[str, Any]:
             found["controller.json"] = msgspec.to_builtins(
                 {"leader": s.leader, "pause": s.pause, "pools": [*s.pool_status.values()], "rollouts": s.rollouts}
             )
-            answers = await ask_all(list(s.node_leases.values()), place)
+            answers = await fetch_all(list(s.node_leases.values()), place)
             found["incidents.json"] = msgspec.to_builtins(answers.incidents)
             missing += [f"incidents of node/{node}: {error.message}" for node, error in sorted(answers.silent.items())]
             missing += [f"{key}: cannot be decoded" for key in s.unreadable]

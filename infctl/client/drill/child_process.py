@@ -25,12 +25,12 @@ class ChildProcess:
         self._errors = b""
         self.ended = asyncio.Event()
 
-    def tell(self, **fields: Any) -> None:
+    def send(self, **fields: Any) -> None:
         assert self._process.stdin is not None
         if not self._process.stdin.is_closing():
             self._process.stdin.write(json.dumps(fields).encode() + b"\n")
 
-    async def hear(self, take: Callable[[dict[str, Any]], None]) -> None:
+    async def read_lines(self, take: Callable[[dict[str, Any]], None]) -> None:
         """Pass each output line to `take` until the output closes."""
         assert self._process.stdout is not None and self._process.stderr is not None
         complaints = asyncio.create_task(self._process.stderr.read())
@@ -71,7 +71,7 @@ async def companion(
         start_new_session=True,  # the parent handles Ctrl-C
     )
     made = ChildProcess(name, process)
-    hearing = asyncio.create_task(made.hear(take))
+    hearing = asyncio.create_task(made.read_lines(take))
     try:
         yield made
     finally:

@@ -63,7 +63,7 @@ class LoadGenerator:
                     task.cancel()
                 await asyncio.gather(*self._running, return_exceptions=True)
         last = max(self._rate, default=0)
-        say(kind="ended", late=round(self._late, 3), rate=[self._rate[n] for n in range(last + 1)], every=BUCKET_S)
+        emit(kind="ended", late=round(self._late, 3), rate=[self._rate[n] for n in range(last + 1)], every=BUCKET_S)
 
     async def _arrive(self) -> None:
         """Start clients on a fixed schedule (open loop), catching up after delays."""
@@ -83,13 +83,13 @@ class LoadGenerator:
         task.add_done_callback(lambda done: self._running.pop(done, None))
 
     async def _serve(self, client: LoadClient, reference: list[int] | None) -> None:
-        say(kind="answer", **asdict(await client.run(self._http, reference)))
+        emit(kind="answer", **asdict(await client.run(self._http, reference)))
 
     def _count(self, tokens: int) -> None:
         self._rate[int((time.monotonic() - self._wish.began) / BUCKET_S)] += tokens
         if not self._flowing and sum(client.tokens > 0 for client in self._running.values()) >= _FLOWING:
             self._flowing = True
-            say(kind="flowing")
+            emit(kind="flowing")
 
     async def _tick(self) -> None:
         """Send heartbeats and measure event loop lag, which distorts all recorded times."""
@@ -102,7 +102,7 @@ class LoadGenerator:
             self._leave()
             if now - told >= 0.5:
                 told = now
-                say(kind="beat", running=len(self._running), asked=self._number, tokens=self._rate.total())
+                emit(kind="beat", running=len(self._running), asked=self._number, tokens=self._rate.total())
 
     async def _listen(self) -> float:
         """Run commands until `end` and return its grace period in seconds; 0 if stdin closes first."""
@@ -146,7 +146,7 @@ def _prompt(number: int) -> str:
     return f"Drill {number}: every client follows one stream, and the worker"
 
 
-def say(**fields: Any) -> None:
+def emit(**fields: Any) -> None:
     sys.stdout.write(json.dumps(fields) + "\n")
     sys.stdout.flush()
 

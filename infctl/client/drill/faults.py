@@ -76,7 +76,7 @@ async def strike(hit: Hit, near: FaultContext) -> str:
         case Act.FREEZE:
             return await _signal(hit, signal.SIGSTOP, "T", "stopped")
         case Act.LEAVE | Act.BURST:
-            near.crowd.tell(do=str(hit.fault.act), count=hit.fault.count)
+            near.crowd.send(do=str(hit.fault.act), count=hit.fault.count)
         case Act.FULL_DISK:
             for process in hit.processes:
                 _, hard = resource.prlimit(process.pid, resource.RLIMIT_FSIZE)

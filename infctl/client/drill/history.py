@@ -29,7 +29,7 @@ def folder() -> Path:
     return state_home() / "drills"
 
 
-def keep(report: DrillReportView) -> Path:
+def save(report: DrillReportView) -> Path:
     """Write the report and delete the oldest beyond `KEPT`. Raises ConfigError."""
     path = folder() / f"{report.metadata.name}.json"
     replace_file(path, msgspec.json.encode(report).decode())
@@ -38,7 +38,7 @@ def keep(report: DrillReportView) -> Path:
     return path
 
 
-def kept() -> list[DrillReportView]:
+def load_all() -> list[DrillReportView]:
     """Return all readable reports, oldest first."""
     found = []
     for path in folder().glob("*-*.json"):

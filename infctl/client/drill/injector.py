@@ -15,7 +15,7 @@ from typing import Any
 from infctl.client.drill.child_process import ChildProcess
 from infctl.client.drill.endpoints import EndpointWatcher
 from infctl.client.drill.faults import TRANSFER_S, FaultContext, strike
-from infctl.client.drill.inventory import look
+from infctl.client.drill.inventory import read_inventory
 from infctl.client.drill.replicas import wait_for_replacement
 from infctl.client.drill.target import DrillTarget
 from infctl.domain.drill.model import Drill, Fault
@@ -65,7 +65,7 @@ class FaultInjector:
         if cluster is None:
             return
         has = {"etcd_members": cluster.etcd.size, "gateways": len(cluster.gateways), "replicated": cluster.replicated}
-        keeper.tell(folder=str(cluster.layout.root), gpus=cluster.gpus, wired=cluster.wired, **has)
+        keeper.send(folder=str(cluster.layout.root), gpus=cluster.gpus, wired=cluster.wired, **has)
         await keeper.until(self._ready, READY_S, "cannot start the drill")
 
     async def make(self, number: int, fault: Fault, keeper: ChildProcess, near: FaultContext) -> None:
@@ -104,7 +104,7 @@ class FaultInjector:
             processes = [(one.title, one.pid, one.start) for one in hit.processes]
             what = {"undo": hit.undo, "processes": processes, "lines": hit.lines}
             seconds = fault.lasts + HOLD_S + (TRANSFER_S if hit.source else 0.0)
-            keeper.tell(do="hold", id=number, seconds=seconds, **what)
+            keeper.send(do="hold", id=number, seconds=seconds, **what)
             await keeper.until(self._event("held", number), 10.0, "cannot register the fault's undo action")
             self._held.add(number)
         return hit
@@ -117,7 +117,7 @@ class FaultInjector:
             except InfctlError as error:
                 self.problems.append(error.message)
 
-    def heard(self, line: dict[str, Any]) -> None:
+    def on_message(self, line: dict[str, Any]) -> None:
         """Handle a message from the keeper."""
         if line["kind"] == "ready":
             self._ready.set()
@@ -130,7 +130,7 @@ class FaultInjector:
         """Select a target, waiting for it to have streams if the fault should migrate them. Raises Conflict."""
         began = time.monotonic()
         while True:
-            hit = aim(fault, await look(self._drill_target), self._drill.limits.groups)
+            hit = aim(fault, await read_inventory(self._drill_target), self._drill.limits.groups)
             waited = time.monotonic() - began
             if isinstance(hit, PlanRefusal):
                 if waited > RECOVERY_S:
@@ -140,7 +140,7 @@ class FaultInjector:
             await asyncio.sleep(0.1)
 
     async def _undo(self, number: int, keeper: ChildProcess) -> None:
-        keeper.tell(do="undo", id=number)
+        keeper.send(do="undo", id=number)
         await keeper.until(self._event("undone", number), UNDO_S, "cannot revert a fault")
         self._held.discard(number)
 

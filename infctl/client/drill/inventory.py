@@ -27,7 +27,7 @@ from infctl.view.state.snapshot import Snapshot
 REMOTE = Process("", 0, 0)  # placeholder for a remote process
 
 
-async def look(target: DrillTarget) -> ClusterLayout:
+async def read_inventory(target: DrillTarget) -> ClusterLayout:
     """Read the current inventory. Raises StoreError."""
     s = await read_prefixes(target.store, target.keys, ("groups", "endpoints", "gateways", "streams", "nodes", "pools"))
     running = [record for record in s.streams.values() if record.state not in TERMINAL]

@@ -70,7 +70,7 @@ class Keeper:
         boot = boot_id()
         processes = tuple(ProcessRecord(title, pid, start, boot) for title, pid, start in line["processes"])
         self._held[number] = PendingUndo(Undo(line["undo"]), processes, tuple(line["lines"]), now + line["seconds"])
-        say(kind="held", id=number)
+        emit(kind="held", id=number)
 
     async def _undo(self, number: int, why: str) -> None:
         held = self._held.pop(number, None)
@@ -80,7 +80,7 @@ class Keeper:
                 await self._revert(held)
             except (InfctlError, OSError, ValueError) as error:
                 problem = str(error)
-        say(kind="undone", id=number, why=why, problem=problem)
+        emit(kind="undone", id=number, why=why, problem=problem)
 
     async def _revert(self, held: PendingUndo) -> None:
         match held.undo:
@@ -110,7 +110,7 @@ class Keeper:
                 pass
 
 
-def say(**fields: Any) -> None:
+def emit(**fields: Any) -> None:
     """Write a message, ignoring errors: reverting must continue even if the drill has died."""
     try:
         sys.stdout.write(json.dumps(fields) + "\n")
@@ -128,7 +128,7 @@ async def serve() -> None:
     layout = Layout(Path(asked["folder"]))
     has = {word: asked[word] for word in ("etcd_members", "gateways", "gpus", "wired", "replicated")}
     cluster = LocalCluster(layout, lambda _: None, **has)
-    say(kind="ready")
+    emit(kind="ready")
     await Keeper(cluster).run(commands)
 
 

@@ -15,7 +15,7 @@ from infctl.client.drill.child_process import ChildProcess, companion
 from infctl.client.drill.endpoints import EndpointWatcher
 from infctl.client.drill.faults import FaultContext
 from infctl.client.drill.injector import FaultInjector
-from infctl.client.drill.inventory import look
+from infctl.client.drill.inventory import read_inventory
 from infctl.client.drill.kv_store import left_in_store
 from infctl.client.drill.leftovers import KV_TOKENS, busy, left_of
 from infctl.client.drill.target import DrillTarget
@@ -40,12 +40,12 @@ BURN_S = 3.0  # interval of error budget checks on a live cluster
 
 
 class DrillRun:
-    """One drill on one cluster. `say` receives progress messages."""
+    """One drill on one cluster. `on_progress` receives progress messages."""
 
-    def __init__(self, drill: Drill, target: DrillTarget, say: Callable[[str], None], seed: int = 0) -> None:
+    def __init__(self, drill: Drill, target: DrillTarget, on_progress: Callable[[str], None], seed: int = 0) -> None:
         self._drill = drill
         self._target = target
-        self._say = say
+        self._on_progress = on_progress
         self._seed = seed
         self._began = 0.0
         self._answers: list[RequestResult] = []
@@ -94,7 +94,7 @@ class DrillRun:
         """Wait up to `SETTLE_S` for the cluster to be ready, so that drills can run back to back."""
         target, until = self._target, time.monotonic() + SETTLE_S
         while True:
-            scene = await look(target)
+            scene = await read_inventory(target)
             wanted = len(target.cluster.gateways) if target.cluster else 1
             whole = all(group.ready for group in scene.groups) and len(scene.gateways) >= wanted
             if (whole and (scene.pool is None or scene.pool.settled)) or time.monotonic() > until:
@@ -106,7 +106,7 @@ class DrillRun:
         injector = self._injector
         ready_after, stopped, interrupted = None, "", False
         async with (
-            companion("the keeper", "infctl.client.drill.keeper", injector.heard, 60.0) as keeper,
+            companion("the keeper", "infctl.client.drill.keeper", injector.on_message, 60.0) as keeper,
             companion("the load generator", "infctl.client.drill.crowd", self._on_message, 5.0) as crowd,
         ):
             await self._send_clients(crowd)
@@ -130,9 +130,9 @@ class DrillRun:
                     task.cancel()
                 await asyncio.gather(work, watch, return_exceptions=True)
             if stopped:
-                self._say(f"{stopped}: reverting the faults")
+                self._on_progress(f"{stopped}: reverting the faults")
             await injector.take_back(keeper)
-            crowd.tell(do="end", patience=1.0 if stopped else REST_S)
+            crowd.send(do="end", patience=1.0 if stopped else REST_S)
             with contextlib.suppress(InfctlError):  # missing results fail the verdict
                 await crowd.until(self._counted, REST_S + 10.0, "the clients did not finish")
         return ready_after, stopped, interrupted
@@ -153,7 +153,7 @@ class DrillRun:
             "prompt_words": traffic.prompt_words,
             "group": min(self._standing.launches, default="") if traffic.one_group else "",
         }
-        crowd.tell(wish=wish, per_second=traffic.per_second, most=traffic.most)
+        crowd.send(wish=wish, per_second=traffic.per_second, most=traffic.most)
 
     async def _work(self, keeper: ChildProcess, crowd: ChildProcess, before: dict[str, str]) -> float:
         """Inject all faults; return the seconds from then until every group is ready again."""
@@ -210,7 +210,7 @@ class DrillRun:
         return next((str(one.objective.aim) for one in standings if not one.kept), "")
 
     def _mark(self, what: str) -> None:
-        self._say(what)
+        self._on_progress(what)
         self._marks.append(Mark(round(time.monotonic() - self._began, 3), what))
 
     def _on_message(self, line: dict[str, Any]) -> None:

@@ -93,7 +93,7 @@ async def live_ground(place: ClusterTarget, pool: str) -> AsyncIterator[DrillTar
 @asynccontextmanager
 async def fresh_ground(
     engine: Engine,
-    say: Callable[[str], None],
+    on_progress: Callable[[str], None],
     *,
     wired: bool = False,
     replicated: bool = False,
@@ -105,7 +105,7 @@ async def fresh_ground(
     gpus = engine is Engine.SIM and not (replicated or paired)
     cluster = LocalCluster(
         Layout(root),
-        say,
+        on_progress,
         etcd_members=1 if paired else ETCD_MEMBERS,
         gateways=1 if paired else GATEWAYS,
         gpus=gpus,

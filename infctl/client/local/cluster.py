@@ -53,7 +53,7 @@ from infctl.store.codec import BadRecord, decode
 from infctl.store.keys import Keys
 from infctl.store.records import GatewayRecord
 
-Say = Callable[[str], None]
+OnProgress = Callable[[str], None]
 
 _POLL = 0.1
 NODED, GATEWAYD, RELAY = "noded", "gateway", "relay"
@@ -84,7 +84,7 @@ class DaemonOptions:
 
 
 class LocalCluster:
-    """A cluster in one folder. `say` receives progress messages.
+    """A cluster in one folder. `on_progress` receives progress messages.
 
     With `gpus`, each rank gets a simulated GPU that drills can fail. With `wired`, there are two nodes with one group
     each, and all connections pass through a relay that can block them. With `replicated`, there are two nodes, and
@@ -95,7 +95,7 @@ class LocalCluster:
     def __init__(
         self,
         layout: Layout,
-        say: Say,
+        on_progress: OnProgress,
         *,
         listen: str = "127.0.0.1:0",
         cluster: str = "default",
@@ -110,7 +110,7 @@ class LocalCluster:
     ) -> None:
         self.layout = layout
         self.keys = Keys(cluster)
-        self.book = ProcessRegistry(layout.book)
+        self.book = ProcessRegistry(layout.processes_file)
         self.etcd = EmbeddedCluster(layout.etcd(etcd_members), etcd_members)
         # gateway name by process name
         self.gateways = {f"{GATEWAYD}{n}": f"{GATEWAY}{n}" for n in ("", *(f"-{i}" for i in range(2, gateways + 1)))}
@@ -123,7 +123,7 @@ class LocalCluster:
         self._listen = listen
         self._options = options
         self._displaced: set[str] = set()  # gateways whose port was taken between our check and their bind
-        self._say = say
+        self._on_progress = on_progress
 
     async def start(self, engine: Engine, *, streams: int = 1, model: str = "") -> ClusterAddresses:
         """Start any missing processes and wait until the demo pool's two groups serve. Raises InfctlError."""
@@ -147,7 +147,7 @@ class LocalCluster:
                 return await self._launch_replicas(store, endpoints, chosen)
             if self.gpus and await store.get(self.keys.policy) is None:  # keep an existing policy
                 made.insert(0, breakable())
-            groups = GroupWatch(store, self.keys, self.layout, names, self._say, chosen.start_deadline)
+            groups = GroupWatch(store, self.keys, self.layout, names, self._on_progress, chosen.start_deadline)
             return await self.launch(store, endpoints, specs_of(made), groups)
         finally:
             await store.close()
@@ -155,7 +155,7 @@ class LocalCluster:
     async def _launch_replicas(self, store: EtcdStore, endpoints: tuple[str, ...], chosen: Profile) -> ClusterAddresses:
         """Start with one replica on each node, whichever daemon is first, and then let either node take more."""
         names = [f"{POOL}-{number}" for number in range(len(GROUPS))]
-        groups = GroupWatch(store, self.keys, self.layout, names, self._say, chosen.start_deadline)
+        groups = GroupWatch(store, self.keys, self.layout, names, self._on_progress, chosen.start_deadline)
         await self.launch(store, endpoints, specs_of([replicated_pool(chosen, per_node=1)]), groups)
         return await self.launch(store, endpoints, specs_of([replicated_pool(chosen, per_node=0)]), groups)
 
@@ -165,7 +165,7 @@ class LocalCluster:
         members = await self.etcd.start()
         endpoints = tuple(member.endpoint for member in members)
         how = "joined" if self.etcd.attached else "started"
-        self._say(f"etcd {members[0].version} {how} at {', '.join(endpoints)}")
+        self._on_progress(f"etcd {members[0].version} {how} at {', '.join(endpoints)}")
         return endpoints
 
     async def launch(
@@ -174,7 +174,7 @@ class LocalCluster:
         """Apply the specs, start any missing daemons and wait until `groups` serve. Raises InfctlError."""
         # specs first, or a daemon would launch those of the previous run
         async for applied in apply_specs(store, self.keys, specs):
-            self._say(f"{applied.address} {applied.outcome}")
+            self._on_progress(f"{applied.address} {applied.outcome}")
         self._spawn(endpoints)
         return await self._wait_ready(store, endpoints, groups)
 

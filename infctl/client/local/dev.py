@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from infctl.adapters.etcd_cluster import SIZES, EmbeddedCluster
-from infctl.client.local.cluster import NODED, ClusterAddresses, LocalCluster, Say, free_or_any
+from infctl.client.local.cluster import NODED, ClusterAddresses, LocalCluster, OnProgress, free_or_any
 from infctl.client.local.plan import Engine, Layout, read_facts, read_json, write_facts
 from infctl.config.context import Context, remove_context, save_context, state_home
 from infctl.domain.errors import Conflict
@@ -34,12 +34,12 @@ def _members(facts: dict[str, Any]) -> int:
     return found if found in SIZES else 1
 
 
-def dev_cluster(say: Say = lambda _: None, *, listen: str = "127.0.0.1:0") -> LocalCluster:
+def dev_cluster(on_progress: OnProgress = lambda _: None, *, listen: str = "127.0.0.1:0") -> LocalCluster:
     """Return the dev cluster with its most recent settings."""
     layout = dev_layout()
     facts = read_facts(layout)
     return LocalCluster(
-        layout, say, listen=listen, etcd_members=_members(facts), gateways=_gateways(facts), gpus=_gpus(facts)
+        layout, on_progress, listen=listen, etcd_members=_members(facts), gateways=_gateways(facts), gpus=_gpus(facts)
     )
 
 
@@ -54,7 +54,7 @@ def _gpus(facts: dict[str, Any]) -> bool:
 
 async def up(
     engine: Engine,
-    say: Say,
+    on_progress: OnProgress,
     etcd_members: int | None = None,
     gateways: int | None = None,
     gpus: bool | None = None,
@@ -70,14 +70,18 @@ async def up(
     members = etcd_members or had
     count = gateways or _gateways(facts)
     watched = _gpus(facts) if gpus is None else gpus
-    cluster = LocalCluster(layout, say, listen=free_or_any(8080), etcd_members=members, gateways=count, gpus=watched)
+    cluster = LocalCluster(
+        layout, on_progress, listen=free_or_any(8080), etcd_members=members, gateways=count, gpus=watched
+    )
     if watched != _gpus(facts) and cluster.book.alive(NODED) is not None:
         raise Conflict(
             f"a dev cluster with{'out' if watched else ''} GPUs is already running",
             reason="OtherGpus",
             hint="run infctl dev down first",
         )
-    if members != had and (LocalCluster(layout, say, etcd_members=had).etcd.running or cluster.book.alive(NODED)):
+    if members != had and (
+        LocalCluster(layout, on_progress, etcd_members=had).etcd.running or cluster.book.alive(NODED)
+    ):
         raise Conflict(
             f"a dev cluster with {had} etcd member{'s' if had > 1 else ''} is already running",
             reason="OtherEtcd",
@@ -124,9 +128,9 @@ def status() -> list[DevProcess]:
     return parts
 
 
-async def down(say: Say) -> list[str]:
+async def down(on_progress: OnProgress) -> list[str]:
     """Stop the cluster and return what was stopped. Its data is kept for the next `up`."""
-    cluster = dev_cluster(say)
+    cluster = dev_cluster(on_progress)
     stopped = await cluster.stop()
     for size in SIZES:  # try every size, in case the recorded one is wrong or unreadable
         stopped += await EmbeddedCluster(cluster.layout.etcd(size), size).stop()

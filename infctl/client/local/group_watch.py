@@ -42,13 +42,13 @@ class GroupWatch:
         keys: Keys,
         layout: Layout,
         groups: Sequence[str],
-        say: Callable[[str], None],
+        on_progress: Callable[[str], None],
         deadline: float,
         *,
         retries: bool = True,
         pool: PoolSpec | None = None,
     ) -> None:
-        self._store, self._keys, self._layout, self._say = store, keys, layout, say
+        self._store, self._keys, self._layout, self._on_progress = store, keys, layout, on_progress
         self._deadline, self._retries = deadline, retries
         self._since = now_text()
         self._began = self._reported = time.monotonic()
@@ -69,7 +69,7 @@ class GroupWatch:
                 downloading = all("downloading" in text for text in (before, state))
                 if state != before and not (downloading and now - self._reported < _DOWNLOAD_EVERY):
                     self._shown[group], self._reported = state, now
-                    self._say(f"group/{group} {state} ({now - self._began:.1f} s)")
+                    self._on_progress(f"group/{group} {state} ({now - self._began:.1f} s)")
             return not (self._pending() or self._missing)
         return False
 
@@ -78,7 +78,7 @@ class GroupWatch:
         names = [name for name, spec in s.groups.items() if spec.pool == pool.name and spec.template_hash]
         for group in sorted(self._shown.keys() - set(names)):
             self._statuses.pop(group, None)
-            self._say(f"group/{group} removed")
+            self._on_progress(f"group/{group} removed")
         self._shown = {name: self._shown.get(name, "") for name in names}
         wanted = sum(role.replicas for role in s.pools.get(pool.name, pool).roles.values())
         status = s.pool_status.get(pool.name)
@@ -109,7 +109,7 @@ class GroupWatch:
             names = ", ".join(f"group/{group}" for group in pending) or others
             news = f": {line}" if line and line != self._log_line else ""
             self._log_line = line
-            self._say(f"waiting for {names} ({now - self._began:.0f} s){news}")
+            self._on_progress(f"waiting for {names} ({now - self._began:.0f} s){news}")
 
     def _pending(self) -> list[str]:
         return [group for group, state in self._shown.items() if state != READY]

@@ -71,7 +71,7 @@ class Layout:
         return self.root / "logs"
 
     @property
-    def book(self) -> Path:
+    def processes_file(self) -> Path:
         return self.root / "processes.json"
 
     @property

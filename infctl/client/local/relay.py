@@ -36,7 +36,7 @@ class End(asyncio.Protocol):
         assert isinstance(transport, asyncio.Transport)
         self.transport = transport
         # deferred: before 3.11.4, Python starts reading after this call even if it was paused here
-        asyncio.get_running_loop().call_soon(self._pair.look)
+        asyncio.get_running_loop().call_soon(self._pair.apply_state)
 
     def data_received(self, data: bytes) -> None:
         other = self._pair.other(self)
@@ -45,15 +45,15 @@ class End(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         self.full = True
-        self._pair.look()
+        self._pair.apply_state()
 
     def resume_writing(self) -> None:
         self.full = False
-        self._pair.look()
+        self._pair.apply_state()
 
     def connection_lost(self, error: Exception | None) -> None:
         self.gone, self.reset = True, error is not None
-        self._pair.look()
+        self._pair.apply_state()
 
 
 class Pair:
@@ -71,7 +71,7 @@ class Pair:
     def other(self, end: End) -> End:
         return self.ends[end is self.ends[0]]
 
-    def look(self) -> None:
+    def apply_state(self) -> None:
         """Forward or withhold data and closes, according to the current state."""
         silent = self._wire.silent
         caller, called = self.ends
@@ -125,7 +125,7 @@ class Wire:
         """Block exactly these directions; return the number of connections on the link."""
         self.silent = frozenset(ways)
         for pair in tuple(self.pairs):
-            pair.look()
+            pair.apply_state()
         return len(self.pairs)
 
 

@@ -24,7 +24,7 @@ from infctl.store.records import EventRecord, Generation, GroupSpec, LaunchRecor
 from infctl.store.stamp import event_id, intent_id, now_text
 
 
-async def look(store: Store, keys: Keys, group: str) -> FenceTarget:
+async def read_launch(store: Store, keys: Keys, group: str) -> FenceTarget:
     """Read the launch to fence. Raises NotFound, Conflict or StoreError."""
     seen = await store.txn([], [Get(keys.group_spec(group)), Get(keys.group_generation(group))])
     if not seen.gets[0]:

@@ -39,7 +39,7 @@ class DeleteTarget:
     replica_of: str = ""
 
 
-async def look_at(store: Store, keys: Keys, address: str) -> DeleteTarget:
+async def read_object(store: Store, keys: Keys, address: str) -> DeleteTarget:
     """Read the object. Raises NotFound, or Conflict for a pool that has hand-written groups."""
     kind, _, name = address.partition("/")
     kv = await store.get(keys.pool_spec(name) if kind == "pool" else keys.group_spec(name))
@@ -97,7 +97,7 @@ async def delete(store: Store, keys: Keys, target: DeleteTarget, *, reason: str,
     with uncertain_write(f"{target.address} may have been deleted", f"infctl get {target.address}"):
         done = await store.txn(compares, gone)
     if not done.succeeded:
-        check(await look_at(store, keys, target.address), force=force)
+        check(await read_object(store, keys, target.address), force=force)
         raise Conflict(f"{target.address} was modified concurrently", hint="check its current state, then try again")
     event = EventRecord(at=now_text(), kind="spec.deleted", subject=target.address, actor=actor(), message=reason)
     try:

@@ -102,11 +102,11 @@ async def unheard(store: Store, keys: Keys, nodes: Iterable[str]) -> list[str]:
 
 
 async def follow(
-    store: Store, keys: Keys, written: WrittenIntent, say: Callable[[str], None] = discard
+    store: Store, keys: Keys, written: WrittenIntent, on_progress: Callable[[str], None] = discard
 ) -> AsyncIterator[IntentStatus]:
-    """Yield each status of the intent until all executors have finished; `say` reports etcd outages."""
+    """Yield each status of the intent until all executors have finished; `on_progress` reports etcd outages."""
     said: dict[str, IntentStatus] = {}
-    liveness = StoreLiveness(say)
+    liveness = StoreLiveness(on_progress)
     watch = store.watch(keys.intent_statuses(written.intent.intent), start_revision=written.revision)
     try:
         async for item in watch:

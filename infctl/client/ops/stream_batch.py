@@ -64,13 +64,17 @@ def outcome_of(stream: str, status: IntentStatus) -> Outcome:
 
 
 async def carry_out(
-    store: Store, keys: Keys, streams: Sequence[StreamRecord], batch: BatchRequest, say: Callable[[str], None] = discard
+    store: Store,
+    keys: Keys,
+    streams: Sequence[StreamRecord],
+    batch: BatchRequest,
+    on_progress: Callable[[str], None] = discard,
 ) -> AsyncGenerator[Outcome]:
-    """Yield each stream's outcome as it arrives; `say` reports etcd outages.
+    """Yield each stream's outcome as it arrives; `on_progress` reports etcd outages.
 
     Raises StoreError; intents already written still run.
     """
-    liveness = StoreLiveness(say)
+    liveness = StoreLiveness(on_progress)
     waiting: deque[StreamRecord] = deque()
     listed = await store.range(keys.gateways)
     heard = {kv.key.removeprefix(keys.gateways) for kv in listed.kvs}

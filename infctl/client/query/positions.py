@@ -30,7 +30,7 @@ async def live_positions(
         return found, errors
     from infctl.client.api.gateway import open_gateway  # httpx is slow to import
 
-    async def ask(owner: str, names: list[str]) -> None:
+    async def fetch(owner: str, names: list[str]) -> None:
         try:
             async with open_gateway(gateways[owner], place) as api, asyncio.timeout(TIMEOUT):
                 updates = await api.glance(names)
@@ -40,7 +40,7 @@ async def live_positions(
         except TimeoutError:
             errors[owner] = f"gateway/{owner} did not respond within {TIMEOUT:g} s"
 
-    await asyncio.gather(*(ask(owner, names) for owner, names in owned.items()))
+    await asyncio.gather(*(fetch(owner, names) for owner, names in owned.items()))
     return found, errors
 
 

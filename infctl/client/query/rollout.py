@@ -18,9 +18,15 @@ from infctl.view.state.snapshot import Snapshot
 
 
 async def follow_pool(
-    store: Store, keys: Keys, pool: PoolSpec, timeout: float, say: Callable[[str], None], *, scaling: bool = False
+    store: Store,
+    keys: Keys,
+    pool: PoolSpec,
+    timeout: float,
+    on_progress: Callable[[str], None],
+    *,
+    scaling: bool = False,
 ) -> Progress:
-    """Wait until the templates of `pool` run, or with `scaling` its counts; `say` receives each new line of progress.
+    """Wait until the templates of `pool` run, or with `scaling` its counts; report each new line of progress.
 
     Raises DeadlineExceeded after `timeout` seconds, or InfctlError if that failed or someone has changed the goal.
     """
@@ -36,13 +42,13 @@ async def follow_pool(
             lines += [] if now.over else [f"{address} {now.text}{f' ({now.hint})' if now.hint else ''}"]
             for line in lines:
                 if line not in said:
-                    say(line)
+                    on_progress(line)
             said = lines
             if now.over:
                 break
             try:
                 async with asyncio.timeout_at(until):
-                    await live.news()
+                    await live.next_changes()
             except TimeoutError:
                 break
     hint = now.hint or f"infctl describe {address}"

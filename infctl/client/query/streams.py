@@ -50,7 +50,7 @@ async def owner_of(store: Store, keys: Keys, record: StreamRecord) -> GatewayRec
     return decode(GatewayRecord, kv.value)
 
 
-async def ask(
+async def fetch_details(
     store: Store, keys: Keys, place: ClusterTarget, named: str, *, content: bool = False
 ) -> list[StreamDetails]:
     """Return each stream's details. With `content`, gateway errors are raised instead of returned."""

@@ -41,12 +41,12 @@ async def rounds(
             told: dict[str, LiveGpus] = {}
             silent: dict[str, str] = {}
             if what in ASKS_DAEMONS:
-                told, silent = await ask_daemons(live.snapshot, place)
+                told, silent = await fetch_gpu_samples(live.snapshot, place)
             yield TopSample(loads(live.snapshot, what, told), live.snapshot.revision, silent, live.away)
             await asyncio.sleep(every)
 
 
-async def ask_daemons(
+async def fetch_gpu_samples(
     s: Snapshot, place: ClusterTarget, only: Container[str] | None = None
 ) -> tuple[dict[str, LiveGpus], dict[str, str]]:
     """Return GPU samples and errors by node, for all nodes with GPUs or `only` these."""

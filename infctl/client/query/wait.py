@@ -32,9 +32,9 @@ async def wait_for(
     keys: Keys,
     wanted: Mapping[tuple[Kind, str], WaitCondition],
     timeout: float,
-    say: Callable[[str], None],
+    on_progress: Callable[[str], None],
 ) -> None:
-    """Wait until all objects meet their conditions at once; `say` receives each new reason why one does not.
+    """Wait until all objects meet their conditions at once; `on_progress` receives each new reason why one does not.
 
     Raises NotFound, DeadlineExceeded after `timeout` seconds, or InfctlError if a condition can no longer be met.
     """
@@ -50,11 +50,11 @@ async def wait_for(
                 unmet = dict.fromkeys(unmet, f"etcd is unreachable: {live.away}")
             for (kind, name), why in unmet.items():
                 if why != said.get((kind, name)):
-                    say(f"{kind.value}/{name} is not yet {wanted[kind, name]}: {why}")
+                    on_progress(f"{kind.value}/{name} is not yet {wanted[kind, name]}: {why}")
             said = unmet
             try:
                 async with asyncio.timeout_at(until):
-                    await live.news()
+                    await live.next_changes()
             except TimeoutError:
                 lines = [
                     f"{kind.value}/{name} is not {wanted[kind, name]} after {duration(timeout)}: {why}"

@@ -150,10 +150,10 @@ def _from_file(path: Path) -> Iterator[str]:
             if value is True:
                 yield flag
             elif isinstance(value, list):
-                yield from (flag, *map(_word, value)) if value else ()
+                yield from (flag, *map(_argument_text, value)) if value else ()
             elif value is not False and value is not None:
-                yield f"{flag}={_word(value)}"
+                yield f"{flag}={_argument_text(value)}"
 
 
-def _word(value: object) -> str:
+def _argument_text(value: object) -> str:
     return json.dumps(value) if isinstance(value, dict) else str(value)

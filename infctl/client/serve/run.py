@@ -19,7 +19,7 @@ from dataclasses import asdict
 
 from infctl.adapters.etcd import EtcdStore
 from infctl.adapters.etcd_server import start_ticks
-from infctl.client.local.cluster import GATEWAYD, NODED, DaemonOptions, LocalCluster, Say, specs_of
+from infctl.client.local.cluster import GATEWAYD, NODED, DaemonOptions, LocalCluster, OnProgress, specs_of
 from infctl.client.local.group_watch import GroupWatch
 from infctl.client.local.plan import NODE, Layout, read_facts, write_facts, write_json
 from infctl.client.local.processes import ProcessRecord, boot_id, send, wait_gone
@@ -51,7 +51,7 @@ def stop_command(port: int) -> str:
 async def serve(
     port: int,
     make_plan: Callable[[], ServePlan],
-    say: Say,
+    on_progress: OnProgress,
     announce: Callable[[ServePlan, str], None],
     *,
     detach: bool,
@@ -59,14 +59,14 @@ async def serve(
 ) -> None:
     """Start the cluster and `announce` its URL; unless `detach`, then run until cancelled. Raises InfctlError."""
     layout = layout_of(port)
-    async with _owned(port, say):
+    async with _owned(port, on_progress):
         plan = make_plan()  # only now, because an abandoned cluster would have occupied the GPUs
         (pool,) = specs_of([plan.document])
         assert isinstance(pool, PoolSpec)
         role = pool.roles["unified"]
         _check_port(plan.host, port)
         options = _options(plan, layout, cors_origins, gpus=role.placement.use_gpus)
-        cluster = LocalCluster(layout, say, listen=f"{in_url(plan.host)}:{port}", options=options)
+        cluster = LocalCluster(layout, on_progress, listen=f"{in_url(plan.host)}:{port}", options=options)
         detached = False
         try:
             endpoints = await cluster.start_etcd()
@@ -77,21 +77,23 @@ async def serve(
             store = EtcdStore(endpoints)
             try:
                 await _forget_last_run(store, cluster.keys, layout, pool.name)
-                groups = GroupWatch(store, cluster.keys, layout, (), say, _START_DEADLINE, retries=False, pool=pool)
+                groups = GroupWatch(
+                    store, cluster.keys, layout, (), on_progress, _START_DEADLINE, retries=False, pool=pool
+                )
                 url = (await cluster.launch(store, endpoints, [pool], groups)).gateway
                 announce(plan, url)
                 if detach:
                     _note(layout, detached=url)
                     detached = True
                 else:
-                    await _supervise(cluster, groups, say)
+                    await _supervise(cluster, groups, on_progress)
             finally:
                 await store.close()
         finally:
             if not detached:
                 for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):  # a second one must not leave engines
                     asyncio.get_running_loop().add_signal_handler(number, lambda: None)
-                say("stopping")
+                on_progress("stopping")
                 await _stop(port)
 
 
@@ -112,7 +114,7 @@ async def stop(port: int | None) -> list[str]:
 
 
 @contextlib.asynccontextmanager
-async def _owned(port: int, say: Say) -> AsyncIterator[None]:
+async def _owned(port: int, on_progress: OnProgress) -> AsyncIterator[None]:
     """Own the port's state, and stop what an abandoned run left. Raises Conflict if it is in use, or ConfigError."""
     layout = layout_of(port)
     try:
@@ -134,7 +136,7 @@ async def _owned(port: int, say: Say) -> AsyncIterator[None]:
         if read_facts(layout).get("detached") and len(_running(port)) == len((NODED, GATEWAYD, "etcd")):
             raise in_use
         if left := await _stop(port):
-            say(f"stopped what an earlier run left: {', '.join(left)}")
+            on_progress(f"stopped what an earlier run left: {', '.join(left)}")
         _note(layout, owner=asdict(ProcessRecord("serve", os.getpid(), start_ticks(os.getpid()) or 0, boot_id())))
         yield
     finally:
@@ -224,7 +226,7 @@ async def _forget_last_run(store: Store, keys: Keys, layout: Layout, pool: str) 
     _note(layout, pool=pool)
 
 
-async def _supervise(cluster: LocalCluster, groups: GroupWatch, say: Say) -> None:
+async def _supervise(cluster: LocalCluster, groups: GroupWatch, on_progress: OnProgress) -> None:
     """Report changes of the groups, and restart infctl's own processes. Raises Crashed if they keep exiting."""
     restarts: list[float] = []
     while True:
@@ -234,6 +236,6 @@ async def _supervise(cluster: LocalCluster, groups: GroupWatch, say: Say) -> Non
             restarts = [*(at for at in restarts if time.monotonic() - at < _RESTART_WINDOW), time.monotonic()]
             if len(restarts) > _RESTARTS:
                 raise Crashed(f"{gone[0]} keeps exiting", hint=f"logs are in {cluster.layout.root}")
-            say(f"{', '.join(gone)} exited; restarting")
+            on_progress(f"{', '.join(gone)} exited; restarting")
             await cluster.revive()
         await groups.poll()

@@ -62,7 +62,7 @@ async def changes(
         while True:
             try:
                 async with asyncio.timeout(again or None):
-                    changed = await live.news()
+                    changed = await live.next_changes()
             except TimeoutError:
                 changed = frozenset((name,) for name in names)
             began = time.process_time()

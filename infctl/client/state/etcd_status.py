@@ -25,7 +25,7 @@ class EtcdStatus:
 
 
 @asynccontextmanager
-async def looks(store: Store, into: list[EtcdStatus | None]) -> AsyncIterator[asyncio.Event]:
+async def poll_status(store: Store, into: list[EtcdStatus | None]) -> AsyncIterator[asyncio.Event]:
     """Keep the latest status in `into[0]`; None while etcd is unreachable. The event is set after the first poll."""
     polled = asyncio.Event()
     task = asyncio.create_task(_poll(store, into, polled), name="etcd look")

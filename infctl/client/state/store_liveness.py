@@ -14,14 +14,14 @@ def discard(_: str) -> None:
 class StoreLiveness:
     """`away` is the reason while etcd is unreachable, else ""."""
 
-    def __init__(self, say: Callable[[str], None]) -> None:
-        self._say = say
+    def __init__(self, on_progress: Callable[[str], None]) -> None:
+        self._on_progress = on_progress
         self.away = ""
 
     def take(self, item: WatchItem) -> None:
         """Update the state from the next watch item."""
         before, self.away = self.away, item.reason if isinstance(item, Interrupted) else ""
         if self.away and not before:
-            self._say(f"etcd is unreachable ({self.away}); operations already started continue")
+            self._on_progress(f"etcd is unreachable ({self.away}); operations already started continue")
         elif before and not self.away:
-            self._say("reconnected to etcd")
+            self._on_progress("reconnected to etcd")

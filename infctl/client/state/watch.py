@@ -46,11 +46,11 @@ class LiveSnapshot:
         return next(iter(self._away.values()), "")
 
     @property
-    def heard_at(self) -> float:
+    def current_at(self) -> float:
         """The monotonic time at which all prefixes were last known to be current; 0.0 if never."""
         return min(self._synced_at.values(), default=0.0) if not self.missing else 0.0
 
-    async def news(self) -> frozenset[Parts]:
+    async def next_changes(self) -> frozenset[Parts]:
         """Wait for a change of keys or of `away`, and return the changed keys as tuples of parts.
 
         A single part stands for its whole prefix. Raises StoreError if a watch has failed for good.
@@ -155,7 +155,7 @@ async def following(store: Store, keys: Keys, names: Sequence[str]) -> AsyncIter
 async def gathering(
     store: Store, keys: Keys, names: Sequence[str], tap: Tap | None = None
 ) -> AsyncIterator[LiveSnapshot]:
-    """Start with an empty snapshot and load each prefix in the background; `news` raises any errors."""
+    """Start with an empty snapshot and load each prefix in the background; `next_changes` raises any errors."""
     live = LiveSnapshot(Snapshot(), tap)
     live.missing.update(names)
     async with _background({name: live.gather(store, keys, name) for name in names}):

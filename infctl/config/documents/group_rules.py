@@ -53,7 +53,7 @@ class RawSection:
         value = self(*path)
         return value if isinstance(value, list) else []
 
-    def words(self, *path: str) -> list[str]:
+    def strings(self, *path: str) -> list[str]:
         return [v for v in self.entries(*path) if isinstance(v, str)]
 
 
@@ -118,7 +118,7 @@ def _engine(given: RawGroup) -> Iterator[Violation]:
             )
     elif engine == "sim" and (given.size("dataParallel") or 1) > 1:
         yield ("dataParallel",), "the simulated engine has one replica only", ""
-    if given("deterministic") is True and value_of(given.words("engineArgs"), "--speculative-algorithm") is not None:
+    if given("deterministic") is True and value_of(given.strings("engineArgs"), "--speculative-algorithm") is not None:
         # draft boundaries move when a stream is replayed, and seeded noise is keyed by them (SGLang 0.5.23)
         yield (
             ("deterministic",),

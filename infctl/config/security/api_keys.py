@@ -34,7 +34,7 @@ def _digest(given: object) -> str:
     return given
 
 
-def _moment(text: str) -> str:
+def _timestamp(text: str) -> str:
     seconds(text)
     return text
 
@@ -58,7 +58,7 @@ class KeyPart(Part):
     tokens_per_minute: int = Field(default=0, ge=0)
     concurrent: int = Field(default=0, ge=0)
     models: list[str] = Field(default_factory=list)
-    expires: Annotated[str, AfterValidator(_moment)] | None = None
+    expires: Annotated[str, AfterValidator(_timestamp)] | None = None
 
     def key(self) -> ApiKey:
         limits = KeyLimits(self.requests_per_minute, self.tokens_per_minute, self.concurrent, frozenset(self.models))

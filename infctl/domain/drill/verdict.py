@@ -165,7 +165,7 @@ def _moves(promise: Expectations, facts: Observations) -> Iterator[Check]:
 
 def _times(promise: Expectations, facts: Observations) -> Iterator[Check]:
     if not promise.timed:
-        yield from _told(facts)
+        yield from _unenforced(facts)
         return
     slack = f" + {facts.late:.1f} s of local scheduling lag" if facts.late >= 0.1 else ""
     pause = max((answer.pause for answer in facts.answers), default=0.0)
@@ -179,7 +179,7 @@ def _times(promise: Expectations, facts: Observations) -> Iterator[Check]:
     yield Check(name, after is not None and after <= promise.ready + facts.late, _seconds(after))
 
 
-def _told(facts: Observations) -> Iterator[Check]:
+def _unenforced(facts: Observations) -> Iterator[Check]:
     """Report times without enforcing limits; recovery itself is still required."""
     pause = max((answer.pause for answer in facts.answers), default=0.0)
     yield Check("longest pause (not enforced)", True, f"{pause:.2f} s")

@@ -60,7 +60,7 @@ class VoteResult:
     right: bool
 
 
-def hear(known: Quorum | None, voice: Vote, operator: tuple[int, ...] = ()) -> VoteResult:
+def count_vote(known: Quorum | None, voice: Vote, operator: tuple[int, ...] = ()) -> VoteResult:
     """Count a vote. `operator` is the answer in the pool spec, which overrides all votes."""
     new = False
     if operator and (known is None or not known.by_operator or known.ids != operator):

@@ -140,10 +140,10 @@ def step(health: Health, event: HealthEvent, now: float) -> Step:
     effects: tuple[HealthEffect, ...] = ()
     match event:
         case ev.Began():
-            health, effects = _ask(health, now, Layer.PROCESS)
+            health, effects = _start_checks(health, now, Layer.PROCESS)
             return health, (*effects, _wait(health, Layer.MODEL), _wait(health, Layer.CANARY))
         case ev.Due(layer):
-            health, effects = _ask(health, now, layer)
+            health, effects = _start_checks(health, now, layer)
         case ev.Polled():
             health, effects = _polled(health, event, now)
         case ev.ModelSeen(problem, why):
@@ -160,10 +160,10 @@ def step(health: Health, event: HealthEvent, now: float) -> Step:
             health, effects = _silent(health, why, now)
         case ev.Suspected(by):
             layers = (Layer.PROCESS, Layer.CANARY) if set(by) - set(health.suspected) else ()
-            health, effects = _ask(replace(health, suspected=by), now, *layers)
+            health, effects = _start_checks(replace(health, suspected=by), now, *layers)
         case ev.HostsSeen(lost):
             layers = (Layer.PROCESS, Layer.CANARY) if set(lost) - set(health.lost) else ()
-            health, effects = _ask(replace(health, lost=lost), now, *layers)
+            health, effects = _start_checks(replace(health, lost=lost), now, *layers)
     return _judge(health, effects, now)
 
 
@@ -281,7 +281,7 @@ def _with(health: Health, layer: Layer, streak: Streak) -> Health:
             return replace(health, canary=streak)
 
 
-def _ask(health: Health, now: float, *layers: Layer) -> Step:
+def _start_checks(health: Health, now: float, *layers: Layer) -> Step:
     """Start a check of each layer that has none in flight."""
     effects = []
     for layer in layers:
@@ -313,7 +313,7 @@ def _end(health: Health, cause: Cause, evidence: str) -> Step:
     return replace(health, over=True), (ev.End(cause, evidence),)
 
 
-def doubt(health: Health, now: float) -> tuple[Reason, str] | None:
+def suspicion(health: Health, now: float) -> tuple[Reason, str] | None:
     """Return the most severe reason to route no new requests, or None."""
     if health.wrong:
         return Reason.WRONG, health.canary.why
@@ -331,14 +331,14 @@ def doubt(health: Health, now: float) -> tuple[Reason, str] | None:
 
 def bad(health: Health, now: float) -> bool:
     """Check whether the launch counts towards the half of all groups that look bad."""
-    return doubt(health, now) is not None
+    return suspicion(health, now) is not None
 
 
 def _judge(health: Health, effects: tuple[HealthEffect, ...], now: float) -> Step:
     """Emit `Doubt` or `Trust` if the routing verdict changed."""
     if health.over:
         return health, effects
-    found = None if health.hold else doubt(health, now)
+    found = None if health.hold else suspicion(health, now)
     reason = found[0] if found else None
     if reason is health.told:
         return health, effects
@@ -359,10 +359,10 @@ class HealthCondition:
 def findings(health: Health, now: float) -> tuple[HealthCondition, ...]:
     """Return the liveness and readiness conditions. Their messages change only when a verdict does."""
     still = health.progress.suspect(now)
-    found = None if health.hold else doubt(health, now)
+    found = None if health.hold else suspicion(health, now)
     if found:
         ready = HealthCondition("Ready", False, *found)
-    elif doubt(health, now):
+    elif suspicion(health, now):
         ready = HealthCondition(
             "Ready", True, Reason.HELD, "half of the groups look unhealthy at once, so routing is left unchanged"
         )

@@ -99,7 +99,7 @@ def _of_launch(member: Member, event: MemberEvent) -> Step:
         case ev.PartLoaded(_, ranks) if phase is Phase.LOADING:
             said = ev.Announce("part.loaded", launch, f"{ranks} ranks")
             serving = replace(member, phase=Phase.SERVING)
-            return serving, (ev.SayPart(launch, "loaded"), said, *_look_for_owner(serving))
+            return serving, (ev.SayPart(launch, "loaded"), said, *_probe_owner(serving))
         case ev.PartRefused(_, why, cause, fault) if alive:
             return _end(member, cause, why, fault)
         case ev.ProcessExited(_, pid, title, status, cause) if alive:
@@ -123,7 +123,7 @@ def _of_launch(member: Member, event: MemberEvent) -> Step:
             return _kill(replace(member, owner_away=True, owner_lost=True), member.end_reason)
         case ev.OwnerAway(_, lost) if alive and not member.owner_away:
             away = replace(member, owner_away=True, owner_lost=lost, unreached=0)
-            return away, _look_for_owner(away)
+            return away, _probe_owner(away)
         case ev.OwnerAway(_, lost) if alive and lost:
             return replace(member, owner_lost=True), ()
         case ev.OwnerBack() if member.owner_away:
@@ -189,7 +189,7 @@ def _over(member: Member, launch: str) -> Member:
     return replace(member, closed=(*member.closed, launch)[-REMEMBERED:])
 
 
-def _look_for_owner(member: Member) -> tuple[MemberEffect, ...]:
+def _probe_owner(member: Member) -> tuple[MemberEffect, ...]:
     """Probe the engine of an owner that the store has lost, once it has loaded."""
     if not member.owner_away or member.phase is not Phase.SERVING:
         return ()

@@ -126,9 +126,9 @@ def step(drain: Drain, event: DrainEvent, now: float) -> Step:
         case ev.Withdrawn(revision) if drain.stage is Stage.WITHDRAWING:
             seeing = replace(drain, stage=Stage.SEEING, revision=revision, handed_over=drain.late)
             hand_over = (ev.HandOver(drain.launch),) if drain.late else ()
-            return _look(seeing, (ev.CountEngine(drain.launch), *hand_over), now)
+            return _advance_if_seen(seeing, (ev.CountEngine(drain.launch), *hand_over), now)
         case ev.GatewaysTold(gateways):
-            return _look(replace(drain, gateways=gateways), (), now)
+            return _advance_if_seen(replace(drain, gateways=gateways), (), now)
         case ev.EngineCounted() if drain.stage in _COUNTED:
             return _counted(drain, event, now)
         case ev.StoreFailed(what):
@@ -171,7 +171,7 @@ def _withdraw(drain: Drain) -> Step:
     return replace(drain, stage=Stage.WITHDRAWING), (ev.Withdraw(drain.launch),)
 
 
-def _look(drain: Drain, also: tuple[DrainEffect, ...], now: float) -> Step:
+def _advance_if_seen(drain: Drain, also: tuple[DrainEffect, ...], now: float) -> Step:
     """Advance once every live gateway has seen the drain; from then on no new streams arrive."""
     known = drain.gateways is not None and all(g.revision >= drain.revision for g in drain.gateways)
     if drain.stage is Stage.SEEING and known:

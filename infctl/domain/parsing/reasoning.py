@@ -124,7 +124,7 @@ class ReasoningParser:
         if self.thinking is None and not self._begun():
             return "", ""
         if not self.thinking:
-            return "", self._rest()
+            return "", self._take_text()
         text, form = self._text, self._form
         marks = [mark for mark in (form.closing, form.broken_off_by) if mark]
         found = min(((at, mark) for mark in marks if (at := text.find(mark)) >= 0), default=None)
@@ -135,7 +135,7 @@ class ReasoningParser:
         self.thinking = False
         at, mark = found
         self._text = text[at + len(mark) :] if mark == form.closing else text[at:]
-        return text[:at], self._rest()
+        return text[:at], self._take_text()
 
     def _begun(self) -> bool:
         """Decide whether reasoning has started; return False while the text may still become its opening marker."""
@@ -151,9 +151,9 @@ class ReasoningParser:
 
     def finish(self) -> tuple[str, str]:
         """Flush the buffered text at the end of the output."""
-        rest = self._rest()
+        rest = self._take_text()
         return (rest, "") if self.thinking or (self.thinking is None and self.opened) else ("", rest)
 
-    def _rest(self) -> str:
+    def _take_text(self) -> str:
         rest, self._text = self._text, ""
         return rest

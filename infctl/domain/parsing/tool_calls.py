@@ -183,11 +183,11 @@ class ToolCallParser:
         name = word if word in self._names or short is None else short[1]
         self._shown = self._form.any_name or name in self._names
         if self._shown:
-            self._tell(name, out)
+            self._emit_call(name, out)
         self._value = JsonValue()
         self._state = self._before_value
 
-    def _tell(self, name: str, out: Delta) -> None:
+    def _emit_call(self, name: str, out: Delta) -> None:
         out.call(self.count, name)
         self.count += 1
 
@@ -214,7 +214,7 @@ class ToolCallParser:
         self._text = self._text[end:]
         if not self._shown and call.name in self._names and not (self._unmarked and call.other):
             self._shown = True
-            self._tell(str(call.name), out)
+            self._emit_call(str(call.name), out)
         if self._shown:
             if fresh := call.arguments():
                 out.call(self.count - 1, arguments=fresh)

@@ -53,7 +53,7 @@ def may_board(marks: int, on_trial: Iterable[int], suspects: int) -> bool:
     return marks < ALONE and max(others) < ALONE and len(others) < max(COHORT, isqrt(suspects))
 
 
-def turn(now: float, number: int, gateways: int) -> float:
+def trial_delay(now: float, number: int, gateways: int) -> float:
     """Return the seconds until gateway `number` (from 0) may start trials; 0.0 means now.
 
     Gateways take turns, so that each knows the others' trials when it picks a worker. `now` is wall-clock time, which

@@ -42,7 +42,7 @@ class PeerLoad:
 ALONE = PeerLoad()
 
 
-def company(said: Mapping[str, PeerReport], me: str, now: float) -> PeerLoad:
+def combine_reports(said: Mapping[str, PeerReport], me: str, now: float) -> PeerLoad:
     fresh = {name: one for name, one in said.items() if now - one.at <= STALE}
     if me not in fresh:
         return ALONE

@@ -45,7 +45,7 @@ class LiveValues:
     def take_gpus(self, told: Mapping[str, LiveGpus], now: float) -> None:
         self._gpus = {node: (now, live) for node, live in told.items()}
 
-    def look(self, s: Snapshot, document: Doc, now: float) -> Doc:
+    def with_live_values(self, s: Snapshot, document: Doc, now: float) -> Doc:
         """Return the document with a `live` field added for streams and GPUs."""
         kind, status = document["kind"], document["status"]
         if kind == "Stream":

@@ -48,10 +48,10 @@ class Row:
     def text(self) -> str:
         """Lower-case text for filtering; cached, because the filter runs on every keystroke."""
         if not self._text:
-            self._text = "\n".join((self.name, *self._words())).lower()
+            self._text = "\n".join((self.name, *self._search_terms())).lower()
         return self._text
 
-    def _words(self) -> Iterable[str]:
+    def _search_terms(self) -> Iterable[str]:
         document = self.document
         values = (*document["status"].values(), *(document["spec"] or {}).values())
         return [*(value for value in values if isinstance(value, str)), *group_notes(document["status"])]
@@ -67,7 +67,7 @@ class StreamRow(Row):
     def document(self) -> Doc:
         return as_document(stream_view(self.name, self.of))
 
-    def _words(self) -> Iterable[str]:
+    def _search_terms(self) -> Iterable[str]:
         r = self.of
         return (
             *(r.state, r.owner, r.model, r.principal, r.contract, r.contract_reason),
@@ -85,7 +85,7 @@ class GpuRow(Row):
     def document(self) -> Doc:
         return as_document(gpu_view(self.of))
 
-    def _words(self) -> Iterable[str]:
+    def _search_terms(self) -> Iterable[str]:
         gpu, record = self.of, self.of.record
         return [
             *(gpu.node, gpu.state, gpu.reason, gpu.driver, *record.groups),
@@ -114,6 +114,6 @@ class LoadRow(Row):
     def document(self) -> Doc:
         return self.of
 
-    def _words(self) -> Iterable[str]:
+    def _search_terms(self) -> Iterable[str]:
         spec = self._snapshot.groups.get(self.name)
         return group_phase(self._snapshot, self.name), spec.pool if spec else ""

@@ -89,14 +89,14 @@ class Explanation:
         return ExplanationView(api_version=API_VERSION, metadata=name, spec=None, status=status)
 
 
-def moment(ctx: PageContext, text: str | None) -> str:
+def format_time(ctx: PageContext, text: str | None) -> str:
     """Format a time as `12:01:04 (3m12s ago)`."""
     return f"{clock(text, ctx.now).partition('.')[0]} ({ctx.ago(text)})" if text else "not recorded"
 
 
 def add_signals(ctx: PageContext, page: Page, signals: Sequence[Signal]) -> None:
     """Add the table of signals and one step per distinct suggested command."""
-    rows = [(one.name, moment(ctx, one.since), one.by or "-", one.clears or "-", one.says) for one in signals]
+    rows = [(one.name, format_time(ctx, one.since), one.by or "-", one.clears or "-", one.says) for one in signals]
     page.table("Blocking signals", ("SIGNAL", "SINCE", "RECORDED BY", "CLEARS WHEN", "DETAIL"), rows)
     for command in dict.fromkeys(one.command for one in signals if one.command):
         names = ", ".join(one.name for one in signals if one.command == command)

@@ -11,7 +11,7 @@ from infctl.store.transfer_record import TransferRecord
 from infctl.view.describe.context import PageContext, count, is_live
 from infctl.view.describe.page import Page
 from infctl.view.explain.endpoint import signals
-from infctl.view.explain.explanation import Explanation, MoveView, moment
+from infctl.view.explain.explanation import Explanation, MoveView, format_time
 from infctl.view.tones import Tone
 
 _LEFT = {
@@ -87,9 +87,9 @@ def _why(ctx: PageContext, r: StreamRecord, moves: list[MoveView]) -> str:
     if moves:
         last = moves[-1]
         return (
-            f"migrated {moment(ctx, last.at)}: {last.why}"
+            f"migrated {format_time(ctx, last.at)}: {last.why}"
             if last.to
-            else f"migrating since {moment(ctx, last.at)}: {last.why}"
+            else f"migrating since {format_time(ctx, last.at)}: {last.why}"
         )
     if r.migrations:
         return f"migrated {count(r.migrations, 'time')}; the events with the reasons have expired"
@@ -142,7 +142,7 @@ def _seconds(ms: Any) -> float | None:
 def _row(ctx: PageContext, move: MoveView) -> tuple[str, ...]:
     still = f"{move.stood_still_seconds * 1000:.0f}ms" if move.stood_still_seconds is not None else "-"
     token = "-" if move.at_token is None else str(move.at_token)
-    return moment(ctx, move.at), move.left or "-", token, move.to or "-", still, move.fault_id or "-", move.why
+    return format_time(ctx, move.at), move.left or "-", token, move.to or "-", still, move.fault_id or "-", move.why
 
 
 def _elsewhere(ctx: PageContext, r: StreamRecord) -> list[tuple[str, str, str]]:

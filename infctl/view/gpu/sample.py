@@ -59,7 +59,7 @@ class LiveGpus:
         return next(by_pci, None) or next(by_uuid, None)
 
 
-def tell_live(page: Page, live: LiveGpus, gpu: LiveGpu) -> None:
+def add_sample(page: Page, live: LiveGpus, gpu: LiveGpu) -> None:
     """Add the sample to the GPU's page."""
     old = f"{duration(live.age_s)} old" if live.age_s is not None else "of unknown age"
     page.table(f"Sample, {old}", ("METRIC", "VALUE"), live_rows(gpu))
@@ -79,7 +79,7 @@ def live_rows(gpu: LiveGpu) -> list[tuple[str, str]]:
                               if gpu.temperature_slowdown is not None else "")),
         ("Power", f"{gpu.power / 1000:.0f} W" + (f" of {gpu.power_limit / 1000:.0f} W" if gpu.power_limit else "")
          if gpu.power is not None else ""),
-        ("Throttled by", clock_words(gpu.clock_reasons) if gpu.clock_reasons is not None else ""),
+        ("Throttled by", format_clock_reasons(gpu.clock_reasons) if gpu.clock_reasons is not None else ""),
         ("Driver action", action_name(gpu.recovery_action) if gpu.recovery_action is not None else ""),
         ("ECC", _ecc(gpu)),
         ("Remapped rows", _rows(gpu)),
@@ -94,7 +94,7 @@ def live_rows(gpu: LiveGpu) -> list[tuple[str, str]]:
     return [(what, text) for what, text in rows if text]
 
 
-def clock_words(reasons: int) -> str:
+def format_clock_reasons(reasons: int) -> str:
     """Format NVML's clock event reasons; unknown bits are shown in hex."""
     words = [word for bit, word in CLOCK_REASONS.items() if reasons & bit]
     if rest := reasons & ~sum(CLOCK_REASONS):

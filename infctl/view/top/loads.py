@@ -12,7 +12,7 @@ from typing import Any
 
 from infctl.store.stamp import text_of
 from infctl.view.documents.build import Doc, as_document
-from infctl.view.gpu.sample import LiveGpus, clock_words
+from infctl.view.gpu.sample import LiveGpus, format_clock_reasons
 from infctl.view.models.base import View
 from infctl.view.models.resources import API_VERSION, ApiVersion, Metadata
 from infctl.view.state.drains import group_phase, node_phase, placed
@@ -236,7 +236,7 @@ def _gpus(s: Snapshot, live: Live) -> list[View]:
             celsius=now.temperature if now else None,
             power_watts=_watts(now.power) if now else None,
             power_limit_watts=_watts(now.power_limit) if now else None,
-            clocks_held_by=clock_words(now.clock_reasons) if now and now.clock_reasons is not None else None,
+            clocks_held_by=format_clock_reasons(now.clock_reasons) if now and now.clock_reasons is not None else None,
             sample_age_seconds=told.age_s if told and now else None,
         )
         made.append(GpuLoad(api_version=API_VERSION, metadata=_meta(gpu.name), spec=None, status=status))

@@ -211,7 +211,7 @@ async def test_an_entry_without_end_is_dropped_and_counted(journald: Journald, t
     log.start()
     try:
         await until(lambda: heard.xids == [79])
-        assert len(log._intake._known) == 0
+        assert len(log._pipeline._known) == 0
     finally:
         await log.close()
     assert heard.lost == 1

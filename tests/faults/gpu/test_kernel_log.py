@@ -214,7 +214,7 @@ async def test_in_a_storm_no_finding_is_lost_no_line_uncounted_and_little_told(p
         await until(lambda: log.records == count, 120.0)
         took = time.monotonic() - begun
         assert writer.wait(45) == 0
-        assert len(log._intake._known) <= 1024
+        assert len(log._pipeline._known) <= 1024
     assert heard.count() == count
     assert set(heard.xids) == {*range(29), 40}
     assert len(heard.lines) <= 30 * (took / 0.25 + 3)
@@ -307,12 +307,12 @@ async def test_the_real_log_is_replayed_once_and_not_again_in_the_next_life(tmp_
     everything = {"boot_id": "one"}
     async with any_line(first, **everything) as log:
         await until(lambda: log.records > 5)
-        await until(lambda: not log._intake.backlog)
+        await until(lambda: not log._pipeline.backlog)
         seen = log.records
         assert log.source == "kmsg"
     kept = (tmp_path / "kernel-log.json").read_text()
     async with any_line(second, **everything) as log:
-        await until(lambda: log.records >= seen - 5 and not log._intake.backlog)
+        await until(lambda: log.records >= seen - 5 and not log._pipeline.backlog)
         assert log.lost == 0
     assert '"seq":' in kept and second.lines == []
 
@@ -321,5 +321,5 @@ async def test_the_real_log_is_replayed_once_and_not_again_in_the_next_life(tmp_
 async def test_a_position_that_the_real_log_never_reached_does_not_make_the_reader_blind(tmp_path: Path) -> None:
     (tmp_path / "kernel-log.json").write_text('{"boot_id":"one","seq":9000000000000}')
     async with reading("/dev/kmsg", tmp_path, Heard()) as log:
-        await until(lambda: 0 <= log._intake.position.seq < 9_000_000_000_000)
+        await until(lambda: 0 <= log._pipeline.position.seq < 9_000_000_000_000)
         assert log.healthy

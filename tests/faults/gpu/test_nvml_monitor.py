@@ -39,7 +39,7 @@ async def test_every_fact_of_eight_gpus_is_read(tmp_path: Path) -> None:
     async with watching(tmp_path) as watch:
         watch.stub.gpu(2, rows="1 2 1 0", ecc="5 6 7 8", owner="4321 1024", action=4, clocks=0x48, retired="1 2 1")
         watch.stub.gpu(2, state=2, mask=0xAA, up=17, width=8, link_errors=9, inforom=14)
-        watch.monitor.ask([PCI_2])
+        watch.monitor.request_sample([PCI_2])
         gpu = await watch.gpu(2, lambda gpu: gpu.fabric_state == 2)
         assert watch.changes == [MonitorChanged(True)]
         sample = watch.samples[-1]
@@ -61,14 +61,14 @@ async def test_a_driver_that_hangs_is_told_first_and_then_the_child_is_killed_on
     alive_when_told: list[bool] = []
     async with watching(tmp_path, sample_deadline=2.0) as watch:
         await watch.sample()
-        first, hear = watch.monitor.pid, watch.monitor._tell
+        first, hear = watch.monitor.pid, watch.monitor._notify
 
         def look(event: object) -> None:
             if isinstance(event, DriverSilent):
                 alive_when_told.append(lives(first))
             hear(event)  # type: ignore[arg-type]
 
-        monkeypatch.setattr(watch.monitor, "_tell", look)
+        monkeypatch.setattr(watch.monitor, "_notify", look)
         watch.stub.sleeps(MEMORY, 60.0)
         await watch.until(lambda: watch.silences)
         watch.stub.forget(MEMORY)
@@ -260,7 +260,7 @@ async def test_a_gpu_that_is_to_be_left_alone_is_not_asked_unless_it_is_named(tm
         watch.monitor.quiet(PCI_2, 60.0)
         gpu = await watch.gpu(2, lambda gpu: gpu.missing)
         assert (gpu.missing, gpu.temperature, gpu.pci) == ({"all": "QUIET"}, None, PCI_2)
-        watch.monitor.ask([PCI_2])
+        watch.monitor.request_sample([PCI_2])
         assert (await watch.gpu(2, lambda gpu: not gpu.missing)).temperature == 40
 
 
@@ -270,14 +270,14 @@ async def test_an_ask_is_answered_long_before_the_next_turn_and_none_of_many_is_
         for action in (1, 2, 3):
             watch.stub.gpu(0, action=action)
             for _ in range(5):
-                watch.monitor.ask()
+                watch.monitor.request_sample()
             await watch.gpu(0, lambda gpu, action=action: gpu.recovery_action == action)  # type: ignore[misc]
         assert len(watch.samples) < 12
         watch.stub.sleeps(MEMORY, 0.1)
-        watch.monitor.ask()
+        watch.monitor.request_sample()
         await asyncio.sleep(0.4)  # it is in the middle of that look, and past the first GPU
         watch.stub.gpu(0, action=5)
-        watch.monitor.ask()
+        watch.monitor.request_sample()
         await watch.gpu(0, lambda gpu: gpu.recovery_action == 5)
 
 
@@ -285,7 +285,7 @@ async def test_an_ask_that_is_not_answered_is_a_silent_driver_though_the_interva
     async with watching(tmp_path, interval=60.0, sample_deadline=1.5) as watch:
         await watch.sample()
         watch.stub.sleeps(MEMORY, 60.0)
-        watch.monitor.ask()
+        watch.monitor.request_sample()
         await watch.until(lambda: watch.silences)
         assert watch.silences[0].seconds == 1.5, "by its deadline, and not at the next look"
 

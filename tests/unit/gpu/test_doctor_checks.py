@@ -30,7 +30,7 @@ from infctl_daemon.gpu.doctor_host import (
     manager_check,
     on_bus,
 )
-from infctl_daemon.gpu.doctor_log import kernel_lines, log_checks, tally, unreadable
+from infctl_daemon.gpu.doctor_log import count_lines, kernel_lines, log_checks, unreadable
 
 PCI = "00000000:1b:00"
 OK, BAD, UNKNOWN = CheckResult.OK, CheckResult.BAD, CheckResult.UNKNOWN
@@ -221,7 +221,9 @@ def parse(text: str) -> KernelLine | None:
 
 
 def test_a_log_is_counted_and_judged_by_what_the_driver_says_now() -> None:
-    counted = tally(["xid 79", "noise", "xid 31", "xid 31", "xid 31", "xid 4711", "gpu_lost", "api_mismatch"], parse)
+    counted = count_lines(
+        ["xid 79", "noise", "xid 31", "xid 31", "xid 31", "xid 4711", "gpu_lost", "api_mismatch"], parse
+    )
     assert [(t.line.xid, t.count) for t in counted] == [(79, 1), (31, 3), (4711, 1), (None, 1), (None, 1)]
     now = log_checks(counted, None, explain)
     assert [c.answer for c in now] == [BAD, OK, UNKNOWN, BAD, UNKNOWN]
@@ -233,7 +235,7 @@ def test_a_log_is_counted_and_judged_by_what_the_driver_says_now() -> None:
 
 
 def test_a_storm_of_numbers_is_counted_in_bounded_memory() -> None:
-    assert len(tally((f"xid {n}" for n in range(50_000)), parse)) <= 1024
+    assert len(count_lines((f"xid {n}" for n in range(50_000)), parse)) <= 1024
 
 
 def test_records_are_read_one_by_one_and_the_end_is_the_end(tmp_path: Path) -> None:

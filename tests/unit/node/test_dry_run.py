@@ -67,7 +67,7 @@ def test_what_a_daemon_would_do(
                                node_rank=1))  # fmt: skip
     for key in keys:
         parts.take(*key)
-    parts.look(state)
+    parts.read_local_state(state)
     assert [found.todo for found in parts.findings(supervised=False)] == [todo]
 
 
@@ -75,10 +75,10 @@ def test_a_part_that_has_ended_here_is_not_begun_again_and_a_supervised_one_is_l
     state, parts = StateFile(tmp_path), MemberObservation("b")
     parts.take(*planned(OLD))
     state.write(GroupState(group="g", launch=OLD, node_rank=1))
-    parts.look(state)
+    parts.read_local_state(state)
     assert [found.todo for found in parts.findings(supervised=False)] == [""]
     state.write(GroupState(group="g", launch=OLD, boot_id=procfs.boot_id(), processes=[LIVING], stage="checked"))
-    parts.look(state)
+    parts.read_local_state(state)
     assert [found.todo for found in parts.findings(supervised=True)] == [""]
 
 
@@ -86,5 +86,5 @@ def test_the_owner_and_other_hosts_have_no_part_to_tell_of(tmp_path: Path) -> No
     for node in ("a", "c"):
         parts = MemberObservation(node)
         parts.take(*planned(NEW))
-        parts.look(StateFile(tmp_path))
+        parts.read_local_state(StateFile(tmp_path))
         assert parts.findings(supervised=False) == []

@@ -44,7 +44,7 @@ async def test_one_that_is_given_up_does_not_enter() -> None:
     waiting = asyncio.ensure_future(turns.enter("g", "g-2", lambda: ending))
     await settle()
     ending = True
-    turns.look("g")
+    turns.wake("g")
     assert await waiting is False
     turns.leave("g", "g-2")
     assert turns.before("g", "g-3") == "g-1"

@@ -16,7 +16,7 @@ async def test_a_unit_has_no_property_from_a_later_version(tmp_path, monkeypatch
         return 1, "not here"
 
     monkeypatch.setattr(systemd_unit, "version", lambda: version)
-    monkeypatch.setattr(systemd_unit, "ask", ask)
+    monkeypatch.setattr(systemd_unit, "run_command", ask)
     with pytest.raises(systemd_unit.StartFailed, match="not here"):
         await systemd_unit.SystemdDriver(tmp_path).start(SpawnRequest("a-aaaaaaaa", ["true"], {}, tmp_path / "log"))
     assert ("--property=OOMPolicy=kill" in asked) == oom_policy

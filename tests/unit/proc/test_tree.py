@@ -134,7 +134,7 @@ async def test_a_process_that_frees_a_lot_of_memory_is_told_before_it_is_gone(tm
     told: list[bool] = []
     tree = ProcessTree(_ident(child), lambda one: told.append(one.alive))
     tree.add(tree.main)
-    asking = asyncio.create_task(tree.keep_asking())
+    asking = asyncio.create_task(tree.poll_exits())
     await asyncio.to_thread(_wait_for, log, "up")
     tree.kill()
     assert await tree.wait_empty(45)
@@ -196,7 +196,7 @@ async def test_threads_tell_of_a_death_while_the_memory_is_being_freed_and_of_no
     tree = ProcessTree(_ident(big), lambda one: told.append(one.alive))
     tree.add(tree.main)
     await asyncio.to_thread(_wait_for, tmp_path / "out.log", "up")
-    asking = asyncio.create_task(tree.keep_asking())
+    asking = asyncio.create_task(tree.poll_exits())
     main = tree.watched[tree.main]
     await _until(lambda: main.threads is not None and main.threads.whole)
     assert big.stdin is not None and main.threads is not None

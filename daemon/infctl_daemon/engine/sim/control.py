@@ -94,7 +94,7 @@ class Control:
         return web.Response()
 
     async def flush(self, _: web.Request) -> web.Response:
-        idle = await self._engine.ask("flush")
+        idle = await self._engine.query_rank_0("flush")
         text = "Cache flushed.\n" if idle else "Cache not flushed: there are running or waiting requests.\n"
         return web.Response(text=text, status=200 if idle else 400)
 

@@ -131,7 +131,7 @@ class Engine:
             raise PeerGone
         self._writer.write(b"".join(map(dump, messages)))
 
-    async def ask(self, kind: str) -> Any:
+    async def query_rank_0(self, kind: str) -> Any:
         """Asks rank 0 and waits for its answer, for as long as it takes (SGLang sets no limit either)."""
         self._number += 1
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()

@@ -93,10 +93,10 @@ class Wait:
 
 @dataclass
 class Faults:
-    """`pids` by name ("0", "1", …, "detokenizer", "main"); `tell` reaches rank 0; `listen` opens or closes the port."""
+    """`pids` by name ("0", "1", …, "detokenizer", "main"); `notify` reaches rank 0; `listen` toggles the port."""
 
     pids: Mapping[str, int]
-    tell: Callable[[object], None]
+    notify: Callable[[object], None]
     listen: Callable[[bool], Awaitable[None]]
     switches: Switches = field(default_factory=Switches)
     wire_faults: WireFaults = field(default_factory=WireFaults)
@@ -167,11 +167,11 @@ class Faults:
         elif kind == "refuse":
             await self._refuse(str(fault.get("mode", "connection")), float(fault.get("seconds", 0.0)))
         elif kind == "wrong_token":
-            self.tell(("wrong", on))
+            self.notify(("wrong", on))
         elif kind == "slow":
-            self.tell(("slow", float(fault.get("factor", 1.0))))
+            self.notify(("slow", float(fault.get("factor", 1.0))))
         elif kind == "hold":
-            self.tell(("hold", int(fault.get("at", 0))))
+            self.notify(("hold", int(fault.get("at", 0))))
         elif kind == "wire":
             self.wire_faults.inject(str(fault["do"]), int(fault.get("count", 1)))
         elif kind == "plugin":
@@ -185,9 +185,9 @@ class Faults:
             self._waiting.clear()
             self._expecting.clear()
             self.wire_faults.clear()
-            self.tell(("wrong", False))
-            self.tell(("slow", 1.0))
-            self.tell(("hold", 0))
+            self.notify(("wrong", False))
+            self.notify(("slow", 1.0))
+            self.notify(("hold", 0))
             await self.listen(True)
 
     async def _refuse(self, mode: str, seconds: float) -> None:

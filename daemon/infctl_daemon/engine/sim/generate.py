@@ -75,7 +75,7 @@ class Generation:
             out.flush()
             await out.run()
         except Refused as error:
-            out.say(frames.refusal_frame(str(error)))
+            out.end_with(frames.refusal_frame(str(error)))
         except Crashed:
             out.break_off()
         except ConnectionError:

@@ -213,7 +213,7 @@ class HttpApi:
         return json_reply(frames.encode(info.model_info(self._options, self._name, self._vocab, self._engine.version)))
 
     async def server_info(self, _: web.Request) -> web.Response:
-        state = await self._engine.ask("info")
+        state = await self._engine.query_rank_0("info")
         body = info.server_info(self._options, self._name, self._limits, state)
         return json_reply(frames.encode(body))
 

@@ -61,7 +61,7 @@ class KvTransfer:
     async def listen(self) -> None:
         """The bootstrap port of a prefill engine."""
         if self._options.mode == "prefill":
-            await asyncio.start_server(self._asked, self._options.host, self._options.bootstrap_port)
+            await asyncio.start_server(self._serve_decode, self._options.host, self._options.bootstrap_port)
 
     def queues(self) -> tuple[int, int, int]:
         """Requests that have not reached the scheduler, those that it has done with and nobody has fetched, and prompt
@@ -107,7 +107,7 @@ class KvTransfer:
 
     # -- prefill --------------------------------------------------------------------------------------------
 
-    async def _asked(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _serve_decode(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """A decode engine wants what was, or will be, computed for a room."""
         with contextlib.suppress(EOFError, OSError):
             (room,) = _ROOM.unpack(await reader.readexactly(_ROOM.size))

@@ -28,13 +28,13 @@ class Member:
         self.tree = tree
         self.options = tree.options
         self.listener = Listener(self.options)
-        self.faults = Faults({**tree.children, "main": os.getpid()}, self._tell, self.listener.listen)
+        self.faults = Faults({**tree.children, "main": os.getpid()}, self._log_unsent, self.listener.listen)
         self._living = set(tree.children)
         self._loaded = False
         self.code = 0
         self._done = asyncio.Event()
 
-    def _tell(self, message: object) -> None:
+    def _log_unsent(self, message: object) -> None:
         log.warning("rank 0 is on another node and is not told: %s", message)
 
     async def run(self) -> None:

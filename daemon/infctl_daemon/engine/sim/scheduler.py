@@ -186,7 +186,7 @@ class Scheduler:
             full = {"type": "abort", "status_code": 503, "message": "The request queue is full."}
             self._output.send([(rid, [], full, (0, 0, 0), None, None)])
             return
-        words = recital(ids, self._words()) if self._options.recite else None
+        words = recital(ids, self._load_tokenizer()) if self._options.recite else None
         sequence = Request(rid, ids, params, self._vocab, self._text, self._options.eos_every, words)
         if not sequence.restore():
             refused = {"type": "abort", "status_code": 400, "message": "infctl: the grammar refuses the carried tokens"}
@@ -216,9 +216,9 @@ class Scheduler:
                 sequence.aborted = True
 
     def _text(self, ids: Any) -> str:
-        return str(self._words().decode(list(ids), skip_special_tokens=False))
+        return str(self._load_tokenizer().decode(list(ids), skip_special_tokens=False))
 
-    def _words(self) -> Any:
+    def _load_tokenizer(self) -> Any:
         """The tokenizer; loaded by the first request that needs it, mostly for a stop string."""
         if self._tokenizer is None:
             from tokenizers import Tokenizer

@@ -66,7 +66,7 @@ class EventStream(web.StreamResponse):
         if self._out is not None and not self._out.is_closing():
             self._out.write(data)
 
-    def say(self, frame: bytes) -> None:
+    def end_with(self, frame: bytes) -> None:
         """One frame that is no answer, and the end."""
         self._write(as_chunk(frame) + _END)
         self._over = True

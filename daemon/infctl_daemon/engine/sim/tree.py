@@ -63,7 +63,7 @@ class Tree:
         self._sockets += pair
         return pair
 
-    def _keep(self, *kept: socket.socket) -> None:
+    def _close_unused(self, *kept: socket.socket) -> None:
         """Closes every socket of the tree that this process does not use, so that an end is seen as an end."""
         for sock in self._sockets:
             if sock not in kept:
@@ -79,12 +79,12 @@ class Tree:
             self._fork_rank(0, partial(self._run_zero, [near for near, _ in pairs.values()]))
             for rank, (_, far) in pairs.items():
                 self._fork_rank(rank, partial(self._run_other, far))
-            self._keep(self.control, self.output)
+            self._close_unused(self.control, self.output)
         else:
             for rank, (_, far) in pairs.items():
                 self._fork_rank(rank, partial(self._run_member, rank, far))
             self._loaded = {rank: near for rank, (near, _) in pairs.items()}
-            self._keep(*self._loaded.values())
+            self._close_unused(*self._loaded.values())
 
     def _fork_rank(self, rank: int, body: Callable[[], None]) -> None:
         def run() -> None:
@@ -97,16 +97,16 @@ class Tree:
         self.children[name] = fork_child(title, partial(_guarded, body))
 
     def _run_detokenizer(self) -> None:
-        self._keep(self._feed_far, self._output_far)
+        self._close_unused(self._feed_far, self._output_far)
         run_detokenizer(self.options.model_path, Pipe(self._feed_far), Pipe(self._output_far))
 
     def _run_other(self, far: socket.socket) -> None:
-        self._keep(far)
+        self._close_unused(far)
         run_follower(Pipe(far))
 
     def _run_member(self, rank: int, main: socket.socket) -> None:
         """A rank of a node without rank 0; `main` is told when it has loaded."""
-        self._keep(main)
+        self._close_unused(main)
         leader = join(self.options, rank)
         time.sleep(self.options.load_seconds)
         leader.send("loaded")
@@ -114,7 +114,7 @@ class Tree:
         run_far_follower(leader, self.options.watchdog_seconds)
 
     def _run_zero(self, near: list[socket.socket]) -> None:
-        self._keep(self._control_far, self._feed, *near)
+        self._close_unused(self._control_far, self._feed, *near)
         options = self.options
         peers = gather(options)
         time.sleep(options.load_seconds)

@@ -83,15 +83,15 @@ class WireFaults:
             if kind == "cut":
                 stream.break_off()
             elif kind == "garbage":
-                stream.say(b'data: {"text":"\xff\x00","output_ids":[1,\n\n')
+                stream.end_with(b'data: {"text":"\xff\x00","output_ids":[1,\n\n')
             elif kind == "bad_id":
-                stream.say(_last(call, [*call.ids(), _FAR]))
+                stream.end_with(_last(call, [*call.ids(), _FAR]))
             elif kind == "taken_back":
-                stream.say(_last(call, call.ids()[:-1]))
+                stream.end_with(_last(call, call.ids()[:-1]))
             else:
                 status = int(kind[-3:])
                 finish = {"type": "abort", "message": _WORDS[status], "status_code": status}
-                stream.say(_frame(call.rid, [], finish))
+                stream.end_with(_frame(call.rid, [], finish))
 
     def clear(self) -> None:
         self._next.clear()

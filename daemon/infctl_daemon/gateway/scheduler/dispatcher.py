@@ -174,7 +174,7 @@ class Dispatcher(StreamObserver):
         )
         self.context.metrics.count(ATTEMPTS)
         self.registry.attempt_started(attempt)
-        if (booking := prompt.book(route.prefill or worker)) is not None:
+        if (booking := prompt.record_sent(route.prefill or worker)) is not None:
             self._bookings[attempt] = booking
         if partner is not None:
             attempt.prefill = PrefillAttempt(attempt, partner.launch, request(partner), partner.vocab_size)

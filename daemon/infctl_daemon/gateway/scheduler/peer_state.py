@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import structlog
 
-from infctl.domain.routing.peer_load import PeerReport, company
+from infctl.domain.routing.peer_load import PeerReport, combine_reports
 from infctl.ports.store import KeyValue, Store, WatchEvent
 from infctl.store.codec import BadRecord, decode
 from infctl.store.records import GatewayRecord
@@ -39,7 +39,7 @@ class PeerState:
 
     def refresh(self) -> None:
         """Recompute the peers' load, and pass it to routing, replays and admission."""
-        now = company(self._reports, self._context.name, self._context.now())
+        now = combine_reports(self._reports, self._context.name, self._context.now())
         self._table.update_peers(now)
         self._replays.update_peers(now)
         self._admission.update_peers(now.gateways)

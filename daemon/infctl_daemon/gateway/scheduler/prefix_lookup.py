@@ -172,7 +172,7 @@ class PrefixLookup:
             return 0, 0.0
         return self.tokens - max(state.cached for _, state in self._found.values()), replica.rate or 0.0
 
-    def book(self, endpoint: Endpoint) -> Booking | None:
+    def record_sent(self, endpoint: Endpoint) -> Booking | None:
         """Record that the prompt was sent, so that the next request with its prefix can follow it at once."""
         replica, state = self._found.get(endpoint.launch) or self._find(endpoint)
         if replica is None:

@@ -21,7 +21,7 @@ from infctl.domain.ids import Epoch
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import Break, ErrorType
 from infctl.domain.request.machine import RETRY_MOST
-from infctl.domain.request.poison import TRIED, Blame, blame, may_board, proven, turn
+from infctl.domain.request.poison import TRIED, Blame, blame, may_board, proven, trial_delay
 from infctl.domain.routing.peer_load import ALONE, PeerLoad
 from infctl.domain.routing.replay_budget import LONG, BestRate, Wave, at_once, begins, budget, fits, in_time, urgency
 from infctl.store.records import FaultNotice
@@ -164,7 +164,7 @@ class ReplayQueue:
         model = stream.job.request.model
         state = stream.state
         if self.marks.get(stream.id, 0) >= TRIED and (
-            pause := turn(time.time(), self._peers.number, self._peers.gateways)
+            pause := trial_delay(time.time(), self._peers.number, self._peers.gateways)
         ):
             self.waits(stream, epoch)
             asyncio.get_running_loop().call_later(pause, self.wake)

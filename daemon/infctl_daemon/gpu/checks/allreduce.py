@@ -57,7 +57,7 @@ def as_rank(kind: str, meeting: str, deadline: int) -> int:
         distributed = importlib.import_module("torch.distributed")
     except Exception as error:
         return print_verdict(None, f"torch cannot be imported: {one_line(error)}")
-    say({"phase": "context"})
+    emit({"phase": "context"})
     name = "cpu"
     try:
         if kind == "cuda":
@@ -70,7 +70,7 @@ def as_rank(kind: str, meeting: str, deadline: int) -> int:
             world_size=world,
             timeout=timedelta(seconds=deadline),
         )
-        say({"phase": "joined"})
+        emit({"phase": "joined"})
         device = f"cuda:{rank}" if kind == "cuda" else "cpu"
         for size in SIZES[kind]:
             for turn in range(1, ROUNDS + 1):
@@ -113,7 +113,7 @@ def main() -> int:
     if arguments.meeting:
         return as_rank(arguments.device, arguments.meeting, arguments.deadline)
     began = time.monotonic()
-    say({"phase": "torch"})
+    emit({"phase": "torch"})
     count, why = counted(arguments.device, arguments.ranks)
     if not count:
         return print_verdict(None, why or "no ranks", took=time.monotonic() - began)
@@ -132,7 +132,7 @@ def main() -> int:
     whys = {end["why"]: f"rank {rank}: {end['why']}" for rank, end in reversed(told) if end}
     crashed = [rank for rank, end in told if not end and rank in ended and "context" in words[rank]]
     if crashed:
-        say({"ok": False, "why": f"rank {crashed[0]}: exited without a verdict", "crashed": True, "devices": names})
+        emit({"ok": False, "why": f"rank {crashed[0]}: exited without a verdict", "crashed": True, "devices": names})
         return 1
     return print_verdict(None, "; ".join(whys.values()) or "a rank exited during its imports", "", took, names)
 
@@ -155,7 +155,7 @@ def start_ranks(kind: str, count: int, deadline: int, folder: str) -> tuple[list
             failed = any(each.returncode for each in ranks)
             if importing and (failed or all('"context"' in read(path) for path in outs)):
                 importing = False
-                say({"phase": "context"})
+                emit({"phase": "context"})
             failed_at = failed_at or (time.monotonic() if failed else 0.0)
             if failed_at and time.monotonic() - failed_at > 1.0:
                 break
@@ -185,14 +185,14 @@ def last(text: str) -> dict[str, Any]:
     return {}
 
 
-def say(words: dict[str, Any]) -> None:
+def emit(words: dict[str, Any]) -> None:
     sys.stdout.write(json.dumps(words) + "\n")
     sys.stdout.flush()
 
 
 def print_verdict(ok: bool | None, why: str, device: str = "", took: float = 0.0, devices: Sequence[str] = ()) -> int:
     told: dict[str, Any] = {"ok": ok, "why": why, "took_ms": round(took * 1000.0, 1), "devices": list(devices)}
-    say({**told, "device": device} if device else told)
+    emit({**told, "device": device} if device else told)
     return 0 if ok else 1
 
 

@@ -83,17 +83,17 @@ def main() -> int:
 
     def end(ok: bool | None, why: str = "", devices: Sequence[str] = ()) -> int:
         took = round((time.monotonic() - began) * 1000.0, 1)
-        say({"ok": ok, "why": why, "took_ms": took, "devices": list(devices)})
+        emit({"ok": ok, "why": why, "took_ms": took, "devices": list(devices)})
         return 0 if ok else 1
 
-    say({"phase": "torch"})
+    emit({"phase": "torch"})
     try:
         torch = importlib.import_module("torch")
     except Exception as error:
         return end(None, f"torch cannot be imported: {one_line(error)}")
     if arguments.device == "cuda" and getattr(getattr(torch, "version", None), "cuda", None) is None:
         return end(None, "this torch is built without CUDA")
-    say({"phase": "context"})
+    emit({"phase": "context"})
     names: list[str] = []
     try:
         devices = devices_of(torch, arguments.device)
@@ -103,7 +103,7 @@ def main() -> int:
             if arguments.device == "cuda":
                 names.append(torch.cuda.get_device_name(device))
                 torch.cuda.synchronize(device)
-            say({"phase": "product"})
+            emit({"phase": "product"})
             for kind, (size, inner) in SIZES[arguments.device].items():
                 wrong = product(torch, device, kind, size, inner)
                 if wrong:
@@ -113,7 +113,7 @@ def main() -> int:
     return end(True, "", names or devices)
 
 
-def say(words: dict[str, Any]) -> None:
+def emit(words: dict[str, Any]) -> None:
     sys.stdout.write(json.dumps(words) + "\n")
     sys.stdout.flush()
 

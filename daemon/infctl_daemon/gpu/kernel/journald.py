@@ -115,7 +115,7 @@ class JournaldSource:
                 up()
         if len(self._rest) > _LINE:
             self._rest, self._dropping = b"", True
-        intake.rest()
+        intake.save_position()
 
     def _entry(self, line: bytes, intake: LogPipeline) -> bool:
         """Handle one line from journalctl. Return True if it is a kernel entry."""
@@ -135,7 +135,10 @@ class JournaldSource:
         if text is None:
             intake.lose(1)
             return True
-        mono, wall = moment(fields.get("__MONOTONIC_TIMESTAMP")), moment(fields.get("__REALTIME_TIMESTAMP"))
+        mono, wall = (
+            parse_timestamp(fields.get("__MONOTONIC_TIMESTAMP")),
+            parse_timestamp(fields.get("__REALTIME_TIMESTAMP")),
+        )
         intake.entry(
             text,
             kernel=fields.get("SYSLOG_FACILITY") == "0",
@@ -175,7 +178,7 @@ def message(value: object) -> str | None:
     return None
 
 
-def moment(value: object) -> float | None:
+def parse_timestamp(value: object) -> float | None:
     """Convert a timestamp string in microseconds to seconds."""
     if isinstance(value, str) and value.isdigit() and len(value) < 20:
         return int(value) / 1e6

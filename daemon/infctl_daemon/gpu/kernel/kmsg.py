@@ -70,7 +70,7 @@ class KmsgSource:
                 if empty and intake.backlog and not intake.drained() and self._ring:
                     intake.forget()
                     os.lseek(self._fd, 0, os.SEEK_SET)
-                intake.rest()
+                intake.save_position()
         except OSError as error:
             raise SourceEnded(error.strerror or str(error)) from None
         finally:

@@ -108,7 +108,7 @@ class LogPipeline:
         """Read the clocks. Records until the next tick share this time."""
         self._mono, self._wall = time.monotonic(), time.time()
 
-    def rest(self) -> None:
+    def save_position(self) -> None:
         """Save the position, unless events await delivery."""
         with self._lock:
             if not self._in_flight and self._tally.empty:
@@ -164,7 +164,7 @@ class LogPipeline:
                 self._forgery(raw)
         self._cursor = cursor or self._cursor
 
-    def say(self, message: str) -> None:
+    def inject(self, message: str) -> None:
         """Inject a message as if the kernel had just logged it. Thread-safe."""
         line = self._parsed(message)
         if line is not None:
@@ -190,14 +190,14 @@ class LogPipeline:
             self._wake(True)
 
     def take(self, everything: bool = False) -> list[GpuEvent]:
-        """Return the events that are due. Call `told` after delivering them."""
+        """Return the events that are due. Call `confirm_delivery` after delivering them."""
         with self._lock:
             events = self._tally.take(time.monotonic(), everything)
             self._in_flight = True
             self._taken = self.position
             return events
 
-    def told(self) -> float:
+    def confirm_delivery(self) -> float:
         """Confirm delivery. Return the monotonic time at which more is due, or infinity."""
         with self._lock:
             self._in_flight = False

@@ -32,11 +32,11 @@ _STEADY = 60.0  # seconds of reading after which the backoff resets
 _NOT_OURS = (errno.ENOENT, errno.EPERM, errno.EACCES)
 _END = 5.0
 
-Tell = Callable[[list[GpuEvent]], None]
+OnEvents = Callable[[list[GpuEvent]], None]
 
 
 class KernelLog:
-    """Calls `tell` with new events, in the loop that calls `run` (or `start` and `close`).
+    """Calls `notify` with new events, in the loop that calls `run` (or `start` and `close`).
 
     `path` is a device, a packet-mode pipe, a SOCK_SEQPACKET socket, or a descriptor of one, which stays the caller's.
     `journalctl` is the fallback program; "" disables it.
@@ -46,7 +46,7 @@ class KernelLog:
         self,
         path: str | int,
         folder: Path,
-        tell: Tell,
+        notify: OnEvents,
         log: Logger,
         *,
         split: Split,
@@ -59,14 +59,14 @@ class KernelLog:
     ) -> None:
         self._path = path
         self._log = log
-        self._tell = tell
+        self._notify = notify
         self._read = read
         self._pauses = pauses
         self._journalctl = journalctl
         boot = procfs.boot_id() if boot_id is None else boot_id
-        self._keeper = PositionWriter(folder / FILE, log)
+        self._positions = PositionWriter(folder / FILE, log)
         position = read_position(folder / FILE, boot)
-        self._intake = LogPipeline(position, split, parse, concerns, log, self._wake, self._keeper.offer)
+        self._pipeline = LogPipeline(position, split, parse, concerns, log, self._wake, self._positions.offer)
         self._waker = Waker()
         self._thread = threading.Thread(target=self._run, name="kernel-log", daemon=True)
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -101,15 +101,15 @@ class KernelLog:
     @property
     def lost(self) -> int:
         """The number of records lost in this run."""
-        return self._intake.lost
+        return self._pipeline.lost
 
     @property
     def records(self) -> int:
-        return self._intake.records
+        return self._pipeline.records
 
-    def say(self, message: str) -> None:
+    def inject(self, message: str) -> None:
         """Inject a message as if the kernel had just logged it, for a drill."""
-        self._intake.say(message)
+        self._pipeline.inject(message)
 
     async def run(self) -> None:
         """Read until cancelled."""
@@ -122,7 +122,7 @@ class KernelLog:
     def start(self) -> None:
         """Start the reader. Call from the event loop."""
         self._loop = asyncio.get_running_loop()
-        self._keeper.start()
+        self._positions.start()
         self._thread.start()
 
     async def close(self) -> None:
@@ -138,7 +138,7 @@ class KernelLog:
             self._waker.close()
         self._hand_over(everything=True)
         self._loop = None
-        await asyncio.to_thread(self._keeper.close)
+        await asyncio.to_thread(self._positions.close)
 
     def _wake(self, at_once: bool) -> None:
         """Schedule at most one delivery. Called from any thread, with the pipeline's lock held."""
@@ -168,13 +168,13 @@ class KernelLog:
             self._timer = loop.call_later(max(0.0, due - time.monotonic()), self._deliver)
 
     def _hand_over(self, everything: bool = False) -> float:
-        events = self._intake.take(everything)
+        events = self._pipeline.take(everything)
         try:
             if events:
-                self._tell(events)
+                self._notify(events)
         except Exception:
             self._log.exception("could not handle kernel log events", events=len(events))
-        return self._intake.told()
+        return self._pipeline.confirm_delivery()
 
     def _run(self) -> None:
         pause = self._pauses[0]
@@ -182,7 +182,7 @@ class KernelLog:
             while not self._waker.woken:
                 self._since = math.inf
                 try:
-                    self._open().run(self._intake, self._reading)
+                    self._open().run(self._pipeline, self._reading)
                     return
                 except SourceEnded as ended:
                     self._failed(str(ended))
@@ -210,7 +210,7 @@ class KernelLog:
             program = shutil.which(self._journalctl)
             if program is None:
                 raise OSError(error.errno, f"{why}; journalctl is not installed either") from None
-            source = JournaldSource(program, self._waker, self._intake.position.cursor)
+            source = JournaldSource(program, self._waker, self._pipeline.position.cursor)
         self._source = source.name
         return source
 
@@ -218,11 +218,11 @@ class KernelLog:
         self._since = time.monotonic()
         self._up, self._why = True, ""
         self._log.info("reading the kernel log", source=self._source, path=str(self._path))
-        self._intake.change(ReaderChanged(True))
+        self._pipeline.change(ReaderChanged(True))
 
     def _failed(self, why: str) -> None:
         told = not self._up and why == self._why
         self._up, self._why = False, why
         if not told:
             self._log.warning("cannot read the kernel log; retrying", why=why)
-            self._intake.change(ReaderChanged(False, why))
+            self._pipeline.change(ReaderChanged(False, why))

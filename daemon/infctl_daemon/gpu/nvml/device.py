@@ -20,8 +20,8 @@ from infctl_daemon.gpu.nvml.probes import (
     NvmlCallError,
     Probe,
     call,
+    code_name,
     field_value,
-    word,
 )
 
 FATAL = (LOST, RESET_REQUIRED)
@@ -48,7 +48,7 @@ class GpuReader:
     def name(self) -> str:
         return self._values.get("name") or ""
 
-    def ask_uuid(self) -> str:
+    def read_uuid(self) -> str:
         """Return the UUID, or "". Raises NvmlCallError if the GPU is lost or needs a reset."""
         try:
             self._values["uuid"] = str(call(self.nv, lambda: self.nv.nvmlDeviceGetUUID(self.handle)))
@@ -60,20 +60,20 @@ class GpuReader:
     def sample(self, now: float, *, full: bool = False) -> GpuSample:
         """Sample the GPU at the monotonic time `now`. With `full`, also read fields that are not due."""
         try:
-            self._ask_fields(now, full)
+            self._query_fields(now, full)
             for probe in PROBES:
                 if self._is_due(probe.fields[0], now, full):
-                    self._ask(probe, now)
+                    self._query(probe, now)
         except NvmlCallError as refused:
             return GpuSample(self.index, self.pci, self.uuid, self.name, error=refused.code)
         return GpuSample(self.index, self.pci, **self._values, missing=dict(self._missing))
 
     def _is_due(self, name: str, now: float, full: bool) -> bool:
         due = self._due.get(name, 0.0)
-        unsupported = self._missing.get(name) in (NOT_SUPPORTED, word(NO_FUNCTION))
+        unsupported = self._missing.get(name) in (NOT_SUPPORTED, code_name(NO_FUNCTION))
         return now >= due or (full and not unsupported)
 
-    def _ask(self, probe: Probe, now: float) -> None:
+    def _query(self, probe: Probe, now: float) -> None:
         try:
             values = call(self.nv, lambda: probe.ask(self.nv, self.handle))
         except NvmlCallError as refused:
@@ -81,9 +81,9 @@ class GpuReader:
                 self._refuse(name, refused, now, probe.every)
             return
         for name, value in zip(probe.fields, values, strict=True):
-            self._keep(name, value, now, probe.every)
+            self._store(name, value, now, probe.every)
 
-    def _ask_fields(self, now: float, full: bool) -> None:
+    def _query_fields(self, now: float, full: bool) -> None:
         due = [probe for probe in FIELDS if self._is_due(probe.field, now, full)]
         ids = [one for probe in due for one in probe.ids]
         try:
@@ -103,11 +103,11 @@ class GpuReader:
                     if refused.code in FATAL:
                         raise
             if parts:
-                self._keep(probe.field, probe.read(sum(parts)), now, probe.every)
+                self._store(probe.field, probe.read(sum(parts)), now, probe.every)
             elif first:
                 self._refuse(probe.field, first, now, probe.every)
 
-    def _keep(self, name: str, value: Any, now: float, every: float) -> None:
+    def _store(self, name: str, value: Any, now: float, every: float) -> None:
         self._values[name] = value
         self._missing.pop(name, None)
         self._due[name] = now + every
@@ -118,5 +118,5 @@ class GpuReader:
             raise refused
         if name not in ("uuid", "name"):  # a handle's GPU never changes, so keep its identity
             self._values[name] = None
-        self._missing[name] = word(refused.code) if refused.code else "UNREADABLE"
+        self._missing[name] = code_name(refused.code) if refused.code else "UNREADABLE"
         self._due[name] = now + (RECHECK if refused.code in (UNSUPPORTED, NO_FUNCTION) else every)

@@ -93,9 +93,9 @@ def read_event(data: Any, gpus: dict[int, tuple[str, str]], at: float) -> Device
 class EventThread(threading.Thread):
     """`handles` returns the current readers, as the same object until they change."""
 
-    def __init__(self, nv: Any, handles: Callable[[], tuple[GpuReader, ...]], tell: Callable[[Line], None]) -> None:
+    def __init__(self, nv: Any, handles: Callable[[], tuple[GpuReader, ...]], notify: Callable[[Line], None]) -> None:
         super().__init__(name="nvml-events", daemon=True)
-        self._nv, self._handles, self._tell = nv, handles, tell
+        self._nv, self._handles, self._notify = nv, handles, notify
         self._fold = EventCoalescer()
         self._again = BACKOFF_MIN
         self._why = ""
@@ -126,7 +126,7 @@ class EventThread(threading.Thread):
                 return
             gpus = {address(one.handle): (one.pci, one.uuid) for one in readers}
             while self._handles() is readers:
-                self._turn(events, gpus)
+                self._wait_once(events, gpus)
         finally:
             if events is not None:
                 with suppress(NvmlCallError):
@@ -148,7 +148,7 @@ class EventThread(threading.Thread):
             raise why
         return some
 
-    def _turn(self, events: Any, gpus: dict[int, tuple[str, str]]) -> None:
+    def _wait_once(self, events: Any, gpus: dict[int, tuple[str, str]]) -> None:
         began = time.monotonic()
         span = round(WINDOW * 1e3) if self._fold.waiting else WAIT_MS
         try:
@@ -166,7 +166,7 @@ class EventThread(threading.Thread):
             return
         event = read_event(data, gpus, time.time())
         for one in self._fold.add(event if event.pci else self._named(event, data), now):
-            self._tell(EventLine(one))
+            self._notify(EventLine(one))
         if self._fold.taken > FLOOD_THRESHOLD:
             time.sleep(0.002)  # keep a flood from using a whole core
 
@@ -180,7 +180,7 @@ class EventThread(threading.Thread):
 
     def _flush(self) -> None:
         for one in self._fold.due(time.monotonic()):
-            self._tell(EventLine(one))
+            self._notify(EventLine(one))
 
     def _wait_for_change(self, readers: tuple[GpuReader, ...]) -> None:
         until = time.monotonic() + BACKOFF_MAX  # then retry the unsupported GPUs
@@ -194,10 +194,10 @@ class EventThread(threading.Thread):
         self._again = BACKOFF_MIN
         if self._why:
             self._why = ""
-            self._tell(EventsLine(up=True))
+            self._notify(EventsLine(up=True))
 
     def _degraded(self, why: str) -> None:
         self.beat = time.monotonic()
         if why != self._why:
             self._why = why
-            self._tell(EventsLine(up=False, why=why))
+            self._notify(EventsLine(up=False, why=why))

@@ -24,9 +24,9 @@ from infctl_daemon.gpu.nvml.protocol import (
     EventsLine,
     InitLine,
     SampleLine,
-    ask_line,
     decode,
     quiet_line,
+    sample_request_line,
 )
 from infctl_daemon.runtime.log import Logger
 
@@ -38,11 +38,11 @@ MAX_PAUSE = 3600.0
 
 
 class NvmlMonitor:
-    """`tell` is called in the loop. Deadlines and intervals are seconds."""
+    """`notify` is called in the loop. Deadlines and intervals are seconds."""
 
     def __init__(
         self,
-        tell: Callable[[GpuEvent], None],
+        notify: Callable[[GpuEvent], None],
         log: Logger,
         *,
         library: str = "",
@@ -52,7 +52,7 @@ class NvmlMonitor:
         python: str = sys.executable,
         env: Mapping[str, str] | None = None,
     ) -> None:
-        self._tell, self._log = tell, log
+        self._notify, self._log = notify, log
         self._argv = [python, "-P", "-m", "infctl_daemon.gpu.nvml_child", "--interval", str(interval)]
         self._argv += ["--library", library] if library else []
         self._env = child_env(os.environ) | dict(env or {})
@@ -86,14 +86,14 @@ class NvmlMonitor:
         """Return the monotonic seconds since the last sample; infinite before the first."""
         return (time.monotonic() if now is None else now) - self._last_at
 
-    def ask(self, pcis: Iterable[str] = ()) -> None:
+    def request_sample(self, pcis: Iterable[str] = ()) -> None:
         """Request a sample now. The named GPUs are read in full, even during a quiet period.
 
         Never waits. A request made while another is pending is sent after it.
         """
         if self._child is None or self._asked > self._answered:
             self._once_more = (self._once_more or set()) | set(pcis)
-        elif self._child.send(ask_line(pcis)):
+        elif self._child.send(sample_request_line(pcis)):
             self._asked += 1
             if self._phase == "sample":
                 self._arm("sample", self._sample_deadline, sooner=True)
@@ -162,7 +162,7 @@ class NvmlMonitor:
             await self._over
             child.kill()
             if not await child.ended(KILL_WAIT):
-                self._say("undying", "an NVML child survived SIGKILL", where=child.where())
+                self._log_change("undying", "an NVML child survived SIGKILL", where=child.where())
                 self._stuck_children.append(child)
         finally:
             self._disarm()
@@ -189,10 +189,10 @@ class NvmlMonitor:
             case SampleLine(sample, asks):
                 self._sampled(sample, asks)
             case EventLine(event):
-                self._tell(event)
+                self._notify(event)
             case EventsLine(_, why):
                 self.events_why = why
-                self._say("events", why or "NVML events are available again")
+                self._log_change("events", why or "NVML events are available again")
 
     def _sampled(self, sample: NodeSample, asks: int) -> None:
         self._answered = min(asks, self._asked)
@@ -202,19 +202,19 @@ class NvmlMonitor:
         self._arm("sample", until_next + self._sample_deadline)
         if self._once_more is not None and self._answered == self._asked:
             pcis, self._once_more = self._once_more, None
-            self.ask(pcis)
+            self.request_sample(pcis)
         self._answer(sample)
 
     def _answer(self, sample: NodeSample) -> None:
         self.last, self._last_at = sample, time.monotonic()
         self._exit_expected = bool(sample.error)
-        self._say("error", f"NVML: {sample.error_text}" if sample.error else "", code=sample.error)
-        self._say("silent", "")
-        self._say("down", "")
+        self._log_change("error", f"NVML: {sample.error_text}" if sample.error else "", code=sample.error)
+        self._log_change("silent", "")
+        self._log_change("down", "")
         if self._up is not True:
             self._up = True
-            self._tell(MonitorChanged(True))
-        self._tell(SampleTaken(sample))
+            self._notify(MonitorChanged(True))
+        self._notify(SampleTaken(sample))
 
     def _arm(self, phase: str, seconds: float, *, sooner: bool = False) -> None:
         """Set the deadline for `phase`. With `sooner`, keep an earlier deadline."""
@@ -237,8 +237,8 @@ class NvmlMonitor:
         deadline = self._init_deadline if phase == "init" else self._sample_deadline
         where = self._child.where()
         self._up = False
-        self._say("silent", f"the driver is not responding ({phase})", where=where)
-        self._tell(DriverSilent(phase, deadline, where))
+        self._log_change("silent", f"the driver is not responding ({phase})", where=where)
+        self._notify(DriverSilent(phase, deadline, where))
         self._finish()
 
     def _protocol_error(self, why: str) -> None:
@@ -261,12 +261,12 @@ class NvmlMonitor:
             self._over.set_result(None)
 
     def _down(self, why: str) -> None:
-        self._say("down", why)
+        self._log_change("down", why)
         if self._up is not False:
             self._up = False
-            self._tell(MonitorChanged(False, why))
+            self._notify(MonitorChanged(False, why))
 
-    def _say(self, topic: str, message: str, **fields: object) -> None:
+    def _log_change(self, topic: str, message: str, **fields: object) -> None:
         """Log the message if it changed for this topic."""
         if self._said.get(topic, "") != message:
             self._said[topic] = message

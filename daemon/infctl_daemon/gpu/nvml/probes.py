@@ -48,7 +48,7 @@ _WORDS = {
 _MEMBERS = ("dVal", "uiVal", "ulVal", "ullVal", "sllVal", "siVal", "usVal")
 
 
-def word(code: int) -> str:
+def code_name(code: int) -> str:
     """Return the name of an NVML return code."""
     return _WORDS.get(code, f"NVML_{code}")
 
@@ -57,7 +57,7 @@ class NvmlCallError(Exception):
     """A call or field failed with `code`; 0 means an unreadable result."""
 
     def __init__(self, code: int) -> None:
-        super().__init__(word(code))
+        super().__init__(code_name(code))
         self.code = code
 
 

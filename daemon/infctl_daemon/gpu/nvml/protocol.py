@@ -87,7 +87,7 @@ class QuietCommand:
 Command = SampleCommand | QuietCommand
 
 
-def ask_line(pcis: Iterable[str]) -> bytes:
+def sample_request_line(pcis: Iterable[str]) -> bytes:
     return " ".join(["ask", *list(pcis)[:_MAX_NAMED]]).encode() + b"\n"
 
 

@@ -14,7 +14,7 @@ from typing import Any
 from infctl.domain.gpu.sample import GpuSample, NodeSample
 from infctl.domain.gpu.types import normal_pci
 from infctl_daemon.gpu.nvml.device import GpuReader
-from infctl_daemon.gpu.nvml.probes import LOST, RESET_REQUIRED, NvmlCallError, call, word
+from infctl_daemon.gpu.nvml.probes import LOST, RESET_REQUIRED, NvmlCallError, call, code_name
 
 MAX_GPUS = 256
 RETRY, RETRY_MAX = 1.0, 60.0  # backoff in seconds for reopening a lost GPU
@@ -41,7 +41,7 @@ class GpuSlot:
         handle = call(nv, lambda: nv.nvmlDeviceGetHandleByIndex(self.index))
         self.pci = normal_pci(str(call(nv, lambda: nv.nvmlDeviceGetPciInfo(handle).busId)))
         self.reader = GpuReader(nv, handle, self.index, self.pci)
-        self.uuid = self.reader.ask_uuid()
+        self.uuid = self.reader.read_uuid()
 
     def sample(self, nv: Any, now: float, *, full: bool) -> GpuSample:
         if self.reader is None:
@@ -109,7 +109,9 @@ class HostSampler:
         if not error:
             self._publish()
         took = (time.monotonic() - now) * 1e3
-        return NodeSample(at, took, self.driver, self.library, error, f"count: {word(error)}" if error else "", gpus)
+        return NodeSample(
+            at, took, self.driver, self.library, error, f"count: {code_name(error)}" if error else "", gpus
+        )
 
     def needs_new_process(self, sample: NodeSample) -> bool:
         self._unknown = self._unknown + 1 if sample.error == _UNKNOWN else 0

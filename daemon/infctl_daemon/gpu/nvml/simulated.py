@@ -31,10 +31,10 @@ def sample_of(count: int, at: float) -> NodeSample:
 
 
 class SimulatedGpus:
-    """Calls `tell` with a sample every `interval` seconds, and on request."""
+    """Calls `notify` with a sample every `interval` seconds, and on request."""
 
-    def __init__(self, tell: Callable[[GpuEvent], None], count: int, interval: float) -> None:
-        self._tell = tell
+    def __init__(self, notify: Callable[[GpuEvent], None], count: int, interval: float) -> None:
+        self._notify = notify
         self._count = count
         self._interval = interval
         self._asked = asyncio.Event()
@@ -43,7 +43,7 @@ class SimulatedGpus:
     def age(self) -> float:
         return time.time() - self.last.at if self.last is not None else float("inf")
 
-    def ask(self, pcis: Iterable[str] = ()) -> None:
+    def request_sample(self, pcis: Iterable[str] = ()) -> None:
         self._asked.set()
 
     def quiet(self, pci: str, seconds: float) -> None:
@@ -57,11 +57,11 @@ class SimulatedGpus:
 
     async def run(self) -> None:
         """Deliver samples until cancelled."""
-        self._tell(MonitorChanged(True))
+        self._notify(MonitorChanged(True))
         while True:
             self._asked.clear()
             self.last = sample_of(self._count, time.time())
-            self._tell(SampleTaken(self.last))
+            self._notify(SampleTaken(self.last))
             try:
                 async with asyncio.timeout(self._interval):
                     await self._asked.wait()

@@ -28,7 +28,7 @@ def node_metrics(context: NodeContext, loops: Mapping[str, GroupLoop], member: M
     groups = [(specs[name][0].pool if name in specs else "", name, loop) for name, loop in sorted(loops.items())]
     known[metrics.PHASE] = {(pool, name, str(loop.state.phase)): 1 for pool, name, loop in groups}
     known[metrics.GENERATION] = {(pool, name): loop.state.generation for pool, name, loop in groups}
-    known[metrics.PROCESSES] = {(pool, name): of_group(loop).told()["processes"] for pool, name, loop in groups}
+    known[metrics.PROCESSES] = {(pool, name): of_group(loop).api_fields()["processes"] for pool, name, loop in groups}
     known[metrics.RESTARTS] = {(pool, name): loop.restarts for pool, name, loop in groups}
     sharing = [one for loop in loops.values() if (one := loop.executor.launch) and one.kv_identity and not one.ending]
     known[metrics.KV_UP] = {(one.spec.pool,): int(one.kv_bytes is not None) for one in sharing}

@@ -96,7 +96,7 @@ class NodeReporter:
             "wanted": spec is not None,
             "generation": here.generation,
             "restarts": loop.restarts,
-            **here.told(),
+            **here.api_fields(),
         }
 
     def _part(self, loop: MemberLoop) -> dict[str, Any]:
@@ -107,7 +107,7 @@ class NodeReporter:
             "pool": launch.spec.pool if launch else "",
             "owner": launch.spec.node if launch else "",
             "node_rank": here.node_rank,
-            **here.told(),
+            **here.api_fields(),
         }
 
     def _here(self, group: str) -> list[LocalLaunch]:

@@ -35,7 +35,7 @@ class EventWriter:
         self._idle = asyncio.Event()
         self._idle.set()
 
-    def say(
+    def emit(
         self, kind: str, subject: str, *, reason: str = "", message: str = "", fault_id: str = "", **fields: Any
     ) -> None:
         """Queue one event. Never waits."""

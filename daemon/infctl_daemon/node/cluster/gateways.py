@@ -40,7 +40,7 @@ class GatewayPoller:
         first = True
         while True:
             try:
-                await self.look()
+                await self.refresh()
             except StoreError:
                 await asyncio.sleep(RETRY if first else self._pause)
                 continue
@@ -49,19 +49,19 @@ class GatewayPoller:
             first = False
             await asyncio.sleep(self._pause)
 
-    async def look(self) -> None:
+    async def refresh(self) -> None:
         """Raises StoreError."""
         found = await self._store.range(self._prefix, keys_only=True)
         here = {kv.key: kv.lease for kv in found.kvs}
         for key in self._leases.keys() - here.keys():
             del self._leases[key]
-            self._tell(key, None, found.revision)
+            self._notify(key, None, found.revision)
         for key, lease in here.items():
             if self._leases.get(key) != lease and (kv := await self._store.get(key)) is not None:
                 self._leases[key] = kv.lease
-                self._tell(key, kv.value, kv.mod_revision)
+                self._notify(key, kv.value, kv.mod_revision)
 
-    def _tell(self, key: str, value: bytes | None, revision: int) -> None:
+    def _notify(self, key: str, value: bytes | None, revision: int) -> None:
         try:
             self._changed(key, value, revision)
         except Exception:

@@ -45,7 +45,7 @@ class RotatingLease:
 
 
 class SpareLease:
-    """One unused lease. `take` hands it out; `keep` grants the next and keeps it alive."""
+    """One unused lease. `take` hands it out; `maintain` grants the next and keeps it alive."""
 
     def __init__(self, store: Store, ttl: float = FAULT_TTL) -> None:
         self._store = store
@@ -60,7 +60,7 @@ class SpareLease:
         self._wanted.set()
         return lease or (await self._store.grant(self._ttl)).id
 
-    async def keep(self) -> None:
+    async def maintain(self) -> None:
         """Maintain the spare until cancelled. Errors are ignored here and surface in `take`."""
         while True:
             with contextlib.suppress(TimeoutError):

@@ -71,7 +71,7 @@ class NodeWatcher(StoreWatcher):
                 self.groups[parts[1]] |= needed
                 if not needed <= self._present.keys():
                     await self._add()
-            self._tell(prefix, key, value, revision)
+            self._notify(prefix, key, value, revision)
             if key == self._keys.node_notification(self._node) and value is not None:
                 try:
                     notification = decode(Notification, value)
@@ -83,11 +83,11 @@ class NodeWatcher(StoreWatcher):
         if groups or intents or search:
             await self._add(groups, intents, search=search)
 
-    def _tell(self, prefix: str, key: str, value: bytes | None, revision: int) -> None:
+    def _notify(self, prefix: str, key: str, value: bytes | None, revision: int) -> None:
         if not prefix.endswith("/") and key != prefix and not key.startswith(f"{prefix}/"):
             return  # another intent, whose name begins with this one's
         self._seen.changed(self._keys.parts(key), value)
-        super()._tell(prefix, key, value, revision)
+        super()._notify(prefix, key, value, revision)
 
     def _needs(self, key: str, value: bytes | None) -> set[str]:
         """Return the prefixes that must be known before acting on a specification or plan."""
@@ -108,7 +108,7 @@ class NodeWatcher(StoreWatcher):
             self._intents |= open_
             new = self._wanted(self.groups, self._intents) - self._present.keys()
             for prefix in sorted(new & listing.kvs.keys(), key=self._rank):
-                self._tell_listed(prefix, listing)
+                self._notify_listed(prefix, listing)
             self._watch(listing.revision)
             return listing.revision
 
@@ -155,7 +155,7 @@ class NodeWatcher(StoreWatcher):
             for prefix in sorted(self._present.keys() - self._wanted(self.groups, self._intents), key=self._rank):
                 self._watches.pop(prefix).cancel()
                 for key in sorted(self._present[prefix]):
-                    self._tell(prefix, key, None, 0)
+                    self._notify(prefix, key, None, 0)
                 del self._present[prefix]
                 self._away.discard(prefix)
 

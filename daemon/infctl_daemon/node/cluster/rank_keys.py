@@ -23,7 +23,7 @@ TIMEOUT = 5.0
 
 
 class RankKeys:
-    """`say` and `withdraw` never wait; `run` does the writes."""
+    """`publish` and `withdraw` never wait; `run` does the writes."""
 
     def __init__(self, store: Store, keys: Keys, lease: Callable[[], int]) -> None:
         self._store = store
@@ -34,7 +34,7 @@ class RankKeys:
         self._written: dict[str, tuple[RankPart, int]] = {}
         self._work = asyncio.Event()
 
-    def say(self, part: RankPart) -> None:
+    def publish(self, part: RankPart) -> None:
         key = self._key(part.group, part.launch, part.node)
         self._wanted[key] = part
         self._gone.discard(key)

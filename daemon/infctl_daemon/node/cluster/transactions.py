@@ -152,7 +152,7 @@ class GroupTransactions:
         done = await self._store.txn(
             [Compare.unchanged(key, kv.mod_revision), *self._alive(group, launch), self._held(lease)],
             [Put(key, self._record(current, launch, generation))],
-            self._look(group, launch),
+            self._reads(group, launch),
             timeout=TXN_TIMEOUT,
         )
         if done.succeeded:
@@ -163,7 +163,7 @@ class GroupTransactions:
     def _alive(self, group: str, launch: str) -> list[Compare]:
         return [self._unended(group, launch), Compare.absent(self._keys.fault(group, launch))]
 
-    def _look(self, group: str, launch: str) -> list[Op]:
+    def _reads(self, group: str, launch: str) -> list[Op]:
         keys = self._keys
         return [
             Get(keys.group_generation(group)),
@@ -219,7 +219,7 @@ class GroupTransactions:
                 self._held(lease),
             ],
             [Put(keys.endpoint(group), encode(endpoint), lease), Put(keys.secret(group), encode(secret), lease)],
-            self._look(group, launch),
+            self._reads(group, launch),
             timeout=TXN_TIMEOUT,
         )
         return None if done.succeeded else self._why_not(done, launch, endpoint.generation)
@@ -255,7 +255,7 @@ class GroupTransactions:
         known = self._known.get(group)
         for _ in range(_TRIES):
             if known is None or known.launch != launch or not self._begun(group, launch):
-                found = await self._store.txn([], self._look(group, launch), timeout=TXN_TIMEOUT)
+                found = await self._store.txn([], self._reads(group, launch), timeout=TXN_TIMEOUT)
                 kv, begun, told = (_first(found, i) for i in range(3))
                 registered = decode(Generation, kv.value) if kv else None
                 if kv is None or registered is None or registered.launch != launch:

@@ -59,7 +59,7 @@ class StoreWatcher:
 
         listing = await self._retried(read)
         for prefix in self._prefixes:
-            self._tell_listed(prefix, listing)
+            self._notify_listed(prefix, listing)
         return listing.revision
 
     async def follow(self, revision: int) -> None:
@@ -111,14 +111,14 @@ class StoreWatcher:
     async def _deliver(self, prefix: str, changes: Sequence[Change], *, gap: bool) -> None:
         """Pass on a watch's changes. After a `gap` they lead to the current state, but others may have been missed."""
         for change in changes:
-            self._tell(prefix, *change)
+            self._notify(prefix, *change)
 
-    def _tell_listed(self, prefix: str, listing: Listing) -> None:
+    def _notify_listed(self, prefix: str, listing: Listing) -> None:
         self._present[prefix] = set()
         for kv in listing.kvs[prefix]:
-            self._tell(prefix, kv.key, kv.value, kv.mod_revision)
+            self._notify(prefix, kv.key, kv.value, kv.mod_revision)
 
-    def _tell(self, prefix: str, key: str, value: bytes | None, revision: int) -> None:
+    def _notify(self, prefix: str, key: str, value: bytes | None, revision: int) -> None:
         if value is None:
             self._present[prefix].discard(key)
         else:

@@ -56,7 +56,7 @@ class GpuActions:
 
     def stop_routing(self, order: StopRouting) -> list[str]:
         """Stop routing to the launches on the GPU, and return their groups."""
-        return self._each(order.pci, (), lambda use: self._doubt(use, order.finding, order.why))
+        return self._each(order.pci, (), lambda use: self._suspect(use, order.finding, order.why))
 
     def judge(self, order: Judge) -> list[str]:
         """Apply a verdict to the launches on the GPU (on all GPUs if `pci` is ""), and return their groups."""
@@ -91,13 +91,13 @@ class GpuActions:
         return tree is not None and any(one.ident.pid in pids for one in tree.watched.values())
 
     # suspicions
-    def _doubt(self, use: GpuAssignment, finding: str, why: str, *, ends: bool = False) -> None:
+    def _suspect(self, use: GpuAssignment, finding: str, why: str, *, ends: bool = False) -> None:
         key = (use.group, use.launch)
         doubts = self._doubts.setdefault(key, LaunchSuspicions())
         doubts.here.setdefault(finding, why)
         if ends:
             doubts.ends.add(finding)
-        self._tell(key, finding)
+        self._notify_group(key, finding)
 
     def _settled(self, finding: str) -> list[str]:
         """Withdraw every suspicion that is based on this finding."""
@@ -106,7 +106,7 @@ class GpuActions:
             if doubts.here.pop(finding, None) is not None:
                 doubts.ends.discard(finding)
                 touched.append(key[0])
-                self._tell(key)
+                self._notify_group(key)
         return touched
 
     def cleared(self, finding: str) -> None:
@@ -116,9 +116,9 @@ class GpuActions:
     def hosts_changed(self, group: str, launch: str) -> None:
         """Handle a change in another host's rank key."""
         if group in self._loops:
-            self._tell((group, launch))
+            self._notify_group((group, launch))
 
-    def _tell(self, key: Key, finding: str = "") -> None:
+    def _notify_group(self, key: Key, finding: str = "") -> None:
         group, launch = key
         doubts = self._doubts.get(key, LaunchSuspicions())
         if group in self._loops and self._loops[group].state.launch == launch:
@@ -165,7 +165,7 @@ class GpuActions:
             self._parts[use.group].post(mev.PartRefused(use.launch, order.why, cause, order.finding))
 
     def _drain(self, use: GpuAssignment, order: Judge) -> None:
-        self._doubt(use, order.finding, order.why, ends=True)
+        self._suspect(use, order.finding, order.why, ends=True)
 
     def _begin_drain(self, key: Key, why: str, finding: str) -> None:
         if key in self._drains:
@@ -178,7 +178,7 @@ class GpuActions:
             task.cancel()
 
     # launches that appeared after a verdict
-    def look(self, findings: Iterable[Finding]) -> None:
+    def apply_findings(self, findings: Iterable[Finding]) -> None:
         """Apply every open finding to the launches now on its GPU, and forget launches that are gone."""
         self._forget()
         for one in findings:
@@ -193,7 +193,7 @@ class GpuActions:
                         self._drain(use, order)
         for group, loop in self._loops.items():
             if (key := (group, loop.state.launch)) in self._told or self._remote(key[1]):
-                self._tell(key)
+                self._notify_group(key)
 
     def _knows(self, key: Key, one: Finding) -> bool:
         if one.fault_class.kills:

@@ -28,7 +28,7 @@ FIRST_SAMPLE = 40.0  # seconds that even a daemon that does not require NVML wai
 
 
 class GpuAdmission:
-    """`state` and `uses` return the current state; `tell` receives check results; `check` enables the checks."""
+    """`state` and `uses` return the current state; `notify` receives check results; `check` enables the checks."""
 
     def __init__(
         self,
@@ -37,7 +37,7 @@ class GpuAdmission:
         parts: Mapping[str, MemberLoop],
         state: Callable[[], Findings],
         uses: Callable[[], tuple[GpuAssignment, ...]],
-        tell: Callable[[ev.CanaryEnded], None],
+        notify: Callable[[ev.CanaryEnded], None],
         canaries: GpuCanaries,
         *,
         check: bool,
@@ -48,7 +48,7 @@ class GpuAdmission:
         self._parts = parts
         self._state = state
         self._uses = uses
-        self._tell = tell
+        self._notify = notify
         self._canaries = canaries
         self._check = check
         self._rules = rules
@@ -81,7 +81,7 @@ class GpuAdmission:
                 return ""  # never run a check beside a worker
             owed = {pci: level for pci, level in state.needs_canary.items() if pci in pcis}
             if owed and not spec.python:  # no interpreter to run the check with
-                self._tell(ev.CanaryEnded(max(owed.values()), tuple(owed), tried=False))
+                self._notify(ev.CanaryEnded(max(owed.values()), tuple(owed), tried=False))
             level = self._canaries.due(spec, pcis, owed)
             if not level:
                 return ""
@@ -89,7 +89,7 @@ class GpuAdmission:
         indexes = ", ".join(str(gpu.index) for gpu in sample.gpus if gpu.pci in pcis)
         return lifted_by(f"waiting for a check of GPU {indexes}", CANARY)
 
-    def look(self) -> None:
+    def start_checks(self) -> None:
         """Start the requested checks on idle GPUs."""
         state, sample, now = self._state(), self._sources.last, time.time()
         if not state.canary_asked or sample is None or sample.error:
@@ -99,7 +99,7 @@ class GpuAdmission:
         used |= {one.gpu.pci for one in devices.every(sample.gpus) if one.gpu.left_alone or occupied(one, self._rules)}
         for pci, level in state.canary_asked.items():
             if not self._check:
-                self._tell(ev.CanaryEnded(level, (pci,), tried=False))
+                self._notify(ev.CanaryEnded(level, (pci,), tried=False))
                 continue
             spec, device = self._group_for(pci), devices.named(sample.gpus, pci)
             if spec is None or device is None:
@@ -118,9 +118,9 @@ class GpuAdmission:
         held = {one.pci for one in open_ if one.fault_class.holds or not one.settled}
         gpus = {gpu.pci: gpu for gpu in sample.gpus if not pcis or gpu.pci in pcis} if sample is not None else {}
         if alone := tuple(pci for pci, gpu in gpus.items() if gpu.left_alone and pci not in held):
-            self._sources.look_again(alone)
+            self._sources.resume_sampling(alone)
         elif not held & {"", *gpus} and self._sources.age > OLD:
-            self._sources.ask(())
+            self._sources.request_sample(())
 
     def _named(self, spec: GroupSpec) -> tuple[str, ...]:
         return next((tuple(host.gpus) for host in spec.placement if host.node == self._context.node), ())

@@ -20,12 +20,12 @@ SECONDS = 60.0  # for level 2; level 3 gets twice as long
 
 
 class GpuCanaries:
-    """`tell` receives each result. `passed` maps a PCI address to the level it passed in this boot."""
+    """`notify` receives each result. `passed` maps a PCI address to the level it passed in this boot."""
 
     def __init__(
-        self, tell: Callable[[CanaryEnded], None], context: NodeContext, passed: dict[str, int], seconds: float
+        self, notify: Callable[[CanaryEnded], None], context: NodeContext, passed: dict[str, int], seconds: float
     ) -> None:
-        self._tell = tell
+        self._notify = notify
         self._context = context
         self._seconds = seconds
         self.passed = passed
@@ -61,10 +61,10 @@ class GpuCanaries:
                 result = await canary.run_level3(spec.python, names, 2 * self._seconds, env=env, user=user)
             if result.answer is CheckResult.OK:
                 self.passed.update(dict.fromkeys(pcis, level))
-                self._tell(CanaryEnded(level, pcis))
+                self._notify(CanaryEnded(level, pcis))
             elif result.answer is CheckResult.BAD and (incident or not result.ambiguous):
                 bad = tuple(pci for pci, name in gpus.items() if name in result.bad) or pcis
-                self._tell(CanaryEnded(result.level, bad, result.why or "no reason given"))
+                self._notify(CanaryEnded(result.level, bad, result.why or "no reason given"))
             else:
                 self._skip(spec, pcis, level, f"level {result.level}: {result.why}")
         except Exception as error:  # a bug in the daemon is no evidence against the GPU
@@ -79,8 +79,8 @@ class GpuCanaries:
             self._untried.setdefault(pci, {})[spec.name] = _setup(spec, pcis)
         message = f"the GPUs are not tested; check the group's python and env: {why}"
         self._context.log.warning(message, group=spec.name, interpreter=spec.python)
-        self._context.events.say("gpu.canary-skipped", f"group/{spec.name}", message=message[:1024])
-        self._tell(CanaryEnded(level, pcis, tried=False))
+        self._context.events.emit("gpu.canary-skipped", f"group/{spec.name}", message=message[:1024])
+        self._notify(CanaryEnded(level, pcis, tried=False))
 
     def forget(self, pci: str) -> None:
         """Require the GPU to pass again."""

@@ -30,7 +30,7 @@ async def finish(context: NodeContext, loop: GroupLoop, launch: str, why: str, f
     began, empty = clock(), 0
     until = began + spec.drain.sigterm
     served = loop.state.phase in (Phase.READY, Phase.PUBLISHING)
-    context.events.say("gpu.drain", f"group/{loop.name}", message=why, fault_id=finding, launch=launch)
+    context.events.emit("gpu.drain", f"group/{loop.name}", message=why, fault_id=finding, launch=launch)
     while served and clock() < until and loop.state.launch == launch and loop.state.phase in ALIVE:
         await asyncio.sleep(POLL_INTERVAL)
         current = loop.executor.launch

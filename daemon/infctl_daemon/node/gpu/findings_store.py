@@ -78,7 +78,7 @@ class FindingsStore:
         self._task: asyncio.Task[None] | None = None
         self._failed = ""
 
-    def keep(self, kept: StoredFindings) -> None:
+    def save(self, kept: StoredFindings) -> None:
         if kept == self._written and self._wanted is None:
             return
         self._wanted = kept

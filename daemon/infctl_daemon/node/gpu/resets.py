@@ -37,28 +37,28 @@ class _ResetHistory(msgspec.Struct, frozen=True):
 
 
 class GpuResetter:
-    """`tell` receives completed resets; `say(kind, pci, message, finding)` emits an event."""
+    """`notify` receives completed resets; `say(kind, pci, message, finding)` emits an event."""
 
     def __init__(
         self,
         context: NodeContext,
         sources: GpuSources,
         uses: Callable[[], tuple[GpuAssignment, ...]],
-        tell: Callable[[GpuReset], None],
-        say: Callable[[str, str, str, str], None],
+        notify: Callable[[GpuReset], None],
+        on_progress: Callable[[str, str, str, str], None],
     ) -> None:
         self._context = context
         self._sources = sources
         self._uses = uses
-        self._tell = tell
-        self._say = say
+        self._notify = notify
+        self._on_progress = on_progress
         self._file = context.state_dir / "gpu" / "resets.json"
         self._tried = _read(self._file)
         self._task: asyncio.Task[None] | None = None
         self._said: dict[str, str] = {}
         self._virtual = reset.is_virtual()
 
-    def look(self, views: tuple[GpuView, ...]) -> None:
+    def start_if_needed(self, views: tuple[GpuView, ...]) -> None:
         """Start a reset if one is needed and allowed."""
         if not self._context.world.policy.gpu_reset.enabled or (self._task is not None and not self._task.done()):
             return
@@ -106,33 +106,33 @@ class GpuResetter:
         persistent = seen is not None and seen.persistence is True
         times = [*(at for at in self._tried.at.get(view.pci, []) if now - at < DAY), now]
         try:
-            await self._keep(_ResetHistory({**self._tried.at, view.pci: times}, self._tried.failed))
+            await self._save(_ResetHistory({**self._tried.at, view.pci: times}, self._tried.failed))
         except OSError as error:
             self._log_postponed(view.pci, f"cannot record the attempt: {error}")
             return
         self._said.pop(view.pci, None)
-        self._say("gpu.reset", view.pci, f"resetting {name}, as the policy allows", finding)
+        self._on_progress("gpu.reset", view.pci, f"resetting {name}, as the policy allows", finding)
         try:
             await self._sources.let_go(reset.LONGEST)
             why = await reset.reset(name, persistent=persistent)
         finally:
             self._sources.resume()
         if why:
-            self._say("gpu.reset-failed", view.pci, f"{why}: reboot the node", finding)
+            self._on_progress("gpu.reset-failed", view.pci, f"{why}: reboot the node", finding)
             self._context.log.error("a GPU could not be reset", gpu=name, why=why)
             await self._failed(finding)
             return
-        self._tell(GpuReset(view.pci, "by this daemon, as the policy allows"))
+        self._notify(GpuReset(view.pci, "by this daemon, as the policy allows"))
 
     async def _failed(self, finding: str) -> None:
         """Record the failure, so that the reset is never retried."""
         self._tried = _ResetHistory(self._tried.at, [*self._tried.failed[-63:], finding])
         try:
-            await self._keep(self._tried)
+            await self._save(self._tried)
         except OSError as error:
             self._context.log.error("cannot record a failed GPU reset", why=str(error))
 
-    async def _keep(self, tried: _ResetHistory) -> None:
+    async def _save(self, tried: _ResetHistory) -> None:
         await asyncio.to_thread(write_durably, self._file, msgspec.json.encode(tried))
         self._tried = tried
 

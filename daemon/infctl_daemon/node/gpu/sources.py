@@ -58,22 +58,22 @@ class GpuSources:
             return "the kernel log reader has not started yet"
         return self._kernel.trouble
 
-    def say(self, message: str) -> None:
+    def inject(self, message: str) -> None:
         """Inject a kernel log message, for a drill."""
         if self._kernel is not None:
-            self._kernel.say(message)
+            self._kernel.inject(message)
 
-    def ask(self, pcis: tuple[str, ...]) -> None:
+    def request_sample(self, pcis: tuple[str, ...]) -> None:
         """Request a sample now."""
         if self._monitor is not None:
-            self._monitor.ask(pcis)
+            self._monitor.request_sample(pcis)
 
-    def look_again(self, pcis: tuple[str, ...]) -> None:
+    def resume_sampling(self, pcis: tuple[str, ...]) -> None:
         """Resume sampling GPUs that were skipped after a fault."""
         if self._monitor is not None:
             for pci in pcis:
                 self._monitor.quiet(pci, 0.0)
-            self._monitor.ask(pcis)
+            self._monitor.request_sample(pcis)
 
     async def let_go(self, seconds: float) -> None:
         """Pause NVML for a reset. Return once its process has exited or is found to be stuck."""
@@ -85,22 +85,22 @@ class GpuSources:
         if self._monitor is not None:
             self._monitor.pause(0.0)
 
-    async def run(self, tell_all: Callable[[list[GpuEvent]], None], tell: Callable[[GpuEvent], None]) -> None:
+    async def run(self, notify_all: Callable[[list[GpuEvent]], None], notify: Callable[[GpuEvent], None]) -> None:
         """Deliver events until cancelled."""
 
-        def heard(events: list[GpuEvent]) -> None:
+        def on_events(events: list[GpuEvent]) -> None:
             for event in events:
                 if isinstance(event, LineSeen):
-                    self._hear(event)
-            tell_all(events)
+                    self._note_line(event)
+            notify_all(events)
 
         silent = os.pipe2(os.O_DIRECT | os.O_CLOEXEC | os.O_NONBLOCK) if self._simulated else ()
         if silent:
-            self._monitor = SimulatedGpus(tell, self._simulated, self.period)
+            self._monitor = SimulatedGpus(notify, self._simulated, self.period)
         else:
-            self._monitor = NvmlMonitor(tell, self._log, library=self._library, interval=self.period)
+            self._monitor = NvmlMonitor(notify, self._log, library=self._library, interval=self.period)
         self._kernel = KernelLog(
-            silent[0] if silent else self._path, self._folder, heard, self._log,
+            silent[0] if silent else self._path, self._folder, on_events, self._log,
             split=split_record, parse=parse_message, concerns=concerns_gpu,
         )  # fmt: skip
         try:
@@ -111,7 +111,7 @@ class GpuSources:
             for end in silent:
                 os.close(end)
 
-    def _hear(self, event: LineSeen) -> None:
+    def _note_line(self, event: LineSeen) -> None:
         self.lines.append(_text(event))
         line = event.line
         if not event.replayed and line.xid in QUIET and line.pci and self._monitor is not None:

@@ -92,7 +92,7 @@ class GpuWatch:
         self.orders = GpuActions(context, loops, parts, self.uses)
         self.resets = GpuResetter(
             context, sources, self.uses, self.feed,
-            lambda kind, pci, message, finding: self._say(kind, pci, message, finding),
+            lambda kind, pci, message, finding: self._emit(kind, pci, message, finding),
         )  # fmt: skip
         self._catalogue = load()
         self._wake: asyncio.TimerHandle | None = None
@@ -175,7 +175,7 @@ class GpuWatch:
             return f"GPU {pci} not found on this node"
         if any(one.pci in ("", pci) for one in self.state.open.values()):
             return f"{self.subject(pci)} already has an open finding, which a drill would hide"
-        self._sources.say(XID_79_LINE.format(pci=pci, mark=DRILLED, actor=actor))
+        self._sources.inject(XID_79_LINE.format(pci=pci, mark=DRILLED, actor=actor))
         return ""
 
     def mend(self, pci: str) -> None:
@@ -212,7 +212,7 @@ class GpuWatch:
             for timer in (self._wake, self._telling):
                 if timer is not None:
                     timer.cancel()
-            self._keep()
+            self._save()
             await self.orders.close()
             await self.resets.close()
             await self.canaries.close()
@@ -242,10 +242,10 @@ class GpuWatch:
         self._step(event)
         if isinstance(event, ev.SampleTaken):
             self._apply_pending()
-            self.orders.look(self.state.open.values())
-            self._admission.look()
+            self.orders.apply_findings(self.state.open.values())
+            self._admission.start_checks()
             seen = views(self.state, time.time())
-            self.resets.look(tuple(one for one in seen if not self.canaries.busy((one.pci,))))
+            self.resets.start_if_needed(tuple(one for one in seen if not self.canaries.busy((one.pci,))))
 
     def _apply_pending(self) -> None:
         """Stop routing to a launch that appears on a GPU with a pending verdict."""
@@ -290,16 +290,16 @@ class GpuWatch:
             return
         if self._telling is not None:
             self._telling.cancel()
-        self._telling = loop.call_later(delay, self._tell)
+        self._telling = loop.call_later(delay, self._publish_change)
 
-    def _tell(self) -> None:
+    def _publish_change(self) -> None:
         self._telling = None
-        self._keep()
+        self._save()
         self._changed()
 
-    def _keep(self) -> None:
+    def _save(self) -> None:
         state = self.state
-        self._book.keep(
+        self._book.save(
             findings_store.StoredFindings(
                 boot_id=state.boot_id,
                 serial=state.serial,
@@ -322,20 +322,20 @@ class GpuWatch:
             case ev.StopRouting(pci, finding, why):
                 ranks = self._ranks(pci)
                 groups = self.orders.stop_routing(effect)
-                self._say("gpu.routing-stopped", pci, f"{why}{_used_by(ranks)}", finding, groups=groups)
+                self._emit("gpu.routing-stopped", pci, f"{why}{_used_by(ranks)}", finding, groups=groups)
             case ev.Judge(pci, finding, fault_class, why):
                 ranks = self._ranks(pci)
                 groups = self._judge(replace(effect, why=self._with_evidence(finding, why)))
                 message = f"{fault_class}: {why}{_used_by(ranks)}"
-                self._say("gpu.judged", pci, message, finding, groups=groups, ranks=ranks)
+                self._emit("gpu.judged", pci, message, finding, groups=groups, ranks=ranks)
             case ev.Opened(finding, quiet):
-                self._told(finding, "gpu.finding", quiet=quiet)
+                self._emit_finding(finding, "gpu.finding", quiet=quiet)
             case ev.Worsened(finding, before):
-                self._told(finding, "gpu.finding-worse", f" (was {before})")
+                self._emit_finding(finding, "gpu.finding-worse", f" (was {before})")
             case ev.Closed(finding, why):
                 self._close(finding, why)
             case ev.Ask(pcis):
-                self._sources.ask(pcis)
+                self._sources.request_sample(pcis)
             case ev.Wake(delay):
                 if self._wake is not None:
                     self._wake.cancel()
@@ -344,7 +344,7 @@ class GpuWatch:
                 self.canaries.forget(pci)  # the check runs once the GPU is idle, or before the next launch
             case ev.Warn(kind, pci, message):
                 self._context.log.warning(message, kind=kind, gpu=pci)
-                self._say(f"gpu.{kind}", pci, message)
+                self._emit(f"gpu.{kind}", pci, message)
 
     def _judge(self, order: ev.Judge) -> list[str]:
         """Apply a verdict. If another finding is what holds the GPU, attribute the verdict to that one."""
@@ -376,7 +376,7 @@ class GpuWatch:
         closed = (one for one in self.state.closed if one.id == finding)
         return self.state.open.get(finding) or next(closed, None)
 
-    def _told(self, finding: str, kind: str, more: str = "", *, quiet: bool = False) -> None:
+    def _emit_finding(self, finding: str, kind: str, more: str = "", *, quiet: bool = False) -> None:
         one = self._finding(finding)
         if one is None:
             return
@@ -385,14 +385,14 @@ class GpuWatch:
             self._context.log.info("finding from before this run", gpu=one.pci, message=message, fault_id=finding)
             return
         self._context.log.error(kind, gpu=one.pci, message=message, fault_id=finding)
-        self._say(kind, one.pci, message, finding, key=one.key, count=one.count)
+        self._emit(kind, one.pci, message, finding, key=one.key, count=one.count)
         self._opened(one)
 
     def _close(self, finding: str, why: str) -> None:
         self.orders.cleared(finding)
         if (one := self._finding(finding)) is not None:
             self._context.log.info("gpu.finding-closed", gpu=one.pci, message=f"{one.key}: {why}", fault_id=finding)
-            self._say("gpu.finding-closed", one.pci, f"{one.key}: {why}", finding)
+            self._emit("gpu.finding-closed", one.pci, f"{one.key}: {why}", finding)
 
     def subject(self, pci: str) -> str:
         """Return the event subject for a GPU, or for the node if `pci` is ""."""
@@ -401,9 +401,9 @@ class GpuWatch:
         sample = self.state.gpus.get(pci)
         return f"gpu/{gpu_name(self._context.node, sample.uuid if sample else '', pci)}"
 
-    def _say(self, kind: str, pci: str, message: str, finding: str = "", **fields: Any) -> None:
+    def _emit(self, kind: str, pci: str, message: str, finding: str = "", **fields: Any) -> None:
         index = self.state.gpus[pci].index if pci in self.state.gpus else -1
-        self._context.events.say(
+        self._context.events.emit(
             kind, self.subject(pci), message=message[:1024], fault_id=finding,
             node=self._context.node, pci=pci, index=index, **fields,
         )  # fmt: skip

@@ -72,7 +72,7 @@ class GroupExecutor:
                 self._timers[name] = loop.call_later(delay, self._post, ev.TimerFired(name, launch))
             case ev.Announce(kind, launch, message, fault):
                 notice = self._registrar.notices.of(launch)
-                context.events.say(
+                context.events.emit(
                     kind,
                     f"group/{self._group}",
                     reason=notice.reason if notice else "",
@@ -182,12 +182,12 @@ class GroupExecutor:
 
     def _gather(self, launch: Launch, state: str) -> None:
         """Report this host's state, and write the plan that the other hosts start from."""
-        hosts.say(self._context, launch, state)
+        hosts.publish_state(self._context, launch, state)
         if launch.plan is not None and state != hosts.LOADED:
             self._background(self._plan(launch))
 
     async def _plan(self, launch: Launch) -> None:
-        if why := await hosts.keep_planned(self._context, launch):
+        if why := await hosts.publish_plan(self._context, launch):
             self._post(ev.ClaimRefused(launch.name, why))
 
     def _wait(self, why: str) -> None:
@@ -250,7 +250,7 @@ class GroupExecutor:
                 await launch.tree.scan(deep=True)
                 seen = roles.ranks(launch.titles)
                 if version and seen >= launch.spec.ranks_per_host:
-                    hosts.say(self._context, launch, hosts.LOADED)
+                    hosts.publish_state(self._context, launch, hosts.LOADED)
                     if not hosts.waiting(self._context, launch) and await learn_settings(launch, SETTINGS_TIMEOUT):
                         if not launch.token_limit:
                             self._warn(launch, "launch.warning", "the engine reports no token limit; using config.json")
@@ -293,7 +293,7 @@ class GroupExecutor:
 
     def _warn(self, launch: Launch, kind: str, message: str) -> None:
         self._log(launch.name).warning(kind, message=message)
-        self._context.events.say(kind, f"group/{self._group}", message=message, launch=launch.name)
+        self._context.events.emit(kind, f"group/{self._group}", message=message, launch=launch.name)
 
     async def _run_canary(self, name: str) -> None:
         launch = self._current(name)
@@ -320,7 +320,7 @@ class GroupExecutor:
 
     def _watch_health(self, launch: Launch) -> None:
         """Start health checks for a launch that is now serving."""
-        hosts.say(self._context, launch, hosts.LOADED)
+        hosts.publish_state(self._context, launch, hosts.LOADED)
         self._health = HealthWatch(self._context, launch, self._post, lambda: self.on_health())
         self._background(self._health.run())
 
@@ -367,7 +367,7 @@ class GroupExecutor:
                 self._context.record_soon(kv_store.drop_blocks(self._context, self.launch))
         else:
             remains = await lifecycle.end_recorded(self._context, self._group, lambda text: self._stuck(name, text))
-        await exit_record.keep(
+        await exit_record.save(
             self._context, self._group, name, self.launch, self._registrar.notices.of(name), why, remains
         )
         self.stuck = self.waits = ""
@@ -378,7 +378,7 @@ class GroupExecutor:
         """Report processes that survived SIGKILL. The launch is not gone until they exit."""
         self.stuck = evidence
         self._log(launch).error("processes survived SIGKILL", reason=STUCK, evidence=evidence)
-        self._context.events.say("group.stuck", f"group/{self._group}", reason=STUCK, message=evidence, launch=launch)
+        self._context.events.emit("group.stuck", f"group/{self._group}", reason=STUCK, message=evidence, launch=launch)
         self.on_stuck()
 
     def hurry(self) -> None:

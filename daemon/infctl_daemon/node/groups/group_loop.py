@@ -138,18 +138,18 @@ class GroupLoop:
             self._log.debug("step", what=type(event).__name__, phase=self.state.phase)
             self.publish_status()
             self._changed.set()
-            self._tell()
+            self._notify()
         if (took := time.monotonic() - now) > SLOW_STEP:
             self._log.warning("a step was slow", took_ms=round(took * 1000, 1))
 
-    def _tell(self) -> None:
-        for tell in tuple(self.listeners):
-            tell()
+    def _notify(self) -> None:
+        for notify in tuple(self.listeners):
+            notify()
 
     def hosts_changed(self, launch: str) -> None:
         """Handle a change in this launch's rank keys."""
         self.executor.hosts_changed(launch)
-        self._tell()
+        self._notify()
 
     @property
     def _log(self) -> Logger:

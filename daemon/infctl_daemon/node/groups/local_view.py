@@ -32,7 +32,7 @@ class LocalLaunch:
     node_rank: int = 0
     running: Launch | None = None
 
-    def told(self) -> dict[str, Any]:
+    def api_fields(self) -> dict[str, Any]:
         """Return the fields that the API reports."""
         tree = self.running.tree if self.running else None
         return {

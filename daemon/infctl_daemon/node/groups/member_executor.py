@@ -71,13 +71,13 @@ class MemberExecutor:
                 loop = asyncio.get_running_loop()
                 self._timers[name] = loop.call_later(delay, self._post, ev.TimerFired(name, launch))
             case ev.Announce(kind, launch, message):
-                context.events.say(
+                context.events.emit(
                     kind, f"group/{self._group}", message=f"node/{context.node}: {message}", launch=launch
                 )
                 context.log_of(self._group, launch).info(kind, message=message)
             case ev.SayPart(launch, state) if state:
                 if self.launch is not None and self.launch.name == launch:
-                    hosts.say(context, self.launch, state, self.stuck)
+                    hosts.publish_state(context, self.launch, state, self.stuck)
             case ev.SayPart(launch, _):
                 hosts.withdraw(context, self._group, launch)
             case ev.SpawnPart(launch):
@@ -142,9 +142,9 @@ class MemberExecutor:
             launch.starting.set()
             raise
         if why := hosts.lock_wait_message(context, launch):
-            hosts.say(context, launch, "waiting", why)
+            hosts.publish_state(context, launch, "waiting", why)
         while not launch.ending and (why := await self._refused(launch)):
-            hosts.say(context, launch, "waiting", why)
+            hosts.publish_state(context, launch, "waiting", why)
             await asyncio.sleep(GPU_POLL)
         timer = ev.SetTimer("load", name, plan.spec.restart.load_deadline)
         try:
@@ -236,7 +236,7 @@ class MemberExecutor:
         else:
             remains = await lifecycle.end_recorded(self._context, self._group, lambda text: self._stuck(name, text))
         notice = self._notices.of(name)
-        await exit_record.keep(self._context, self._group, name, self.launch, notice, reason, remains)
+        await exit_record.save(self._context, self._group, name, self.launch, notice, reason, remains)
         self.stuck = ""
         self._post(ev.PartGone(name))
 
@@ -245,7 +245,7 @@ class MemberExecutor:
         self.stuck = evidence
         context = self._context
         context.log_of(self._group, name).error("processes survived SIGKILL", reason="stuck", evidence=evidence)
-        context.events.say(
+        context.events.emit(
             "group.stuck",
             f"group/{self._group}",
             reason="stuck",
@@ -253,7 +253,7 @@ class MemberExecutor:
             launch=name,
         )
         if self.launch is not None and self.launch.name == name:
-            hosts.say(context, self.launch, "stuck", evidence)
+            hosts.publish_state(context, self.launch, "stuck", evidence)
 
     async def close(self) -> None:
         """Cancel all tasks and timers. Engine processes keep running."""

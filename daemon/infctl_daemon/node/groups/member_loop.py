@@ -80,7 +80,7 @@ class MemberLoop:
         """Republish the rank key after a change other than of phase."""
         launch = self.work.launch
         if launch is not None and launch.name == self.state.launch and (state := _WORDS.get(self.state.phase)):
-            hosts.say(self._context, launch, state, self.work.stuck)
+            hosts.publish_state(self._context, launch, state, self.work.stuck)
 
     def stop(self) -> None:
         """Kill the member, and so its launch, because the daemon is stopping its groups. Start no other."""

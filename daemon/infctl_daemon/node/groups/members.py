@@ -91,7 +91,7 @@ class MemberRegistry:
                 plan = self._plans.get(group)
                 if self._begun and plan is not None and (plan.launch, plan.owner) == (launch, node):
                     event = ev.OwnerAway(launch) if value is None else ev.OwnerBack(launch)
-                    self._tell(group, event)
+                    self._post(group, event)
 
     def _planned(self, plan: LaunchPlan) -> None:
         if node_rank(plan, self._context.node) == 0:
@@ -116,7 +116,7 @@ class MemberRegistry:
     def _fault(self, group: str, launch: str, reason: str) -> None:
         over = ev.FaultSeen(launch, reason)
         self._over.setdefault(group, {})[launch] = over
-        self._tell(group, over)
+        self._post(group, over)
 
     def _forget(self, group: str, launch: str) -> None:
         """Forget an expired notice, unless its launch still has a plan."""
@@ -135,9 +135,9 @@ class MemberRegistry:
         self._close(group, launch, "its record is gone from the store")
 
     def _close(self, group: str, launch: str, why: str) -> None:
-        self._tell(group, ev.LaunchClosed(launch, why))
+        self._post(group, ev.LaunchClosed(launch, why))
 
-    def _tell(self, group: str, event: ev.MemberEvent) -> None:
+    def _post(self, group: str, event: ev.MemberEvent) -> None:
         if group in self.loops:
             self.loops[group].post(event)
 

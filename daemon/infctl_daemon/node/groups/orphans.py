@@ -176,7 +176,7 @@ class OrphanReaper:
         except NotReady as error:
             context.log.warning("an orphan could not be aborted", stream=work.stream, why=error.message)
             return
-        context.events.say(
+        context.events.emit(
             "stream.orphan-aborted", f"stream/{work.stream}", reason="owner-gone", message=why,
             stream=work.stream, launch=work.launch, rid=work.rid, gateway=work.owner,
         )  # fmt: skip

@@ -33,14 +33,14 @@ class DisruptionBudget:
         self._keys = keys
         self._node = node
 
-    async def ask(self, group: str, pool: PoolSpec, intent: str, *, below_min: bool) -> DisruptionBlock | None:
+    async def acquire(self, group: str, pool: PoolSpec, intent: str, *, below_min: bool) -> DisruptionBlock | None:
         """Take a permit and return None, or return why the drain must wait. Raises StoreError."""
         key = self._keys.disruption(pool.name)
         for _ in range(TRIES):
-            kv, stored, roles = await self._look(pool.name)
+            kv, stored, roles = await self._read_pool(pool.name)
             # minReady applies per role: a decode worker cannot replace a prefill worker
             ready = {name for name, role in roles.items() if role == roles.get(group)}
-            alive = {name: one for name, one in stored.record.groups.items() if await self._lives(one.node)}
+            alive = {name: one for name, one in stored.record.groups.items() if await self._is_alive(one.node)}
             wait = judge(
                 group,
                 pool=pool.name,
@@ -104,7 +104,7 @@ class DisruptionBudget:
                 if one.node == self._node and one.intent not in intents:
                     await self.release_permit(group, record.pool, one.intent)
 
-    async def _look(self, pool: str) -> tuple[KeyValue | None, Stored[Disruptions], dict[str, str]]:
+    async def _read_pool(self, pool: str) -> tuple[KeyValue | None, Stored[Disruptions], dict[str, str]]:
         """Read the pool's disruptions and the role of each ready group."""
         key = self._keys.disruption(pool)
         seen = await self._store.txn([], [Get(key), Get(self._keys.endpoints, prefix=True)])
@@ -120,5 +120,5 @@ class DisruptionBudget:
                 ready[endpoint.group] = endpoint.role
         return kv, decode_stored(Disruptions, value), ready
 
-    async def _lives(self, node: str) -> bool:
+    async def _is_alive(self, node: str) -> bool:
         return node == self._node or await self._store.get(self._keys.node_lease(node)) is not None

@@ -61,32 +61,32 @@ class ClusterDrainView:
         observer = StoreWatcher(self._store, prefixes, self._log, self._changed)
         revision = await observer.list()
         self.synced = True
-        self._tell(self.on_gateways)
-        self._tell(self.on_rules)
+        self._notify(self.on_gateways)
+        self._notify(self.on_rules)
         await observer.follow(revision)
 
     def _changed(self, key: str, value: bytes | None, revision: int) -> None:
         try:
             match self._keys.parts(key):
                 case ("gateways", name):
-                    self._keep(self.gateways, name, decode(GatewayRecord, value) if value is not None else None)
-                    self._tell(self.on_gateways)
+                    self._update(self.gateways, name, decode(GatewayRecord, value) if value is not None else None)
+                    self._notify(self.on_gateways)
                 case ("endpoints", name):
-                    self._keep(self.endpoints, name, decode(EndpointRecord, value) if value is not None else None)
-                    self._tell(self.on_rules)
+                    self._update(self.endpoints, name, decode(EndpointRecord, value) if value is not None else None)
+                    self._notify(self.on_rules)
                 case ("disruptions", _) | ("pools", _, "spec" | "status"):
-                    self._tell(self.on_rules)
+                    self._notify(self.on_rules)
         except BadRecord as error:
             self._log.error("ignoring a record that cannot be decoded", key=key, why=error.message)
 
     @staticmethod
-    def _keep(known: dict[str, T], name: str, record: T | None) -> None:
+    def _update(known: dict[str, T], name: str, record: T | None) -> None:
         if record is None:
             known.pop(name, None)
         else:
             known[name] = record
 
-    def _tell(self, listeners: set[Callable[[], None]]) -> None:
+    def _notify(self, listeners: set[Callable[[], None]]) -> None:
         if self.synced:
-            for tell in tuple(listeners):
-                tell()
+            for notify in tuple(listeners):
+                notify()

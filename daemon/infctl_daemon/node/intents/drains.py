@@ -180,7 +180,7 @@ class GroupDrain:
             case ev.HoldGroup():
                 self._loop.post(gev.GroupHeld(str(Cause.OPERATOR if self._order.restart else Cause.DRAINED)))
             case ev.AskPermission():
-                self._spawn("AskPermission", self._ask())
+                self._spawn("AskPermission", self._request_permit())
             case ev.GiveBackPermission():
                 self._spawn("", self._budget.release_permit(self.state.group, self._pool, self._order.intent))
             case ev.Withdraw(launch):
@@ -222,7 +222,7 @@ class GroupDrain:
             self._context.log.exception("a drain effect failed", group=self.state.group, effect=what)
             self.feed(ev.StoreFailed(what))
 
-    async def _ask(self) -> None:
+    async def _request_permit(self) -> None:
         pool = self._context.world.pools.get(self._pool)
         if pool is None:
             self.feed(ev.Permitted())  # a deleted pool has no disruption budget
@@ -231,7 +231,7 @@ class GroupDrain:
         patient = order.replace_first and asyncio.get_running_loop().time() < self.state.replace_by
         wait: DisruptionBlock | None = REPLACE_FIRST
         if not (patient and await self._budget.awaits_replacement(group, pool.name, order.intent)):
-            wait = await self._budget.ask(group, pool, order.intent, below_min=order.below_min)
+            wait = await self._budget.acquire(group, pool, order.intent, below_min=order.below_min)
         self.feed(ev.Permitted() if wait is None else ev.Blocked(wait.rule, wait.why))
 
     async def _withdraw(self, launch: str) -> None:

@@ -55,7 +55,7 @@ class DrillFaults:
         if not resumed:
             self._context.tally.drilled_at = now_ms() / 1000.0
             with contextlib.suppress(OSError):  # on a full disk, the next run will not know of this drill
-                self._context.state.keep_drilled(self._context.tally.drilled_at)
+                self._context.state.save_drilled(self._context.tally.drilled_at)
         await self._work.close(entry, State.DONE, "drilled", said)
 
     async def _pause_feeds(self, seconds: float) -> str:

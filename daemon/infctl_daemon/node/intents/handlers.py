@@ -86,7 +86,7 @@ class IntentHandlers:
     ) -> None:
         intent = entry.intent
         await entry.close(entry.fresh(state, outcome=outcome, message=message), ops or [])
-        self._context.events.say(
+        self._context.events.emit(
             f"intent.{state}",
             intent.target,
             reason=outcome,
@@ -219,7 +219,7 @@ class IntentHandlers:
             drains[group] = GroupDrain(self._context, loop, order, self.view, self._budget, moved.set, self._let_go)
         self._drains |= drains
         self._drain_of |= dict.fromkeys(drains, intent.intent)
-        telling = asyncio.get_running_loop().create_task(self._tell(entry, drains, moved))
+        telling = asyncio.get_running_loop().create_task(self._report_progress(entry, drains, moved))
         try:
             async with asyncio.TaskGroup() as tasks:
                 for drain in drains.values():
@@ -232,7 +232,7 @@ class IntentHandlers:
                 self._drain_of.pop(group, None)
         return drains
 
-    async def _tell(self, entry: IntentEntry, drains: dict[str, GroupDrain], moved: asyncio.Event) -> None:
+    async def _report_progress(self, entry: IntentEntry, drains: dict[str, GroupDrain], moved: asyncio.Event) -> None:
         """Write progress whenever it changes, at most every `SPACING` seconds."""
         said = None
         while True:
@@ -260,7 +260,7 @@ class IntentHandlers:
         lines = [progress_of(drain, self._context) for drain in ended.values()]
         await entry.close(entry.fresh(state, outcome=outcome, message=message, moved=moved, cut=cut, groups=lines), ops)
         intent = entry.intent
-        self._context.events.say(
+        self._context.events.emit(
             f"{intent.kind}.{state}", intent.target, reason=outcome, intent=intent.intent,
             message=f"{outcome} for {intent.actor}{f' ({message})' if message else ''}",
         )  # fmt: skip

@@ -82,7 +82,7 @@ class IntentRunner:
             case (name,) if value is not None and name not in self._closed:
                 if (intent := decode(Intent, value)).kind not in FOR_GATEWAYS:
                     self._open[name] = (intent, value)
-                    self.look()
+                    self.start_open()
             case (name, "status", executor) if value is not None and self._ends(name, executor, value):
                 self._closed.add(name)
                 self._open.pop(name, None)
@@ -101,7 +101,7 @@ class IntentRunner:
         self._tasks[""] = sweep
         for group in set(self._context.world.holds) - set(self._context.world.specs):
             self.group_gone(group)
-        self.look()
+        self.start_open()
 
     def group_gone(self, group: str) -> None:
         """Delete the hold of a deleted group, so that a new group of that name can start."""
@@ -120,7 +120,7 @@ class IntentRunner:
         """Release disruption permits from a previous run that no open intent needs."""
         await _retried(partial(self._budget.release_stale, open_))
 
-    def look(self) -> None:
+    def start_open(self) -> None:
         """Start every open intent for this node. Also called when the node gains a group."""
         if not self._begun:
             return
@@ -166,7 +166,7 @@ class IntentRunner:
     async def _execute(self, entry: IntentEntry) -> None:
         kind, name = self._target(entry.intent)
         key = self._context.keys.group_generation(name) if kind == "group" else ""
-        if not await _retried(partial(entry.look, key)):
+        if not await _retried(partial(entry.refresh, key)):
             return
         status, intent = entry.status, entry.intent
         verdict = judge(

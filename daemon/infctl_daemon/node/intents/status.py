@@ -27,7 +27,7 @@ RETRY_MAX = 5.0
 
 
 class IntentEntry:
-    """One intent. `generation` is the target's registered generation at the last `look`."""
+    """One intent. `generation` is the target's registered generation at the last `refresh`."""
 
     def __init__(self, store: Store, keys: Keys, node: str, intent: Intent, value: bytes, lease: RotatingLease) -> None:
         self._store = store
@@ -108,7 +108,7 @@ class IntentEntry:
                 await asyncio.sleep(delay)
                 delay = min(RETRY_MAX, 2 * delay)
 
-    async def look(self, generation_key: str) -> bool:
+    async def refresh(self, generation_key: str) -> bool:
         """Read the intent, its status and the generation. Return False if it is gone or invalid. Raises StoreError."""
         wanted = [Get(self._key), Get(self._status_key), *([Get(generation_key)] if generation_key else [])]
         seen = await self._store.txn([], wanted)

@@ -66,7 +66,7 @@ class _Download:
     async def _fetch(self, repo: Repo) -> None:
         context, launch = self.context, self.launch
         await check_engine(context, launch.spec, lambda _: None)  # before a long download; `prepare` warns
-        self._say(f"resolving {repo}")
+        self._report(f"resolving {repo}")
         launch.commit = launch.plan.commit if launch.plan else await hub.commit_of(context, launch.spec.pool, repo)
         name = f"{repo.id}@{launch.commit[:12]}"
 
@@ -74,24 +74,24 @@ class _Download:
             if done > self._most:
                 self._most = done
                 self.extend_deadline()
-            self._say(
+            self._report(
                 f"downloading {name}: {done * 100 // max(total, 1)}% ({done / 1e6:,.0f} of {total / 1e6:,.0f} MB)"
             )
 
         load_format = value_of(launch.spec.engine_args, "--load-format") or ""
         launch.snapshot = await hub.snapshot_of(context, Repo(repo.id, launch.commit), load_format, progress)
 
-    def _say(self, message: str) -> None:
+    def _report(self, message: str) -> None:
         self.show(message)
-        hosts.say(self.context, self.launch, "waiting", message)
+        hosts.publish_state(self.context, self.launch, "waiting", message)
 
     async def await_hosts(self) -> None:
         """Wait until every host of the launch has the model. The owner first writes the plan that they start from."""
         context, launch = self.context, self.launch
         if launch.plan is None:
             return
-        hosts.say(context, launch, "loading")
-        if launch.node_rank == 0 and (why := await hosts.keep_planned(context, launch)):
+        hosts.publish_state(context, launch, "loading")
+        if launch.node_rank == 0 and (why := await hosts.publish_plan(context, launch)):
             raise StartFailed(why)
         before = ""
         while not launch.ending and (others := hosts.waiting(context, launch, ("loading", hosts.LOADED))):

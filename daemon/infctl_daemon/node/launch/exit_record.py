@@ -15,7 +15,7 @@ from infctl_daemon.node.launch.state import ExitInfo, Launch
 from infctl_daemon.proc import exit_records
 
 
-async def keep(
+async def save(
     context: NodeContext,
     group: str,
     name: str,

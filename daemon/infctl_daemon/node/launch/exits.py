@@ -32,7 +32,7 @@ def exit_of(context: NodeContext, launch: Launch, one: WatchedProcess) -> Proces
     log = exit_records.log_path(context.state_dir, launch.name)
     first = launch.first_end is None and not launch.ending
     if first and context.gpus.xid_of(one.ident.pid) is None:
-        one = _died_first(launch, one, last_words(log))
+        one = _died_first(launch, one, output_tail(log))
     title, status = lifecycle.exit_event(launch, one) or found
     code = launch.code_of(one)
     if code == 0:
@@ -67,7 +67,7 @@ def _died_first(launch: Launch, seen: WatchedProcess, output: str) -> WatchedPro
     return max(dying, key=lambda p: (p.ident == main, p.title == seen.parent, precedence(p.status, output)))
 
 
-def last_words(log: Path, size: int = TAIL) -> str:
+def output_tail(log: Path, size: int = TAIL) -> str:
     """Return the end of an engine's output, or "". The read is bounded and recently written, so it runs in the loop."""
     try:
         with open(log, "rb") as file:
@@ -79,4 +79,4 @@ def last_words(log: Path, size: int = TAIL) -> str:
 
 
 def evidence(code: int | None, log: Path, oom_kills: int) -> Evidence:
-    return Evidence(exited=True, exit_code=code, oom_kills=oom_kills, output=last_words(log))
+    return Evidence(exited=True, exit_code=code, oom_kills=oom_kills, output=output_tail(log))

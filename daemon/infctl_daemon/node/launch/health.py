@@ -90,7 +90,7 @@ class HealthWatch:
         for effect in effects:
             match effect:
                 case ev.Ask(layer, timeout):
-                    self._ask(layer, timeout)
+                    self._start_check(layer, timeout)
                 case ev.Wait(layer, delay):
                     self._wait(layer, delay)
                 case ev.Doubt(reason, why):
@@ -121,7 +121,7 @@ class HealthWatch:
             due = last_tick(due, poll)  # together with the other groups' polls
         self._waits[layer] = loop.call_at(due, self.feed, ev.Due(layer))
 
-    def _ask(self, layer: Layer, timeout: float) -> None:
+    def _start_check(self, layer: Layer, timeout: float) -> None:
         if layer in self._waits:
             self._waits.pop(layer).cancel()
         question = {Layer.PROCESS: self._poll, Layer.MODEL: self._model, Layer.CANARY: self._canary}[layer]

@@ -89,12 +89,12 @@ def waiting(context: NodeContext, launch: Launch, wanted: Collection[str] = (LOA
     return ", ".join(words)
 
 
-def say(context: NodeContext, launch: Launch, state: str, message: str = "") -> None:
+def publish_state(context: NodeContext, launch: Launch, state: str, message: str = "") -> None:
     """Publish this host's rank key. A single-host launch has none."""
     if len(launch.spec.placement) == 1:
         return
     doubt = context.gpu_doubts.get(launch.name, GpuSuspicion())
-    context.rank_keys.say(
+    context.rank_keys.publish(
         RankPart(
             launch=launch.name,
             group=launch.spec.name,
@@ -123,7 +123,7 @@ def withdraw(context: NodeContext, group: str, launch: str) -> None:
     context.rank_keys.withdraw(group, launch, context.node)
 
 
-async def keep_planned(context: NodeContext, launch: Launch) -> str:
+async def publish_plan(context: NodeContext, launch: Launch) -> str:
     """Write the plan, retrying through store outages. Return why it was rejected, or ""."""
     assert launch.plan is not None
     while not launch.ending:

@@ -47,7 +47,7 @@ async def commit_of(context: NodeContext, pool: str, repo: Repo) -> str:
             commit = commit or Path((await _run(context, HubJob(repo=repo.id, ref=repo.ref))).snapshot).name
             record = ModelCommit(repo=repo.id, ref=repo.ref, commit=commit, by=f"node/{context.node}", at=now_text())
             if (await context.store.txn([Compare.absent(key)], [Put(key, encode(record))])).succeeded:
-                context.events.say("model.resolved", f"pool/{pool}", message=f"{repo} is commit {commit}")
+                context.events.emit("model.resolved", f"pool/{pool}", message=f"{repo} is commit {commit}")
                 return commit
         except StoreError:
             await asyncio.sleep(STORE_RETRY)

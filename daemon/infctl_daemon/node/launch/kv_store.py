@@ -89,7 +89,7 @@ async def drop_blocks(context: NodeContext, launch: Launch) -> None:
         await _clean(context, launch, drop=[launch.name])
     except KvFolderUnusable as error:
         message = f"its blocks remain ({error.message}); run infctl kv gc {launch.spec.pool} --launch {launch.name}"
-        context.events.say("launch.warning", f"group/{launch.spec.name}", message=message, launch=launch.name)
+        context.events.emit("launch.warning", f"group/{launch.spec.name}", message=message, launch=launch.name)
 
 
 async def _clean(context: NodeContext, launch: Launch, **order: Any) -> FolderReport:
@@ -122,7 +122,7 @@ async def keep_swept(context: NodeContext, launch: Launch) -> None:
         if usable == bool(problem):
             usable = not usable
             kind = "kvstore.available" if usable else "kvstore.unavailable"
-            context.events.say(kind, f"group/{group}", message=problem, launch=launch.name)
+            context.events.emit(kind, f"group/{group}", message=problem, launch=launch.name)
         await asyncio.sleep(SWEEP_EVERY)
 
 

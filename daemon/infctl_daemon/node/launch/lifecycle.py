@@ -123,7 +123,7 @@ def watches(context: NodeContext, launch: Launch) -> tuple[Coroutine[Any, Any, N
     """Return the background tasks that run as long as the launch does."""
     assert launch.tree is not None
     bounded = log_limit.keep_bounded(log_path(context.state_dir, launch.name))
-    found = [launch.tree.keep_scanning(), launch.tree.keep_asking(), bounded]
+    found = [launch.tree.keep_scanning(), launch.tree.poll_exits(), bounded]
     if launch.kv_identity:
         found += kv_store.keep_swept(context, launch), kv_store.keep_counting(context, launch)
     if launch.kv_feed is None:
@@ -152,7 +152,7 @@ async def end(context: NodeContext, launch: Launch, on_stuck: Callable[[str], No
     processes that survive SIGKILL.
     """
     launch.ending = True
-    context.turns.look(launch.spec.name)
+    context.turns.wake(launch.spec.name)
     tree = launch.tree
     crash.point("kill")
     if tree is not None and not graceful:

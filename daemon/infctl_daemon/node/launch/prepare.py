@@ -64,7 +64,7 @@ async def prepare(context: NodeContext, launch: Launch) -> command_line.EngineCo
         raise StartFailed(why)
 
     def warn(message: str) -> None:
-        context.events.say("launch.warning", f"group/{spec.name}", message=message, launch=launch.name)
+        context.events.emit("launch.warning", f"group/{spec.name}", message=message, launch=launch.name)
         context.log.warning(message, launch=launch.name)
 
     version = await check_engine(context, spec, warn)
@@ -177,7 +177,7 @@ def attach_engine(context: NodeContext, launch: Launch, model: ModelIdentity) ->
     half = role is not Role.UNIFIED
     launch.engine = EngineClient(context.http, context.kept, launch.url, launch.api_key, tls, half=half)
     launch.canary = Canary(
-        launch.engine, model, launch.pool, context.node, group=launch.spec.name, say=context.events.say, role=role,
+        launch.engine, model, launch.pool, context.node, group=launch.spec.name, emit=context.events.emit, role=role,
         arithmetic=arithmetic(launch.spec),
     )  # fmt: skip
     return launch.canary

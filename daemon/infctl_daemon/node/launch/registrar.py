@@ -65,7 +65,7 @@ class Registrar:
             message = f"generation {state.generation} was registered, but the store has {got.before}; was it restored?"
             log = context.log_of(self._group, state.launch, state.generation)
             log.error("the store is behind the local state file", message=message)
-            context.events.say("store.replaced", f"group/{self._group}", message=message)
+            context.events.emit("store.replaced", f"group/{self._group}", message=message)
         crash.point("claimed")
         begun = state.begun(got.launch, lease=lease, generation=got.generation)
         await asyncio.to_thread(context.state.write, begun)

@@ -68,7 +68,7 @@ def _judge_once(turn: Transition, name: str, pci: str, one: Finding, pids: tuple
     if not pids:
         told[f"{name} at"] = turn.state.time
     turn.change(told=bounded(told, MOST_NAMES))
-    turn.say(ev.Judge(pci, one.id, FaultClass.APP, one.latest or one.evidence, pids))
+    turn.emit(ev.Judge(pci, one.id, FaultClass.APP, one.latest or one.evidence, pids))
 
 
 def workers_changed(turn: Transition, workers: tuple[tuple[str, int, str], ...]) -> None:
@@ -94,7 +94,7 @@ def workers_changed(turn: Transition, workers: tuple[tuple[str, int, str], ...])
             continue
         if one.fault_class is FaultClass.INFO:
             turn.put(replace(one, fault_class=FaultClass.APP))
-            turn.say(ev.Worsened(one.id, FaultClass.INFO))
+            turn.emit(ev.Worsened(one.id, FaultClass.INFO))
         app_fault(turn, turn.state.open[name], pid)
 
 
@@ -116,7 +116,7 @@ def note_burst(turn: Transition, pci: str, at: float, replayed: bool) -> None:
         turn.change(suspects=bounded({**turn.state.suspects, pci: look}, MOST_GPUS))
 
 
-def look_at_suspects(turn: Transition) -> None:
+def check_suspects(turn: Transition) -> None:
     """Open a finding for each due GPU that had two faults which no other GPU shared."""
     for pci, (due, replayed) in tuple(turn.state.suspects.items()):
         if due > turn.state.time:

@@ -12,8 +12,8 @@ from dataclasses import replace
 from infctl.domain.gpu import events as ev
 from infctl.domain.gpu.findings.app_rules import SUSPECTING, app_fault, class_for, note_burst
 from infctl.domain.gpu.findings.model import Finding, Source
-from infctl.domain.gpu.findings.state import BESIDE, MOST_GPUS, Transition, count, finding, moment, observe
-from infctl.domain.gpu.findings.verdict import alarm, certain, close, driver_said, is_news
+from infctl.domain.gpu.findings.state import BESIDE, MOST_GPUS, Transition, count, finding, observe, timestamp_or
+from infctl.domain.gpu.findings.verdict import alarm, certain, close, needs_verdict, record_action
 from infctl.domain.gpu.kernel.line import KernelLine, LineKind, Severity
 from infctl.domain.gpu.types import FaultClass, normal_pci
 from infctl.domain.gpu.xid.meaning import XidMeaning
@@ -28,7 +28,7 @@ JOIN = 5.0  # seconds between the parts of one record
 
 def line_seen(turn: Transition, seen: ev.LineSeen) -> None:
     line = replace(seen.line, pci=_place(turn, seen.line.pci, seen.line.uuid))
-    seen = replace(seen, line=line, at=moment(seen.at, turn.state.epoch), count=max(1, seen.count))
+    seen = replace(seen, line=line, at=timestamp_or(seen.at, turn.state.epoch), count=max(1, seen.count))
     match line.kind:
         case LineKind.XID | LineKind.SXID:
             _numbered(turn, seen)
@@ -38,25 +38,25 @@ def line_seen(turn: Transition, seen: ev.LineSeen) -> None:
             gone(turn, pci, line.text, seen.at, Source.KERNEL_LOG, replayed=seen.replayed, times=seen.count)
         case LineKind.LOST_PART1:
             turn.change(lost_part=(line.pci, turn.state.time))
-            turn.say(ev.Ask((line.pci,) if line.pci else ()))
+            turn.emit(ev.Ask((line.pci,) if line.pci else ()))
         case LineKind.INIT_FAIL:
             _heavy(turn, seen, "init-failed", FaultClass.RESET, follow=False)
         case LineKind.RESET_HINT if line.pci:
             _heavy(turn, seen, "reset-required", FaultClass.RESET, follow=True)
         case LineKind.RESET_HINT:
             _note(turn, seen, "reset-required", FaultClass.INFO)
-            turn.say(ev.Ask())
+            turn.emit(ev.Ask())
         case LineKind.NVLINK_HINT:
             _note(turn, seen, "nvlink", FaultClass.INFO)
         case LineKind.API_MISMATCH:
             more = {"driver_owned": True, "blocks_start": True, "replayed": seen.replayed, "count": seen.count}
             observe(turn, finding("", "driver-mismatch", FaultClass.UNKNOWN, line.text, seen.at, **more))
-            turn.say(ev.Ask())
+            turn.emit(ev.Ask())
         case LineKind.UUID_MAP:
             learn_uuid(turn, line.uuid, line.pci)
         case LineKind.SUPPRESSED:
             turn.change(records_lost=turn.state.records_lost + seen.count)
-            turn.say(ev.Ask())
+            turn.emit(ev.Ask())
         case LineKind.USER_INJECTED:
             turn.warn(
                 "user-injected", "", "a process on this host is writing kernel log lines that imitate the driver's"
@@ -114,7 +114,7 @@ def _known(turn: Transition, seen: ev.LineSeen, key: str, meaning: XidMeaning, s
     else:
         _note(turn, seen, key, wanted)
         if wanted is FaultClass.UNKNOWN:
-            turn.say(ev.Ask((line.pci,) if line.pci else ()))
+            turn.emit(ev.Ask((line.pci,) if line.pci else ()))
     if wanted is FaultClass.UNKNOWN and first:  # warn once, even if the text varies
         turn.warn("unknown-fault", line.pci, f"{key} is not in the catalogue: {line.text[:160]}")
     if not switch and line.xid in SUSPECTING:
@@ -144,7 +144,7 @@ def _heavy(turn: Transition, seen: ev.LineSeen, key: str, table: FaultClass, *, 
     """Handle a line that may be fatal: stop routing now and wait for the driver's verdict."""
     line = seen.line
     before = turn.state.of(line.pci, key)
-    news = is_news(turn, line.pci, key, table)
+    news = needs_verdict(turn, line.pci, key, table)
     more = {"count": seen.count, "replayed": seen.replayed, "driver_owned": follow}
     wanted = table if news else FaultClass.IGNORE
     one, new = observe(turn, finding(line.pci, key, wanted, line.text, seen.at, **more), pid=line.pid)
@@ -192,19 +192,19 @@ def _nowhere(turn: Transition, seen: ev.LineSeen, key: str) -> None:
     _, new = observe(turn, finding("", key, FaultClass.UNKNOWN, text, seen.at, **more), pid=seen.line.pid)
     if new:
         turn.warn("gpu-not-named", "", text[:240])
-    turn.say(ev.Ask())
+    turn.emit(ev.Ask())
 
 
 def _driver_line(turn: Transition, seen: ev.LineSeen) -> None:
     line = seen.line
     if line.action is None or not line.pci:
-        turn.say(ev.Ask((line.pci,) if line.pci else ()))
+        turn.emit(ev.Ask((line.pci,) if line.pci else ()))
         return
     action = line.action[1]
     if action:
         turn.change(bad={**turn.state.bad, (line.pci, "recovery-action"): (turn.state.time, str(action))})
         turn.change(good={k: v for k, v in turn.state.good.items() if k != (line.pci, "recovery-action")})
-        driver_said(turn, line.pci, action, seen.at, line.text, Source.KERNEL_LOG, seen.replayed)
+        record_action(turn, line.pci, action, seen.at, line.text, Source.KERNEL_LOG, seen.replayed)
     else:
         content(turn, line.pci, "the driver reports that no action is needed any more (Xid 154)")
 
@@ -245,16 +245,16 @@ def device_event(turn: Transition, event: ev.DeviceEvent) -> None:
     where = ev.Ask((pci,) if pci else ())
     if event.kind != XID_EVENT or event.xid is None or event.xid in (NOT_AN_XID, 0):
         if event.kind == XID_EVENT or event.kind in LOOK_EVENTS:
-            turn.say(where)
+            turn.emit(where)
         return
     if not pci and event.uuid:
         _remember(turn, event)
-    at = moment(event.at, turn.state.epoch)
+    at = timestamp_or(event.at, turn.state.epoch)
     same = turn.state.of(pci, f"xid-{event.xid}")
     if same is not None and abs(at - same.last_at) <= SAME:
         return
     if event.xid == VERDICT:
-        turn.say(where)
+        turn.emit(where)
         return
     line = KernelLine(LineKind.XID, pci, event.xid, f"NVML event: Xid {event.xid}", gi=event.gi, ci=event.ci)
     _known(turn, ev.LineSeen(line, at), f"xid-{event.xid}", turn.meaning_of(line), switch=False)

@@ -20,11 +20,11 @@ from dataclasses import replace
 
 from infctl.domain.gpu import events as ev
 from infctl.domain.gpu.events import GpuEffect, GpuEvent
-from infctl.domain.gpu.findings.app_rules import look_at_suspects, workers_changed
+from infctl.domain.gpu.findings.app_rules import check_suspects, workers_changed
 from infctl.domain.gpu.findings.line_rules import device_event, line_seen
 from infctl.domain.gpu.findings.model import Finding, Source
 from infctl.domain.gpu.findings.sample_rules import answers, sample_taken
-from infctl.domain.gpu.findings.state import MOST_OPEN, Findings, MeaningOf, Transition, finding, moment, observe
+from infctl.domain.gpu.findings.state import MOST_OPEN, Findings, MeaningOf, Transition, finding, observe, timestamp_or
 from infctl.domain.gpu.findings.verdict import alarm, certain, close, due, judge, owe_canary, run_canaries, was_reset
 from infctl.domain.gpu.types import FaultClass, normal_pci
 from infctl.domain.gpu.xid.meaning import XidMeaning
@@ -63,7 +63,7 @@ def begin(state: Findings, now: float, at: float) -> Step:
     again. Application faults are not acted on twice.
     """
     turn = Transition(_clocked(state, now), _unknown)
-    turn.change(offset=moment(at, 0.0) - turn.state.time)
+    turn.change(offset=timestamp_or(at, 0.0) - turn.state.time)
     for one in tuple(turn.state.open.values()):
         if one.boot_id != state.boot_id:
             close(turn, one, "the host rebooted")
@@ -71,7 +71,7 @@ def begin(state: Findings, now: float, at: float) -> Step:
             alarm(turn, one, one.fault_class, follow=one.driver_owned)
         elif one.fault_class.holds:
             judge(turn, one, "still open after a daemon restart")
-    turn.say(ev.Ask())
+    turn.emit(ev.Ask())
     return _ended(turn, woken=False)
 
 
@@ -87,11 +87,11 @@ def step(state: Findings, event: GpuEvent, now: float, meaning_of: MeaningOf) ->
             device_event(turn, event)
         case ev.RecordsLost(count):
             turn.change(records_lost=state.records_lost + max(0, count))
-            turn.say(ev.Ask())
+            turn.emit(ev.Ask())
         case ev.ReaderChanged(up, why):
             turn.change(reader_up=up)
             turn.warn("kernel-log", "", "the kernel log is readable" if up else f"the kernel log cannot be read: {why}")
-            turn.say(ev.Ask())
+            turn.emit(ev.Ask())
         case ev.MonitorChanged(True, _):
             answers(turn, "NVML is available again")
         case ev.MonitorChanged(_, why):
@@ -110,7 +110,7 @@ def step(state: Findings, event: GpuEvent, now: float, meaning_of: MeaningOf) ->
         case ev.Ticked():
             pass
     due(turn)
-    look_at_suspects(turn)
+    check_suspects(turn)
     _sweep(turn)
     return _ended(turn, woken=isinstance(event, ev.Ticked))
 

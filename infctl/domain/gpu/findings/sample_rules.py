@@ -12,8 +12,8 @@ from dataclasses import replace
 from infctl.domain.gpu.checks import Check, judge, remember
 from infctl.domain.gpu.findings.line_rules import content, device_event, gone, learn_uuid
 from infctl.domain.gpu.findings.model import Finding, Source
-from infctl.domain.gpu.findings.state import BESIDE, MOST_GPUS, Transition, bounded, finding, moment, observe
-from infctl.domain.gpu.findings.verdict import certain, close, driver_said, driver_said_none, settle, was_reset
+from infctl.domain.gpu.findings.state import BESIDE, MOST_GPUS, Transition, bounded, finding, observe, timestamp_or
+from infctl.domain.gpu.findings.verdict import certain, close, record_action, record_no_action, settle, was_reset
 from infctl.domain.gpu.sample import CheckResult, GpuSample, NodeSample
 from infctl.domain.gpu.types import FaultClass, normal_pci
 
@@ -24,7 +24,7 @@ _RESET = "reset"  # not a finding: counts consecutive samples that show a reset
 
 
 def sample_taken(turn: Transition, sample: NodeSample) -> None:
-    at = moment(sample.at, turn.state.epoch)
+    at = timestamp_or(sample.at, turn.state.epoch)
     turn.change(offset=at - turn.state.time)
     if sample.error:
         _no_library(turn, sample, at)
@@ -156,7 +156,7 @@ def _action(turn: Transition, gpu: GpuSample, at: float, began: float) -> bool:
         _forget(turn, gpu.pci, _ACTION)
         return False
     if action == 0:
-        driver_said_none(turn, gpu.pci, began)
+        record_no_action(turn, gpu.pci, began)
         if _again(turn, gpu.pci, _ACTION) >= TWICE:
             content(turn, gpu.pci, "the driver requested no action in two consecutive samples")
         return False
@@ -164,7 +164,7 @@ def _action(turn: Transition, gpu: GpuSample, at: float, began: float) -> bool:
     waits = any(turn.state.open[name].pci == gpu.pci for name in turn.state.pending if name in turn.state.open)
     if _edge(turn, gpu.pci, _ACTION, str(action)) or waits:
         text = f"recovery action {action} (NVML field 230)"
-        driver_said(turn, gpu.pci, action, at, text, Source.NVML, replayed=False)
+        record_action(turn, gpu.pci, action, at, text, Source.NVML, replayed=False)
     return True
 
 
@@ -242,12 +242,12 @@ def _since(turn: Transition, pci: str) -> float:
     for key in ("lost", "reset-required", _ACTION):
         if (pci, key) in state.bad:
             heard = state.bad[pci, key][0] + state.offset
-            told = [one.first_at for one in own if _tells(one, key)]
+            told = [one.first_at for one in own if _matches(one, key)]
             since.append(min(heard, *told) if told else heard)
     return max(since, default=0.0)
 
 
-def _tells(one: Finding, key: str) -> bool:
+def _matches(one: Finding, key: str) -> bool:
     return one.key == key or (key == "lost" and one.lost) or (key == _ACTION and one.driver_owned)
 
 

@@ -116,7 +116,7 @@ class Transition:
     def change(self, **fields: Any) -> None:
         self.state = replace(self.state, **fields)
 
-    def say(self, effect: ev.GpuEffect) -> None:
+    def emit(self, effect: ev.GpuEffect) -> None:
         if effect not in self.effects:
             self.effects.append(effect)
 
@@ -129,7 +129,7 @@ class Transition:
         if self.state.warned.get(name) == message:
             return
         self.change(warned=bounded({**self.state.warned, name: message}, MOST_NAMES))
-        self.say(ev.Warn(kind, pci, message))
+        self.emit(ev.Warn(kind, pci, message))
 
     def unwarn(self, kind: str, pci: str = "") -> None:
         name = f"{kind} {pci}"
@@ -144,7 +144,7 @@ def bounded(table: dict[K, V], most: int) -> dict[K, V]:
     return table
 
 
-def moment(at: float, otherwise: float) -> float:
+def timestamp_or(at: float, otherwise: float) -> float:
     """Return `at` if it is a plausible timestamp, else `otherwise`."""
     if math.isfinite(at) and 0.0 <= at < LATEST:
         return at
@@ -160,7 +160,7 @@ def observe(turn: Transition, seen: Finding, *, pid: int | None = None) -> tuple
 
     Emits `Worsened` if the class rises. If the table is full, the finding may be returned without being stored.
     """
-    at = moment(seen.first_at, turn.state.epoch)
+    at = timestamp_or(seen.first_at, turn.state.epoch)
     pids = (pid,) if pid is not None else ()
     evidence = seen.evidence[:LONGEST]
     before = turn.state.of(seen.pci, seen.key)
@@ -191,7 +191,7 @@ def observe(turn: Transition, seen: Finding, *, pid: int | None = None) -> tuple
     )
     turn.put(merged)
     if merged.fault_class is not before.fault_class:
-        turn.say(ev.Worsened(merged.id, before.fault_class))
+        turn.emit(ev.Worsened(merged.id, before.fault_class))
     return merged, False
 
 
@@ -221,7 +221,7 @@ def shelve(turn: Transition, gone: Finding, why: str) -> Finding:
         unresolved=tuple(e for e in state.unresolved if gone.pci or f"xid-{e.xid}" != gone.key),
         closed=(*state.closed, done)[-MOST_CLOSED:],
     )
-    turn.say(ev.Closed(gone.id, why[:LONGEST]))
+    turn.emit(ev.Closed(gone.id, why[:LONGEST]))
     return done
 
 
@@ -244,7 +244,7 @@ def _open(turn: Transition, made: Finding) -> bool:
             return False
         shelve(turn, gone, f"more than {MOST_OPEN} findings are open")
     turn.put(made)
-    turn.say(ev.Opened(made.id, made.replayed))
+    turn.emit(ev.Opened(made.id, made.replayed))
     return True
 
 

@@ -37,7 +37,7 @@ def places(turn: Transition, one: Finding) -> tuple[str, ...]:
     return (one.pci,) if one.pci else turn.state.pcis()
 
 
-def is_news(turn: Transition, pci: str, key: str, table: FaultClass) -> bool:
+def needs_verdict(turn: Transition, pci: str, key: str, table: FaultClass) -> bool:
     """Check whether a line of this class needs a new verdict or repeats a settled one."""
     state = turn.state
     before = state.of(pci, key)
@@ -52,7 +52,7 @@ def is_news(turn: Transition, pci: str, key: str, table: FaultClass) -> bool:
 def alarm(
     turn: Transition, one: Finding, table: FaultClass, *, follow: bool, floor: FaultClass = FaultClass.IGNORE
 ) -> None:
-    """Stop routing and wait for the driver; call only if `is_news`. `floor` is the class before this line."""
+    """Stop routing and wait for the driver; call only if `needs_verdict`. `floor` is the class before this line."""
     state = turn.state
     if one.id not in state.open:
         return
@@ -73,17 +73,17 @@ def alarm(
             floor=floor if floor.holds else FaultClass.IGNORE,
         )
         turn.put(replace(one, settled=False))
-        turn.say(ev.Ask(() if one.replayed or not one.pci else (one.pci,)))
+        turn.emit(ev.Ask(() if one.replayed or not one.pci else (one.pci,)))
     turn.change(pending={**turn.state.pending, one.id: waits})
     if waits.stopped and not (waiting is not None and waiting.stopped):
         for pci in places(turn, one):
-            turn.say(ev.StopRouting(pci, one.id, one.latest or one.evidence))
+            turn.emit(ev.StopRouting(pci, one.id, one.latest or one.evidence))
 
 
 def judge(turn: Transition, one: Finding, why: str, pids: tuple[int, ...] = ()) -> None:
     """Emit the verdict of a settled finding for each of its GPUs."""
     for pci in places(turn, one):
-        turn.say(ev.Judge(pci, one.id, one.fault_class, why, pids, one.lost))
+        turn.emit(ev.Judge(pci, one.id, one.fault_class, why, pids, one.lost))
 
 
 def certain(turn: Transition, one: Finding, why: str) -> None:
@@ -127,7 +127,7 @@ def settle(turn: Transition, waiting: Pending, verdict: FaultClass | None, why: 
     )
     turn.put(settled)
     if made.weight > one.fault_class.weight:
-        turn.say(ev.Worsened(one.id, one.fault_class))
+        turn.emit(ev.Worsened(one.id, one.fault_class))
     if made.holds:
         judge(turn, settled, why)
     elif waiting.stopped:
@@ -150,7 +150,7 @@ def _let_go(turn: Transition, one: Finding, why: str) -> None:
             default=None,
         )
         held, lost = (worst.fault_class, worst.lost) if worst else (FaultClass.INFO, False)
-        turn.say(ev.Judge(pci, one.id, held, why, (), lost))
+        turn.emit(ev.Judge(pci, one.id, held, why, (), lost))
 
 
 def _beside(turn: Transition, one: Finding) -> FaultClass | None:
@@ -173,7 +173,7 @@ def due(turn: Transition) -> None:
             # this process was paused and never queried, so the driver has not timed out
             more = replace(waiting, asks=(), due=state.time + WAIT - ASKS[0])
             turn.change(pending={**state.pending, waiting.finding: more})
-            turn.say(ev.Ask((one.pci,) if one is not None and one.pci else ()))
+            turn.emit(ev.Ask((one.pci,) if one is not None and one.pci else ()))
         elif waiting.due <= state.time:
             said = "the driver requests no action" if waiting.none else "the driver did not respond in time"
             said += "" if waiting.none and waiting.follow else ": the catalogue's class applies"
@@ -181,10 +181,10 @@ def due(turn: Transition) -> None:
         elif waiting.asks and waiting.asks[0] <= state.time:
             later = tuple(at for at in waiting.asks if at > state.time)
             turn.change(pending={**state.pending, waiting.finding: replace(waiting, asks=later)})
-            turn.say(ev.Ask((one.pci,) if one is not None and one.pci else ()))
+            turn.emit(ev.Ask((one.pci,) if one is not None and one.pci else ()))
 
 
-def driver_said_none(turn: Transition, pci: str, began: float) -> None:
+def record_no_action(turn: Transition, pci: str, began: float) -> None:
     """Record that the driver requested no action in a read that started at `began`."""
     pending = {
         name: replace(waiting, none=True)
@@ -196,7 +196,9 @@ def driver_said_none(turn: Transition, pci: str, began: float) -> None:
         turn.change(pending=pending)
 
 
-def driver_said(turn: Transition, pci: str, action: int, at: float, text: str, source: Source, replayed: bool) -> None:
+def record_action(
+    turn: Transition, pci: str, action: int, at: float, text: str, source: Source, replayed: bool
+) -> None:
     """Record a recovery action other than "none": settle the pending findings and keep one open for it."""
     verdict = class_of_action(action)
     why = f"the driver requests recovery action {action}"
@@ -265,5 +267,5 @@ def run_canaries(turn: Transition) -> None:
             asked.pop(pci, None)
         elif asked.get(pci) != level:
             asked[pci] = level
-            turn.say(ev.RunCanary(pci, level))
+            turn.emit(ev.RunCanary(pci, level))
     turn.change(canary_asked={pci: level for pci, level in asked.items() if pci in turn.state.needs_canary})

@@ -70,7 +70,7 @@ def liveness(loop: FakeLoop, log: list[tuple[str, float]]) -> Liveness:
 
 
 def heard(liveness: Liveness, quiet: float = 1.5) -> None:
-    liveness.heard()
+    liveness.received()
     liveness.waiting(quiet)
 
 
@@ -114,9 +114,9 @@ def test_a_shorter_wait_is_kept_although_a_longer_one_was_set(liveness: Liveness
 def test_the_time_that_its_reader_takes_is_not_held_against_the_member(
     liveness: Liveness, loop: FakeLoop, log: Any
 ) -> None:
-    liveness.heard()
+    liveness.received()
     loop.advance(500)
-    liveness.doubt()
+    liveness.ping_now()
     loop.advance(500)
     assert log == []
     liveness.waiting(1.5)
@@ -127,11 +127,11 @@ def test_the_time_that_its_reader_takes_is_not_held_against_the_member(
 def test_a_doubt_asks_at_once_and_waits_less(liveness: Liveness, loop: FakeLoop, log: Any) -> None:
     heard(liveness)
     loop.advance(0.1)
-    liveness.doubt()
+    liveness.ping_now()
     assert log == [("ask", pytest.approx(0.1))]
     loop.advance(60)
     assert log[1:] == [("end", pytest.approx(0.1 + DOUBT_S))]
-    liveness.doubt()
+    liveness.ping_now()
     assert len(log) == 2
 
 
@@ -140,16 +140,16 @@ def test_a_doubt_shortens_a_question_under_way_and_never_prolongs_one(
 ) -> None:
     heard(liveness)
     loop.advance(1.6)
-    liveness.doubt()
+    liveness.ping_now()
     loop.advance(0.5)
-    liveness.doubt()
+    liveness.ping_now()
     loop.advance(60)
     assert log == [("ask", 1.5), ("end", pytest.approx(1.6 + DOUBT_S))]
 
 
 def test_a_doubt_that_was_answered_is_forgotten(liveness: Liveness, loop: FakeLoop, log: Any) -> None:
     heard(liveness)
-    liveness.doubt()
+    liveness.ping_now()
     heard(liveness)
     loop.advance(1.4)
     assert [what for what, _ in log] == ["ask"]
@@ -157,7 +157,7 @@ def test_a_doubt_that_was_answered_is_forgotten(liveness: Liveness, loop: FakeLo
 
 def test_nothing_comes_after_the_end(liveness: Liveness, loop: FakeLoop, log: Any) -> None:
     liveness.stop()
-    liveness.doubt()
+    liveness.ping_now()
     heard(liveness)
     loop.advance(60)
     assert log == []

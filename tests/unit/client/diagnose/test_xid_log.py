@@ -47,7 +47,7 @@ FORMS = {
 
 def read(data):
     log = SavedKernelLog(io.BytesIO(data if isinstance(data, bytes) else data.encode()), "the log")
-    return list(read_log(log)), log.doubt
+    return list(read_log(log)), log.warning
 
 
 @pytest.mark.parametrize("form", FORMS)

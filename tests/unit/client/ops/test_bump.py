@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from infctl.adapters.memory_store import MemoryStore
-from infctl.client.ops.bump import FenceTarget, bump, look
+from infctl.client.ops.bump import FenceTarget, bump, read_launch
 from infctl.domain.errors import Conflict, NotFound
 from infctl.store.codec import Record, decode, encode
 from infctl.store.intent_records import Intent, IntentStatus
@@ -35,7 +35,7 @@ async def one(store: MemoryStore, key: str, kind: type[Record]) -> Record:
 
 
 async def test_a_bump_ends_the_launch_as_a_fault_does_and_says_who_and_why(store: MemoryStore) -> None:
-    assert await bump(store, K, await look(store, K, "a"), fence_only=False, reason="hangs") == 4
+    assert await bump(store, K, await read_launch(store, K, "a"), fence_only=False, reason="hangs") == 4
     generation = await one(store, K.group_generation("a"), Generation)
     assert isinstance(generation, Generation) and (generation.generation, generation.fenced) == (4, False)
     assert await store.get(K.endpoint("a")) is None and await store.get(K.secret("a")) is None
@@ -50,21 +50,21 @@ async def test_a_bump_ends_the_launch_as_a_fault_does_and_says_who_and_why(store
     assert (wanted.kind, wanted.target, wanted.generation, wanted.reason) == ("bump", "group/a", 3, "hangs")
     assert (decode(IntentStatus, status.value).state, bool(status.lease)) == ("done", True)
     with pytest.raises(Conflict, match="already ended"):
-        await look(store, K, "a")
+        await read_launch(store, K, "a")
 
 
 async def test_a_fence_alone_leaves_launch_and_endpoint(store: MemoryStore) -> None:
-    assert await bump(store, K, await look(store, K, "a"), fence_only=True) == 4
+    assert await bump(store, K, await read_launch(store, K, "a"), fence_only=True) == 4
     generation = await one(store, K.group_generation("a"), Generation)
     assert isinstance(generation, Generation) and (generation.launch, generation.fenced) == (LAUNCH, True)
     assert await store.get(K.endpoint("a")) is not None
     assert (await store.range(K.faults)).kvs == ()
-    assert (await look(store, K, "a")).generation.generation == 4  # it can be fenced again
+    assert (await read_launch(store, K, "a")).generation.generation == 4  # it can be fenced again
 
 
 @pytest.mark.parametrize("fence_only", [True, False])
 async def test_who_was_slower_changes_nothing(store: MemoryStore, fence_only: bool) -> None:
-    seen: FenceTarget = await look(store, K, "a")
+    seen: FenceTarget = await read_launch(store, K, "a")
     await store.put(K.group_generation("a"), encode(Generation(generation=4, launch=LAUNCH, owner="n1")))
     before = await store.range(K.root)
     with pytest.raises(Conflict, match="concurrently") as lost:
@@ -75,7 +75,7 @@ async def test_who_was_slower_changes_nothing(store: MemoryStore, fence_only: bo
 
 async def test_what_is_not_there_cannot_be_fenced(store: MemoryStore) -> None:
     with pytest.raises(NotFound):
-        await look(store, K, "b")
+        await read_launch(store, K, "b")
     await store.put(K.group_spec("b"), (await store.get(K.group_spec("a"))).value)  # type: ignore[union-attr]
     with pytest.raises(Conflict, match="never run"):
-        await look(store, K, "b")
+        await read_launch(store, K, "b")

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from infctl.adapters.memory_store import MemoryStore
-from infctl.client.ops.delete import DeleteTarget, delete, look_at
+from infctl.client.ops.delete import DeleteTarget, delete, read_object
 from infctl.client.ops.intents import set_cordon, write_intent
 from infctl.client.ops.uncertain_write import uncertain_write
 from infctl.domain.errors import StoreDenied, StoreUnavailable
@@ -45,7 +45,7 @@ async def test_it_may_have_happened(
     store = MemoryStore()
     await store.put(K.node_spec("n1"), encode(NodeSpec()))
     await store.put(K.pool_spec("p"), encode(PoolSpec(name="p", model="m")))
-    pool, before = await look_at(store, K, "pool/p"), store.revision
+    pool, before = await read_object(store, K, "pool/p"), store.revision
     store.unclear_writes = 1
     with pytest.raises(StoreUnavailable, match=said) as caught:
         await write(store, pool)

@@ -22,7 +22,7 @@ from tests.cli.conftest import K, cluster
 async def heard(live: LiveSnapshot, revision: int) -> None:
     async with asyncio.timeout(20):
         while live.snapshot.revision < revision:
-            await live.news()
+            await live.next_changes()
 
 
 async def test_it_is_what_a_new_reading_would_be() -> None:
@@ -50,12 +50,12 @@ async def test_what_is_told_together_names_every_key_once_and_a_store_that_is_aw
             await store.put(K.pool_spec(name), encode(pool))
         changed: set[tuple[str, ...]] = set()
         while len(changed) < 2:
-            changed |= await live.news()
+            changed |= await live.next_changes()
         assert changed == {("pools", "x", "spec"), ("pools", "y", "spec")}
         live._take(K, "pools", Interrupted("no member answers"))
-        assert (await live.news(), live.away) == (frozenset(), "no member answers")
+        assert (await live.next_changes(), live.away) == (frozenset(), "no member answers")
         live._take(K, "pools", Relist((), 99))
-        assert (await live.news(), live.away, live.snapshot.pools) == (frozenset({("pools",)}), "", {})
+        assert (await live.next_changes(), live.away, live.snapshot.pools) == (frozenset({("pools",)}), "", {})
 
 
 async def test_streams_are_read_when_everything_else_is_there() -> None:
@@ -64,7 +64,7 @@ async def test_streams_are_read_when_everything_else_is_there() -> None:
         await store.put(key, encode(record))
     async with gathering(store, K, EVERYTHING) as live, asyncio.timeout(20):
         while live.missing:
-            await live.news()
+            await live.next_changes()
             assert not live.snapshot.streams or live.missing <= {"streams"}
         fresh = await read_prefixes(store, K, EVERYTHING)
         assert live.snapshot.streams == fresh.streams != {}

@@ -9,7 +9,7 @@ import pytest
 
 from infctl.domain.causes import Cause
 from infctl.domain.group import health_events as ev
-from infctl.domain.group.health import Health, HealthPolicy, begin, doubt, findings, kill_deadline, policy_of, step
+from infctl.domain.group.health import Health, HealthPolicy, begin, findings, kill_deadline, policy_of, step, suspicion
 from infctl.domain.group.health_events import HealthEffect, HealthEvent, Layer, Reason
 from infctl.domain.model import Limits
 
@@ -417,5 +417,5 @@ def test_the_gravest_doubt_is_named() -> None:
     course = Course()
     course.feed(ev.ModelSeen(Reason.NOT_READY, "503"), ev.ModelSeen(Reason.NOT_READY, "503"))
     course.canary(agreed=0)
-    found = doubt(course.health, course.now)
+    found = suspicion(course.health, course.now)
     assert found is not None and found[0] is Reason.WRONG

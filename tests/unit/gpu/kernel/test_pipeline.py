@@ -27,7 +27,7 @@ class Fed(LogPipeline):
 
     def events(self) -> list[object]:
         events = list(self.take(everything=True))
-        self.told()
+        self.confirm_delivery()
         return events
 
 
@@ -126,18 +126,18 @@ def test_a_position_is_kept_only_once_everything_before_it_is_told() -> None:
     intake = Fed()
     intake.drained()
     intake.record(raw(1, "usb 1-1: new device"))
-    intake.rest()
+    intake.save_position()
     assert intake.kept == [1]
     intake.record(xid(2, 79))
-    intake.rest()
+    intake.save_position()
     assert intake.kept == [1]
     intake.take()
     intake.record(raw(3, "usb 1-1: new device"))
-    intake.rest()
+    intake.save_position()
     assert intake.kept == [1]
-    intake.told()
+    intake.confirm_delivery()
     assert intake.kept == [1, 2]
-    intake.rest()
+    intake.save_position()
     assert intake.kept == [1, 2, 3]
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from infctl_daemon.gpu.nvml.device import RECHECK, GpuReader
-from infctl_daemon.gpu.nvml.probes import NvmlCallError, field_value, word
+from infctl_daemon.gpu.nvml.probes import NvmlCallError, code_name, field_value
 
 
 class NvmlError(Exception):
@@ -99,7 +99,7 @@ def test_what_is_not_supported_is_asked_again_only_after_ten_minutes(nv: Binding
 
 @pytest.mark.parametrize("code", [15, 16])
 def test_lost_and_reset_required_end_the_look_and_keep_the_name(nv: Binding, gpu: GpuReader, code: int) -> None:
-    gpu.ask_uuid()
+    gpu.read_uuid()
     nv.codes["rows"] = code
     nv.calls.clear()
     seen = gpu.sample(1.0)
@@ -135,4 +135,4 @@ def test_a_value_of_an_unknown_kind_is_not_read() -> None:
 
 
 def test_a_return_code_that_nobody_knows_is_kept_as_a_number() -> None:
-    assert word(12345) == "NVML_12345"
+    assert code_name(12345) == "NVML_12345"

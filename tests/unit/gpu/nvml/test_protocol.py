@@ -15,11 +15,11 @@ from infctl_daemon.gpu.nvml.protocol import (
     QuietCommand,
     SampleCommand,
     SampleLine,
-    ask_line,
     command,
     decode,
     encode,
     quiet_line,
+    sample_request_line,
 )
 
 GPU = GpuSample(0, "00000000:10:00", owners=(Owner(7, None),), missing={"power": "NOT_SUPPORTED"})
@@ -50,7 +50,7 @@ def test_what_is_no_line_is_refused_and_shown_in_short(raw: bytes) -> None:
 
 
 def test_commands_are_read_as_they_are_written_and_anything_else_is_none() -> None:
-    assert command(ask_line(["00000000:10:00", "0000:11:00.0"]).strip()) == SampleCommand(
+    assert command(sample_request_line(["00000000:10:00", "0000:11:00.0"]).strip()) == SampleCommand(
         ("00000000:10:00", "00000000:11:00")
     )
     assert command(quiet_line("00000000:10:00", 2.5).strip()) == QuietCommand("00000000:10:00", 2.5)

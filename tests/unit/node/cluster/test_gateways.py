@@ -21,7 +21,7 @@ async def test_who_comes_is_told_once_however_often_it_speaks(store):
     lease = (await store.grant(60)).id
     for word in (b"1", b"2", b"3"):
         await store.put(PLACE + "gw1", word, lease=lease)
-        await presence.look()
+        await presence.refresh()
     assert told == [(PLACE + "gw1", b"1")]
 
 
@@ -30,7 +30,7 @@ async def test_a_new_life_is_told_though_the_name_never_went(store):
     presence = GatewayPoller(store, PLACE, structlog.get_logger(), lambda key, value, _: told.append(value))
     for word in (b"first", b"second"):
         await store.put(PLACE + "gw1", word, lease=(await store.grant(60)).id)
-        await presence.look()
+        await presence.refresh()
     assert told == [b"first", b"second"]
 
 
@@ -39,10 +39,10 @@ async def test_who_goes_is_told_once(store):
     presence = GatewayPoller(store, PLACE, structlog.get_logger(), lambda key, value, _: told.append(value))
     lease = (await store.grant(60)).id
     await store.put(PLACE + "gw1", b"here", lease=lease)
-    await presence.look()
+    await presence.refresh()
     await store.revoke(lease)
-    await presence.look()
-    await presence.look()
+    await presence.refresh()
+    await presence.refresh()
     assert told == [b"here", None]
 
 

@@ -55,7 +55,7 @@ class Host:
         self.keys.leased()
 
     def say(self, state: str, launch: str = ONE) -> None:
-        self.keys.say(RankPart(launch=launch, group="g", node="b", node_rank=1, state=state))
+        self.keys.publish(RankPart(launch=launch, group="g", node="b", node_rank=1, state=state))
 
     async def there(self) -> RankPart | None:
         kv = await self.store.get(KEY)

@@ -95,7 +95,7 @@ async def test_a_doubt_outlives_a_look_that_shows_no_gpu(monkeypatch: Any) -> No
     stage = Stage(monkeypatch)
     stage.orders.stop_routing(StopRouting(A, "f1", "one"))
     stage.uses = ()
-    stage.orders.look(())
+    stage.orders.apply_findings(())
     stage.orders.cleared("f1")
     assert isinstance(stage.posted[-1], gev.DeviceTrusted)
 

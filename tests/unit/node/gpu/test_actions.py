@@ -234,7 +234,7 @@ async def test_what_another_host_said_before_our_launch_was_taken_up_is_told_wit
     node.remote("one", drain=True)
     assert node.posted == []
     node.loop.state.launch = "g-1"
-    node.orders.look([])
+    node.orders.apply_findings([])
     await turn()
     assert node.posted == [gev.DeviceDoubted("g-1", "node/b: one", "")] and len(node.drains) == 1
 
@@ -246,23 +246,23 @@ async def test_a_launch_that_began_beside_the_judgement_is_found_by_the_next_loo
     node.used.clear()
     assert node.orders.judge(verdict(A, fault_class)) == []
     node.used.append(GpuAssignment(A, "g", "g-1", 0, 0))
-    node.orders.look([finding(A, fault_class)])
+    node.orders.apply_findings([finding(A, fault_class)])
     once = list(node.posted)
-    node.orders.look([finding(A, fault_class)])
+    node.orders.apply_findings([finding(A, fault_class)])
     await turn()
     assert len(once) == 1 and node.posted == once
     assert len(node.drains) == (0 if fault_class.kills else 1)
 
 
 async def test_a_look_holds_nothing_that_is_open_yet_or_light_against_anybody(node: Node) -> None:
-    node.orders.look([finding(A, FaultClass.RESET, settled=False), finding(A, FaultClass.APP)])
-    node.orders.look([finding("00000000:12:00", FaultClass.RESET)])
+    node.orders.apply_findings([finding(A, FaultClass.RESET, settled=False), finding(A, FaultClass.APP)])
+    node.orders.apply_findings([finding("00000000:12:00", FaultClass.RESET)])
     assert node.posted == []
 
 
 async def test_what_became_worse_after_a_drain_began_ends_the_launch(node: Node) -> None:
     node.orders.judge(verdict(A, FaultClass.DRAIN_RESET))
-    node.orders.look([finding(A, FaultClass.REBOOT)])
+    node.orders.apply_findings([finding(A, FaultClass.REBOOT)])
     assert isinstance(node.posted[-1], gev.DeviceFailed)
 
 
@@ -270,7 +270,7 @@ async def test_a_launch_that_is_another_by_now_is_forgotten_with_its_drain(node:
     node.orders.judge(verdict(A, FaultClass.DRAIN_RESET))
     await turn()
     node.loop.state.launch, node.used = "g-2", [GpuAssignment(A, "g", "g-2", 0, 0)]
-    node.orders.look([])
+    node.orders.apply_findings([])
     await turn()
     assert node.ended == ["g-1"]
     node.orders.cleared("f1")

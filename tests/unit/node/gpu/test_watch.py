@@ -49,14 +49,14 @@ class Host:
         self.posted: list[Any] = []
         self.begun: list[tuple[str, dict[str, str], int]] = []
         self.world = ClusterSnapshot()
-        events = SimpleNamespace(say=lambda kind, *words, **fields: self.said.append(kind))
+        events = SimpleNamespace(emit=lambda kind, *words, **fields: self.said.append(kind))
         self.context: Any = SimpleNamespace(
             node="n1", state_dir=folder, log=Log(), world=self.world, events=events, gpu_doubts={}
         )
         self.asked: list[tuple[str, ...]] = []
         self.again: list[tuple[str, ...]] = []  # GPUs that were left alone, and are to be looked at
         self.sources: Any = SimpleNamespace(
-            period=5.0, last=None, age=0.0, ask=self.asked.append, look_again=self.again.append
+            period=5.0, last=None, age=0.0, request_sample=self.asked.append, resume_sampling=self.again.append
         )
         if kept:
             (folder / "gpu").mkdir()

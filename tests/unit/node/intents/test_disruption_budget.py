@@ -50,13 +50,13 @@ async def test_of_two_drainers_at_once_one_has_to_wait() -> None:
     store = await pool_of("a", "b")
     pool = PoolSpec(name="p", model="m", min_ready=1, disruptions=2)
     asked = [("a", DisruptionBudget(store, K, "n1")), ("b", DisruptionBudget(store, K, "n2"))]
-    answers = await asyncio.gather(*(p.ask(g, pool, f"i-{g}", below_min=False) for g, p in asked))
+    answers = await asyncio.gather(*(p.acquire(g, pool, f"i-{g}", below_min=False) for g, p in asked))
     assert [x.rule for x in answers if x is not None] == [Rule.MIN_READY]
     assert len(await entered(store)) == 1
     winner = next(i for i, x in enumerate(answers) if x is None)
     loser = 1 - winner
     await asked[winner][1].release_permit(asked[winner][0], "p", f"i-{asked[winner][0]}")
-    assert await asked[loser][1].ask(asked[loser][0], pool, "i-2", below_min=False) is None
+    assert await asked[loser][1].acquire(asked[loser][0], pool, "i-2", below_min=False) is None
 
 
 async def test_the_budget_counts_living_holders_only() -> None:
@@ -65,12 +65,12 @@ async def test_the_budget_counts_living_holders_only() -> None:
     held = {"b": Disruption(node="n2", intent="i1"), "c": Disruption(node="gone", intent="i0")}
     await store.put(K.disruption("p"), encode(Disruptions(pool="p", groups=held)))
     mine = DisruptionBudget(store, K, "n1")
-    wait = await mine.ask("a", pool, "i2", below_min=False)
+    wait = await mine.acquire("a", pool, "i2", below_min=False)
     assert wait is not None and wait.rule is Rule.BUDGET and "group/b" in wait.why and "group/c" not in wait.why
     kv = await store.get(K.node_lease("n2"))
     assert kv is not None
     await store.txn([], [Delete(K.node_lease("n2"))])
-    assert await mine.ask("a", pool, "i2", below_min=False) is None
+    assert await mine.acquire("a", pool, "i2", below_min=False) is None
     assert await entered(store) == {"a"}
 
 
@@ -78,7 +78,7 @@ async def test_a_group_that_does_not_serve_needs_no_permission_and_enters_nothin
     store = await pool_of("b")
     await store.put(K.endpoint("a"), encode(endpoint("a", "draining")))
     pool = PoolSpec(name="p", model="m", min_ready=1)
-    assert await DisruptionBudget(store, K, "n1").ask("a", pool, "i", below_min=False) is None
+    assert await DisruptionBudget(store, K, "n1").acquire("a", pool, "i", below_min=False) is None
     assert await entered(store) == set()
 
 
@@ -86,8 +86,8 @@ async def test_an_entry_is_given_back_by_its_own_intent_only_and_old_ones_are_sw
     store = await pool_of("a", "b", "c")
     pool = PoolSpec(name="p", model="m", min_ready=1, disruptions=5)
     mine, other = DisruptionBudget(store, K, "n1"), DisruptionBudget(store, K, "n2")
-    assert await mine.ask("a", pool, "i1", below_min=False) is None
-    assert await other.ask("b", pool, "i2", below_min=False) is None
+    assert await mine.acquire("a", pool, "i1", below_min=False) is None
+    assert await other.acquire("b", pool, "i2", below_min=False) is None
     await mine.release_permit("a", "p", "another")
     assert await entered(store) == {"a", "b"}
     await mine.release_stale({"i1"})

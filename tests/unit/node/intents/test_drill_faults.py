@@ -67,7 +67,7 @@ class Daemon:
         context: Any = SimpleNamespace(
             node="n1", store=self.store, keys=K, log=log, gpus=gpus, log_of=lambda *words: log,
             world=ClusterSnapshot(policy=Policy(drills=DrillPolicy(enabled=allowed)), specs=specs),
-            events=SimpleNamespace(say=lambda *words, **fields: None), tally=NodeCounters(), state=self.state,
+            events=SimpleNamespace(emit=lambda *words, **fields: None), tally=NodeCounters(), state=self.state,
         )  # fmt: skip
         self.intents = IntentRunner(context, self.loops.get, lambda group: None)
 
@@ -147,7 +147,7 @@ async def test_one_rank_of_the_launch_that_was_meant_is_killed_and_nothing_else(
 @pytest.fixture
 def watch(tmp_path: Path) -> GpuWatch:
     """Of two simulated GPUs."""
-    events = SimpleNamespace(say=lambda *words, **fields: None)
+    events = SimpleNamespace(emit=lambda *words, **fields: None)
     context: Any = SimpleNamespace(
         node="n1", state_dir=tmp_path, log=get("test"), world=ClusterSnapshot(), gpu_doubts={}, events=events
     )
@@ -175,7 +175,7 @@ async def test_a_gpu_is_lost_by_a_line_of_the_kernel_log_until_the_drill_is_over
         assert "a drill of amy" in found.message, "nobody takes it for a real one"
         assert "open finding" in watch.strike(PCI, "amy")
         # a real one comes beside it: that one stays
-        watch._sources.say(f"NVRM: Xid (PCI:{PCI}): 95, Uncontained: FBHUB. RST: Yes, D-RST: No")
+        watch._sources.inject(f"NVRM: Xid (PCI:{PCI}): 95, Uncontained: FBHUB. RST: Yes, D-RST: No")
         await until(lambda: _two(first()), 20.0, "two findings")
         watch.mend(PCI)
         left = first()

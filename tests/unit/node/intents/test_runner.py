@@ -42,7 +42,7 @@ async def entry(store: MemoryStore, node: str, wanted: Intent) -> IntentEntry:
     kv = await store.get(K.intent(wanted.intent))
     assert kv is not None
     made = IntentEntry(store, K, node, wanted, kv.value, RotatingLease(store, ttl=60.0, rotation=10.0))
-    assert await made.look("")
+    assert await made.refresh("")
     return made
 
 
@@ -89,7 +89,7 @@ class Daemon:
     def __init__(self, store: MemoryStore, node: str, groups: dict[str, GroupSpec] | None = None) -> None:
         self.world = ClusterSnapshot(owners={name: spec.node for name, spec in (groups or {}).items()})
         self.world.specs = {name: (spec, 1) for name, spec in (groups or {}).items() if spec.node == node}
-        events = SimpleNamespace(say=lambda *words, **fields: None)
+        events = SimpleNamespace(emit=lambda *words, **fields: None)
         log = structlog.get_logger()
         context: Any = SimpleNamespace(node=node, store=store, keys=K, world=self.world, log=log, events=events)
         self.intents = IntentRunner(context, lambda group: None, lambda group: None)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from infctl.domain.causes import Cause, classify
-from infctl_daemon.node.launch.exits import evidence, last_words
+from infctl_daemon.node.launch.exits import evidence, output_tail
 from infctl_daemon.proc.oom import OomKills
 
 
@@ -59,9 +59,9 @@ def test_what_cannot_be_read_is_no_evidence(tmp_path: Path, text: str) -> None:
 def test_the_last_words_are_the_end_of_the_file_and_bounded(tmp_path: Path) -> None:
     log = tmp_path / "a-1.log"
     log.write_bytes(b"CUDA out of memory, long ago\n" + b"x" * 20_000 + b"\xff the end\n")
-    assert last_words(log).endswith("the end\n") and len(last_words(log)) <= 16 * 1024
+    assert output_tail(log).endswith("the end\n") and len(output_tail(log)) <= 16 * 1024
     assert classify(evidence(-9, log, 0)) is Cause.CRASH
     with open(log, "ab") as file:
         file.write(b"torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2.00 GiB\n")
     assert classify(evidence(-9, log, 0)) is Cause.DEVICE_OUT_OF_MEMORY
-    assert last_words(tmp_path / "none") == ""
+    assert output_tail(tmp_path / "none") == ""

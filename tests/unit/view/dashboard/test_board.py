@@ -261,11 +261,11 @@ def test_a_look_at_a_stream_gives_its_rate_and_goes_stale() -> None:
     s, close = world(), LiveValues()
     put(s, K.stream("r1"), stream("r1", 1))
     (row,) = documents(s, Kind.STREAM)
-    assert close.look(s, row, 0.0)["live"] == {"generation": 3, "committed": None, "rate": None}
+    assert close.with_live_values(s, row, 0.0)["live"] == {"generation": 3, "committed": None, "rate": None}
     close.take_streams({"r1": 100}, 10.0)
     close.take_streams({"r1": 140}, 12.0)
-    assert close.look(s, row, 12.5)["live"] == {"generation": 3, "committed": 140, "rate": 20.0}
-    assert close.look(s, row, 60.0)["live"]["committed"] is None
+    assert close.with_live_values(s, row, 12.5)["live"] == {"generation": 3, "committed": 140, "rate": 20.0}
+    assert close.with_live_values(s, row, 60.0)["live"]["committed"] is None
     assert "live" not in row
 
 

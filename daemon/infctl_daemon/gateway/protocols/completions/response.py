@@ -112,7 +112,7 @@ class _Logprobs:
         return out
 
     def _add(self, out: dict[str, list[Any]], token: int, at: int, value: float | None, others: list[Any]) -> None:
-        word = self._word(token)
+        word = self._token_text(token)
         out["tokens"].append(word)
         out["token_logprobs"].append(value)
         out["text_offset"].append(at)
@@ -120,11 +120,11 @@ class _Logprobs:
         if self._top and value is not None:
             top = {}
             for one in others:
-                top.setdefault(self._word(one[1]), one[0])  # keep the likelier of two with equal text
+                top.setdefault(self._token_text(one[1]), one[0])  # keep the likelier of two with equal text
             top.setdefault(word, value)
         out["top_logprobs"].append(top)
 
-    def _word(self, token: int) -> str:
+    def _token_text(self, token: int) -> str:
         """Return a token's text. As in SGLang, part of a character is shown as Latin-1, so that no byte is lost."""
         raw = bytes_of(self._tokenizer)[token]
         try:

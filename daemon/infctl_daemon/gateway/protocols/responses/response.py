@@ -255,11 +255,11 @@ class TokenItemsEncoder(ItemsEncoder):
         return self.start() + b"".join([one((token,), feed((token,)), b"", "") for token in ids])
 
     def close(self, text: str) -> Awaitable[None] | None:
-        return super().close(self._rest(text))
+        return super().close(self._trailing_text(text))
 
     def finish(self, reason: str, matched: str | int | None, text: str) -> bytes:
-        return super().finish(reason, matched, self._rest(text) if self._parser is None else text)
+        return super().finish(reason, matched, self._trailing_text(text) if self._parser is None else text)
 
-    def _rest(self, last: str) -> str:
+    def _trailing_text(self, last: str) -> str:
         """Return the stream's text that no token has completed."""
         return "".join([*self._received, last])[len(self._detokenizer.text) :]
