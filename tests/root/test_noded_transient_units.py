@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from infctl_daemon.proc.state_file import StateFile
+from tests.support.container_cases import PIDFD_HAS_EXIT_STATUS
 from tests.support.etcd import BINARIES, live_etcd, store_on
 from tests.support.noded import Cluster, Noded, model, until
 from tests.support.real_systemd import PROJECT, RealSystemd
@@ -106,7 +107,7 @@ async def test_an_engine_is_a_unit_that_outlives_its_daemon_and_whose_end_is_kno
     pid = systemd.show(engines(systemd)[0])["MainPID"]
     systemd.run("sh", "-c", f"kill -KILL {pid}")
     fault = await cluster.fault(second.launch)
-    assert "signal 9" in fault.evidence
+    assert ("signal 9" if PIDFD_HAS_EXIT_STATUS else f"(pid {pid}) ended") in fault.evidence
     third = await cluster.ready(not_launch=second.launch, seconds=40.0)
     assert engines(systemd) == [unit.replace(first.launch, third.launch)]
 

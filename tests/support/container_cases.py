@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import json
 import os
+import re
 import secrets
 import signal
 import subprocess
@@ -31,6 +32,7 @@ from infctl_daemon.proc.procfs import ProcessId
 from infctl_daemon.proc.systemd_unit import run_command
 from infctl_daemon.proc.tree import ProcessTree, WatchedProcess
 
+PIDFD_HAS_EXIT_STATUS = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) >= (6, 15)
 # a child, a grandchild in a session of its own, and an orphan in another: its session's leader is gone
 FAMILY = """
 import os, time

@@ -52,6 +52,13 @@ class WatchedProcess:
     status: int | None = None  # exit code or minus the signal, once known
     threads: ThreadWatch | None = None
 
+    def read_status(self) -> None:
+        """Fill in `status`. /proc has it until the process is reaped and the pidfd afterwards, so the order matters."""
+        if self.status is None:
+            self.status = procfs.exit_status(self.stat_fd)
+        if self.status is None and self.fd >= 0:
+            self.status = procfs.pidfd_exit_status(self.fd)
+
 
 @dataclass(frozen=True, slots=True)
 class ProcScan:
@@ -136,7 +143,7 @@ class ProcessTree:
     def _readable(self, one: WatchedProcess) -> None:
         asyncio.get_running_loop().remove_reader(one.fd)
         one.alive = False
-        one.status = procfs.pidfd_exit_status(one.fd) if one.status is None else one.status
+        one.read_status()
         if not any(w.alive for w in self.watched.values()):
             self._empty.set()
         self._report_exit(one)
@@ -145,8 +152,7 @@ class ProcessTree:
     def _report_exit(self, one: WatchedProcess) -> None:
         if not one.told:
             one.told = True
-            if one.status is None:
-                one.status = procfs.exit_status(one.stat_fd)
+            one.read_status()
             self.on_exit(one)
 
     def _forget(self, one: WatchedProcess) -> None:

@@ -17,6 +17,7 @@ from infctl_daemon.engine import roles
 from infctl_daemon.proc import kill, ports, procfs, spawn, threads
 from infctl_daemon.proc.procfs import ProcessId, Stat
 from infctl_daemon.proc.tree import ProcessTree, WatchedProcess
+from tests.support.container_cases import PIDFD_HAS_EXIT_STATUS
 
 FAMILY = """
 import os, sys, time
@@ -297,3 +298,21 @@ def test_only_processes_that_serve_end_a_launch(title: str, serves: bool) -> Non
 
 def test_ranks_are_the_schedulers() -> None:
     assert roles.ranks(["sglang::scheduler_TP0", "sglang::scheduler_TP1", "sglang::detokenizer", "python"]) == 2
+
+
+@pytest.mark.skipif(not PIDFD_HAS_EXIT_STATUS, reason="needs Linux 6.15")
+async def test_the_exit_status_is_known_if_systemd_reaps_the_process_just_as_it_is_read(monkeypatch, tmp_path):
+    read = procfs.exit_status
+    with spawn.start(["sleep", "60"], dict(os.environ), tmp_path / "out.log") as child:
+
+        def reap_and_read(fd):
+            child.wait()
+            return read(fd)
+
+        monkeypatch.setattr(procfs, "exit_status", reap_and_read)
+        statuses = []
+        tree = ProcessTree(_ident(child), lambda one: statuses.append(one.status))
+        tree.begin()
+        child.kill()
+        assert await tree.wait_empty(45)
+    assert statuses == [-signal.SIGKILL]

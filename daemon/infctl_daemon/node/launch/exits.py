@@ -60,7 +60,7 @@ def _died_first(launch: Launch, seen: WatchedProcess, output: str) -> WatchedPro
     dying = [seen]
     for other in launch.tree.living:
         if other is not seen and procfs.is_ending(other.stat_fd) and lifecycle.exit_event(launch, other):
-            other.status = procfs.exit_status(other.stat_fd)
+            other.read_status()
             dying.append(other)
     main = launch.tree.main
     # children are killed with their parent; otherwise a signal comes before an exit code
