@@ -87,9 +87,10 @@ async def test_a_death_is_told_without_another_look(family: subprocess.Popen[byt
     tree.close()
 
 
-# The colons keep bash from becoming its last command. It stops itself, because a fork for `sleep` would wear its name.
+# The colons keep bash from becoming its last command. Both stop themselves, because a fork for `sleep` would have the
+# same title, and no title during its exec.
 RANK = """
-(exec -a sglang::scheduler_TP0 bash -c '(exec -a sglang::scheduler_TP0 sleep 60) & echo up; kill -STOP $$; :') &
+(exec -a sglang::scheduler_TP0 bash -c '(echo up; kill -STOP $BASHPID; :) & kill -STOP $$; :') &
 wait; :
 """
 
@@ -106,7 +107,7 @@ async def test_what_a_rank_starts_is_no_rank_though_it_wears_its_name(tmp_path: 
     named = [w for w in tree.living if w.title == "sglang::scheduler_TP0"]
     assert len(named) == 2
     assert [roles.serves(w.title, w.parent) for w in sorted(named, key=lambda w: w.ident.pid)] == [True, False]
-    tree.signal_one(max(named, key=lambda w: w.ident.pid), signal.SIGTERM)
+    tree.signal_one(max(named, key=lambda w: w.ident.pid), signal.SIGKILL)
     await _until(lambda: bool(ended))
     assert [roles.serves(w.title, w.parent) for w in ended if w.title.startswith("sglang")] == [False]
     assert await kill.kill_tree(tree, 5.0)
