@@ -217,7 +217,10 @@ class Gateway:
             context, requests, self.poller, self.tracer, settings.keep_alive, settings.always_ids, guard
         )
         aborts = AbortCheck(context, table, self.engines, self.records, self.load.latency, store)
-        self._intents = StreamIntentRunner(context, table, registry, self.records, store, self.migrator, aborts)
+        canceller = RemoteCanceller(context, self.engines, store)
+        self._intents = StreamIntentRunner(
+            context, table, registry, self.records, store, self.migrator, aborts, canceller
+        )
         self._drain = GatewayDrain(
             context, store, registry, self.records, lambda: self.admission.stats()["waiting"], self._set_drained
         )
@@ -245,7 +248,6 @@ class Gateway:
         responses = self.responses = StoredResponses(context, requests, self.response_store, self.takeover, peers)
         registry.observers.insert(registry.observers.index(requests), responses)
         auth = self._auth = AuthMiddleware(access, self._log, context.counters)
-        canceller = RemoteCanceller(context, self.engines, store)
         routes = ClientRoutes(
             context,
             table,

@@ -16,7 +16,7 @@ import pytest_asyncio
 from infctl.client.ops.intents import WrittenIntent
 from infctl.store.codec import decode, encode
 from infctl.store.intent_records import IntentStatus
-from infctl.store.records import EventRecord, GatewayRecord
+from infctl.store.records import EventRecord, GatewayRecord, StreamRecord
 from infctl.store.stamp import now_ms
 from tests.support.cluster import BIN, Cluster, running
 from tests.support.stream_client import Seen, body, until, watch
@@ -113,7 +113,7 @@ async def test_a_delete_ends_the_stream_at_any_gateway(cluster: Cluster, where: 
     assert record.owner == "gw1"
     url = cluster.url if where == "its own gateway" else second(cluster)
     status, told = await delete(url, seen.stream)
-    assert (status, told["id"]) == (200, seen.stream)
+    assert (status, told["id"]) == (200, seen.stream) and told["state"] in ("CANCELLING", "CANCELLED")
     await ended(cluster, seen, task)
     assert (await delete(second(cluster), seen.stream))[0] == 200, "a second time it is no error"
 
@@ -154,6 +154,9 @@ async def test_an_operators_cancel_is_carried_out_by_the_owner_once(cluster: Clu
     written = await cancel_stream(cluster.store, cluster.keys, seen.stream, reason="too long")
     said = await word(cluster, written)
     assert (said.executor, said.state, said.outcome) == ("gateway/gw1", "done", "cancelled")
+    record = await cluster.store.get(cluster.keys.stream(seen.stream))
+    (status,) = (await cluster.store.range(cluster.keys.intent_statuses(written.intent.intent))).kvs
+    assert decode(StreamRecord, record.value).state == "CANCELLED" and record.mod_revision < status.mod_revision
     await ended(cluster, seen, task)
     statuses = await cluster.store.range(cluster.keys.intent_statuses(written.intent.intent))
     assert len(statuses.kvs) == 1, "no other gateway and no daemon said anything"

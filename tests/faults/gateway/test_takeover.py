@@ -193,6 +193,26 @@ async def test_cancel_at_b_then_a_sees_an_abort_that_it_did_not_send_no_replay_w
     kill(cluster, "gw11")
 
 
+async def test_a_stream_is_cancelled_although_its_gateway_crashed_and_is_back_without_it(cluster: Cluster) -> None:
+    url = await another(cluster, "gw12")
+    (deleted, first), (cancelled, second) = [await begin(url, 20, tokens=ENDLESS) for _ in range(2)]
+    await journalled(cluster, "gw12", 2)
+    kill(cluster, "gw12")
+    await asyncio.gather(first, second, return_exceptions=True)
+    await until(lambda: _gone(cluster, "gw12"), 15, "its lease is over")
+    await another(cluster, "gw12")
+    await until(lambda: cluster.store.get(cluster.keys.gateway("gw12")), 15, "it is registered again")
+
+    async with aiohttp.ClientSession() as http, http.delete(f"{cluster.url}/v1/streams/{deleted.stream}") as response:
+        assert (await response.json())["state"] == "CANCELLED"
+    code, out, err = await cluster.cli("cancel", f"stream/{cancelled.stream}", "--yes", "-m", "a test")
+    assert code == 0, out + err
+    for seen in (deleted, cancelled):
+        await come_back(cluster.url, seen)
+        assert seen.error is not None and seen.error["type"] == "cancelled"
+    kill(cluster, "gw12")
+
+
 async def _busy(cluster: Cluster, count: int) -> bool:
     """Whether the engines run so many requests, by their own word."""
     running = 0

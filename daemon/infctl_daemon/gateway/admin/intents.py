@@ -24,6 +24,7 @@ from infctl_daemon.gateway.admin.abort_check import AbortCheck
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.records import RecordPublisher
 from infctl_daemon.gateway.journal.watch import RETRY_FIRST, RETRY_MAX, follow
+from infctl_daemon.gateway.resume.remote_cancel import RemoteCanceller
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.scheduler.migration import Migrator, NotMigrated
 from infctl_daemon.gateway.streams.registry import StreamRegistry
@@ -35,6 +36,7 @@ MAX_OPEN = 4096
 TRIES = 8
 CANCEL_WAIT = 4.0  # seconds; an abort takes at most 2
 MOVE_WAIT = 15.0
+FLUSH_WAIT = 1.0
 FORGET_WAIT = 10.0
 POLL_INTERVAL = 0.05
 
@@ -53,6 +55,7 @@ class StreamIntentRunner:
         store: Store,
         migrator: Migrator,
         aborts: AbortCheck,
+        canceller: RemoteCanceller,
     ) -> None:
         self._context = context
         self._table = table
@@ -62,6 +65,7 @@ class StreamIntentRunner:
         self._keys = context.keys
         self._migrator = migrator
         self._aborts = aborts
+        self._canceller = canceller
         self._open: dict[str, Intent] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._slots = asyncio.Semaphore(MAX_CONCURRENT)
@@ -187,8 +191,8 @@ class StreamIntentRunner:
     async def _do(self, intent: Intent) -> IntentOutcome:
         to = str(intent.parameters.get("to") or "")
         match intent.kind, intent.target.partition("/")[::2]:
-            case IntentKind.CANCEL, ("stream", _):
-                return await self._cancel(intent)
+            case IntentKind.CANCEL, ("stream", target):
+                return await self._cancel(intent, target)
             case IntentKind.MIGRATE, ("stream", _):
                 return await self._migrate(intent, self._streams(intent), to)
             case IntentKind.MIGRATE, ("group", group):
@@ -197,11 +201,14 @@ class StreamIntentRunner:
                 return await self._migrate(intent, streams, to)
         return State.FAILED, "refused", f"gateways do not support {intent.kind} of {intent.target}", 0
 
-    async def _cancel(self, intent: Intent) -> IntentOutcome:
-        streams = [s for s in self._streams(intent) if s.state.phase not in TERMINAL]
+    async def _cancel(self, intent: Intent, target: str) -> IntentOutcome:
+        actor, ours = intent.actor or "operator", self._registry.find(target)
+        if not ours and await self._canceller.cancel_leftovers(target, actor):
+            return State.DONE, "cancelled", "after its gateway restarted", 0
+        streams = [s for s in ours if s.state.phase not in TERMINAL]
         launches = {s.state.launch for s in streams if s.state.launch}
         for stream in streams:
-            stream.feed(ev.CancelRequested(intent.actor or "operator"))
+            stream.feed(ev.CancelRequested(actor))
         waits = [asyncio.ensure_future(s.ended.wait()) for s in streams]
         if waits:
             await asyncio.wait(waits, timeout=CANCEL_WAIT)
@@ -249,8 +256,11 @@ class StreamIntentRunner:
         return State.FAILED, "failed" if gone else "refused", message, 0
 
     async def _close(self, intent: Intent, state: State, outcome: str, message: str, moved: int) -> None:
-        """Write the intent's status. Raises StoreError."""
+        """Write the intent's status, after the stream's record that its sender may read next. Raises StoreError."""
         keys, name = self._keys, self._context.name
+        kind, _, target = intent.target.partition("/")
+        if kind == "stream":
+            await self._records.flush(target, FLUSH_WAIT)
         kv = await self._store.get(keys.intent(intent.intent))
         if kv is None:
             return  # the intent was deleted

@@ -1,4 +1,4 @@
-"""Publishes stream records, events and suspicions of workers. All go through the journal, so nothing waits for etcd."""
+"""Publishes stream records, events and suspicions of workers through the journal, so no stream waits for etcd."""
 
 from __future__ import annotations
 
@@ -72,6 +72,10 @@ class RecordPublisher(StreamObserver):
 
     def closed(self, stream: Stream) -> None:
         self._leases.live.release(stream.id)
+
+    async def flush(self, named: str, seconds: float) -> None:
+        """Wait up to `seconds` until the queued records of a stream or request are in etcd."""
+        await self._journal.settled(self._context.keys.stream(named), seconds)
 
     def _record(self, stream: Stream) -> bytes:
         state = stream.state

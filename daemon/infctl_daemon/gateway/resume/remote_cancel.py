@@ -60,8 +60,8 @@ class RemoteCanceller:
         for owner in sorted({r.owner for r in running}):
             if await self._store.get(self._keys.gateway(owner)) is None:
                 for record in running:
-                    if record.owner == owner:
-                        await self._end(record)
+                    if record.owner == owner and not await self._end(record, "client"):
+                        raise ClientError(ErrorType.CONFLICT, "the stream's owner just changed; try again")
                 running = [r for r in running if r.owner != owner]
         if not running:
             return {"id": named, "state": "CANCELLED"}
@@ -69,7 +69,15 @@ class RemoteCanceller:
         written = await write(self._store, self._keys, intent)
         await self._carried_out(intent, written)
         now = await read_streams(self._store, self._keys, named)
-        return {"id": named, "state": now[0].state if now else "CANCELLED"}
+        # a gateway of release 0.1.0 confirms before it writes the record, and so may one whose writes are slow
+        return {"id": named, "state": now[0].state if now and now[0].state in TERMINAL else "CANCELLED"}
+
+    async def cancel_leftovers(self, named: str, actor: str) -> bool:
+        """End the streams that an earlier process with our name left; return whether any was. Raises StoreError."""
+        us = self._context
+        records = await read_streams(self._store, self._keys, named)
+        left = [r for r in records if r.owner == us.name and r.incarnation != us.incarnation]
+        return sum([await self._end(record, actor) for record in left]) > 0
 
     async def _carried_out(self, intent: Intent, written: int) -> None:
         """Wait for every executor's status. Raises ClientError and StoreError; the caller sets the timeout."""
@@ -85,27 +93,31 @@ class RemoteCanceller:
                 if not open_:
                     return
 
-    async def _end(self, record: StreamRecord) -> None:
-        """End a lost gateway's stream under a higher term, and abort it on the engine. Raises StoreError."""
+    async def _end(self, record: StreamRecord, actor: str) -> bool:
+        """End a lost gateway's stream under a higher term, and abort it on the engine. Raises StoreError.
+
+        Return False if it has ended or changed owner.
+        """
         key = self._keys.stream(record.stream)
         kv = await self._store.get(key)
         if kv is None:
-            return
+            return True
         stored = decode_stored(StreamRecord, kv.value, kv.mod_revision)
         if stored.record.term != record.term or stored.record.state in TERMINAL:
-            raise ClientError(ErrorType.CONFLICT, "the stream's owner just changed; try again")
+            return False
         over = msgspec.structs.replace(
             stored.record, term=record.term + 1, owner=self._context.name, state="CANCELLED",
-            error="cancelled: cancelled by client", updated_at=now_text(),
+            error=f"cancelled: cancelled by {actor}", updated_at=now_text(),
         )  # fmt: skip
         done = await self._store.txn(
             [Compare.unchanged(key, kv.mod_revision)], [Put(key, stored.encode(over), keep_lease=True)]
         )
         if not done.succeeded:
-            raise ClientError(ErrorType.CONFLICT, "the stream's owner just changed; try again")
+            return False
         log.info("stream.ended_for_another", stream=record.stream, owner=record.owner)
         for launch in filter(None, (record.launch, record.prefill) if record.rid else ()):
             self._engines.abort(launch, record.rid, lambda: None)
+        return True
 
 
 def _check(status: IntentStatus) -> None:
