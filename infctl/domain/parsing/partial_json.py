@@ -83,7 +83,7 @@ class CallObject:
     `other` is set by a key that a tool call does not have.
     """
 
-    __slots__ = ("_fresh", "_key", "_next", "_telling", "_told", "_value", "_word", "done", "name", "other")
+    __slots__ = ("_found", "_fresh", "_in_arguments", "_key", "_next", "_value", "_word", "done", "name", "other")
 
     def __init__(self) -> None:
         self.done = False
@@ -92,8 +92,8 @@ class CallObject:
         self._fresh = ""  # argument text not yet returned
         self._key = ""
         self._next = "{"
-        self._telling = False  # whether the next value is the arguments
-        self._told = False
+        self._in_arguments = False  # from the key of the arguments to the end of their value
+        self._found = False  # whether that key has occurred
         self._value: JsonValue | None = None
         self._word = ""
 
@@ -105,7 +105,7 @@ class CallObject:
                 continue
             held = self._value.held
             end = self._value.take(text, at)
-            if self._telling and self._next == "value":
+            if self._in_arguments and self._next == "value":
                 piece = held + text[at:end]
                 self._fresh += piece[: len(piece) - len(self._value.held)]
             else:
@@ -135,18 +135,23 @@ class CallObject:
         """Finish a key or a value."""
         if self._next == "key":
             self._key, self._next = _string(self._word), ":"
-            self._telling = not self._told and self._key in ("arguments", "parameters")
-            self._told = self._told or self._telling
+            self._in_arguments = not self._found and self._key in ("arguments", "parameters")
+            self._found = self._found or self._in_arguments
             self.other = self.other or self._key not in ("name", "arguments", "parameters", "type", "id")
         else:
             if self._key == "name" and self.name is None:
                 self.name = _string(self._word)
-            self._next = "key"
+            self._next, self._in_arguments = "key", False
         self._value = None
+
+    @property
+    def has_arguments(self) -> bool:
+        """Whether the arguments have ended; the object may go on."""
+        return self._found and not self._in_arguments
 
     def arguments(self) -> str:
         """Return the new argument text verbatim, or `{}` at the end of a call without arguments."""
-        if self.done and not self._told:
+        if self.done and not self._found:
             return "{}"
         fresh, self._fresh = self._fresh, ""
         return fresh

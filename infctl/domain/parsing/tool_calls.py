@@ -97,7 +97,8 @@ class ToolCallParser:
     @property
     def complete(self) -> int:
         """The number of calls whose arguments have ended."""
-        return self.count - (self._shown and self._state in (self._before_value, self._in_value, self._in_object))
+        in_object = self._state == self._in_object and not self._object.has_arguments
+        return self.count - (self._shown and (in_object or self._state in (self._before_value, self._in_value)))
 
     def feed(self, text: str, out: Delta) -> None:
         self._text += text

@@ -14,6 +14,8 @@ from tokenizers import Tokenizer
 from infctl.adapters.free_port import free_port
 from infctl.ports.store import Delete
 from infctl.sdk import AsyncClient, ToolConflict, ToolFailed, ToolOutcomeUnknown, Unavailable
+from infctl.store.codec import decode, encode
+from infctl.store.stream_records import SegmentRecord
 from tests.support import paying_agent
 from tests.support.anthropic_events import events_of
 from tests.support.cluster import running
@@ -95,6 +97,10 @@ def payer(client, database):
     return pay
 
 
+def token_count(cluster, text):
+    return len(Tokenizer.from_file(str(cluster.folder / "model" / "tokenizer.json")).encode(text).ids)
+
+
 def kill_gateway(cluster):
     cluster.processes["gateway"].kill()
     cluster.processes["gateway"].wait()
@@ -123,8 +129,7 @@ async def test_a_kill_neither_repeats_nor_loses_a_payment(cluster, http, databas
 
     # From the token that the agent waits for, the rest of the response would take minutes.
     needed = FIRST.partition(' "arguments"')[0] if step == "streaming" else FIRST
-    tokens = len(Tokenizer.from_file(str(cluster.folder / "model" / "tokenizer.json")).encode(needed).ids)
-    await set_pace(20, tokens=tokens + 2, call=True)
+    await set_pace(20, tokens=token_count(cluster, needed) + 2, call=True)
     try:
         agent = await start_agent(step)
         key = (await agent.stdout.readline()).decode().strip()
@@ -224,6 +229,21 @@ async def test_a_takeover_does_not_regenerate_a_claimed_call(cluster, client, ht
     assert again.headers["x-should-retry"] == "false"
     taken = (await http.get(f"{cluster.spare}/v1/streams/{unclaimed}?stream=false")).json()
     assert taken["choices"][0]["message"]["tool_calls"] == [its_call]
+
+
+async def test_a_takeover_continues_from_the_end_of_claimed_arguments(cluster, client, http, database):
+    request, call = await generate(http, cluster.url, **{"x-infctl-resume": "on", "x-infctl-journal": "sync"})
+    kill_gateway(cluster)
+    # a client can run the call one brace before its text ends
+    seen = token_count(cluster, FIRST.removesuffix("}"))
+    for kv in (await cluster.store.range(cluster.keys.request_tokens(request))).kvs:
+        segment = decode(SegmentRecord, kv.value)
+        ids = segment.ids[: max(0, seen - segment.start)]
+        await cluster.store.put(kv.key, encode(SegmentRecord(start=segment.start, ids=ids)))
+    await payer(client, database)(call)
+
+    taken = await http.get(f"{cluster.spare}/v1/streams/{request}?stream=false")
+    assert taken.status_code == 200 and taken.json()["choices"][0]["message"]["tool_calls"] == [call]
 
 
 async def test_an_operator_resolves_unknown_outcomes(cluster, client, http, database):

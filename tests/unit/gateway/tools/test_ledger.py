@@ -256,6 +256,8 @@ async def test_with_old_roles_claims_fail_and_restarts_work(scene, monkeypatch):
     ("parser", "call"),
     [
         ("qwen", '<tool_call>\n{"name": "pay", "arguments": {"a": 1}}'),
+        ("qwen", '<tool_call>\n{"name": "pay", "arguments": {"a": 1}'),
+        ("qwen", '<tool_call>\n{"name": "pay", "id": "x"}'),
         ("kimi_k2", '<|tool_call_begin|>functions.pay:0<|tool_call_argument_begin|>{"a": 1}'),
     ],
 )
