@@ -167,6 +167,15 @@ class Stage:
         if not changes:
             await self.cluster.ready(record.group)
 
+    async def paired(self, count: int) -> None:
+        """Wait until `count` pairs of the current engines have passed their canary."""
+
+        def passed() -> bool:
+            lines = [line for line in self.cluster.log("gateway").splitlines() if "pair.passed" in line]
+            return sum(any(one.record.launch in line for one in self._engines) for line in lines) >= count
+
+        await until(passed, 60, f"{count} pairs have passed their canary")
+
     async def kill(self, engine: Engine) -> None:
         """Write the fault notice that ends the launch."""
         group, launch, keys = engine.record.group, engine.record.launch, self.cluster.keys

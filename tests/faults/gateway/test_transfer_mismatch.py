@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.scrape import scrape
 from tests.support.scripted_engines import WORD
-from tests.support.stream_client import body, until, watch
+from tests.support.stream_client import body, watch
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
 
@@ -13,18 +13,13 @@ async def mismatches(stage):
     return (await scrape(stage.cluster.admin))["infctl_gateway_kv_transfers_total", "mismatched"]
 
 
-def passed_pairs(stage, engines):
-    lines = [line for line in stage.cluster.log("gateway").splitlines() if "pair.passed" in line]
-    return sum(any(one.record.launch in line for one in engines) for line in lines)
-
-
 @pytest.mark.parametrize("changed", [{"id": "another"}, {"weight_version": "other"}, {"prompt_tokens": 999}], ids=str)
 @pytest.mark.parametrize("role", ["prefill", "decode"])
 async def test_it_is_dropped_and_counted_and_another_pair_answers(stage, role, changed):
     before = await mismatches(stage)
     first = {one: await stage.add(role=one) for one in ("prefill", "decode")}
     second = [await stage.add(role=one) for one in first]
-    await until(lambda: passed_pairs(stage, [*first.values(), *second]) == 4, 60, "every pair has passed its canary")
+    await stage.paired(4)
     first[role].meta = changed
     first["decode" if role == "prefill" else "prefill"].hold()  # so that the wrong report comes first
     seen = await watch(stage.cluster.url, body(tokens=5))

@@ -94,6 +94,7 @@ async def test_a_pair_has_one_variant_and_each_half_its_salt(stage: Stage) -> No
         for file, revision in ((stage.plain, "old"), (stage.reversed, "new"))
         for role in ("prefill", "decode")
     ]
+    await stage.paired(2)
     for _ in range(40):
         assert texts((await stage.post("/generate", ROUTES["/generate"]))[1]) == [WORD * 2]
     assert readable(*engines)
