@@ -1,5 +1,8 @@
-"""An SGLang plugin that treats the last k input ids of a request as the request's own output.
+"""infctl's plugin for SGLang.
 
+In the HTTP process it adds `routes`, through which a gateway uses SGLang's own chat layer and gets incremental frames.
+
+In the scheduler it treats the last k input ids of a request as the request's own output.
 A replay sends `sampling_params.custom_params = {"infctl_k": k}`. The plugin feeds those ids to the request's grammar,
 penalties and stop patterns, and confirms it with `meta_info.infctl_ack = [k]`.
 
@@ -11,9 +14,22 @@ would end the scheduler: the request loses its receipt instead, which makes the 
 
 from __future__ import annotations
 
+import sys
 from importlib.util import find_spec
+from typing import Any
 
 from infctl_engine import penalties, prefill_rate, publish_times, replay, seeds
+
+
+def add_routes(original: replay.Original, *args: Any, **kwargs: Any) -> None:
+    """Add the routes when a tokenizer manager starts. Other processes need not import the HTTP server."""
+    original(*args, **kwargs)
+    try:
+        from infctl_engine import routes
+
+        routes.add_to(sys.modules["sglang.srt.entrypoints.http_server"].app)
+    except Exception:
+        replay.log.exception("infctl: cannot add the plugin's routes")
 
 
 def install() -> None:
@@ -26,5 +42,6 @@ def install() -> None:
         if since_1_0
         else penalties.HOOKS_0_5 | seeds.HOOKS_0_5
     )
+    hooks["managers.tokenizer_manager.TokenizerManager.__init__"] = add_routes
     for target, hook in hooks.items():
         HookRegistry.register(f"sglang.srt.{target}", hook, HookType.AROUND)

@@ -1,0 +1,189 @@
+"""Runs the two halves of SGLang's chat route apart: preparing a request, and parsing its output (ADR 16).
+
+Nothing here knows a model family. `serving` is the engine's `OpenAIServingChat`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import types
+from collections.abc import AsyncIterator, Generator, Sequence
+from functools import cache
+from typing import Any
+
+import msgspec
+from pydantic import BaseModel
+from sglang.srt.entrypoints.openai.protocol import ChatCompletionRequest
+from sglang.srt.managers.detokenizer_manager import DetokenizerManager
+from sglang.srt.parser.response_template import tool_close_token_ids
+
+from infctl_engine.protocol import Delta, Rendered, RenderRequest
+from infctl_engine.token_feed import Finish
+
+
+class _ParserState(msgspec.Struct):
+    """A chat request as rendering left it, without its history.
+
+    `models` are the fields that must be validated again. `attributes` must not be: rendering sets values that no
+    client may send.
+    """
+
+    models: dict[str, Any]
+    attributes: dict[str, Any]
+    model_stops: list[str]
+    parse_calls: bool
+
+
+def render(serving: Any, body: RenderRequest) -> Rendered:
+    """Raises ValueError for a chat that SGLang refuses."""
+    request = ChatCompletionRequest.model_validate({**body.chat, "stream": True})
+    if refusal := serving._validate_request(request):
+        raise ValueError(refusal)
+    client_stops = _strings(request.stop)
+    generation, request = serving._convert_to_internal_request(request)
+    input_ids = generation.input_ids or serving.tokenizer_manager.tokenizer.encode(generation.text)
+    sampling = {name: value for name, value in generation.sampling_params.items() if value is not None}
+    rendered = Rendered(list(input_ids), sampling, bool(generation.require_reasoning))
+    parses_calls = body.parse_calls and serving._tool_call_parsing_active(request)
+    if serving.reasoning_parser or parses_calls or serving._encoding_output() is not None:
+        model_stops = [stop for stop in _strings(sampling.get("stop")) if stop not in client_stops]
+        state = _ParserState(*_fields_of(request), model_stops, body.parse_calls)
+        rendered.parser_state = msgspec.json.encode(state).decode()
+        rendered.reasoning_end = getattr(serving._reasoning_detector, "think_end_token", None) or ""
+    return rendered
+
+
+def _strings(stop: str | list[str] | None) -> list[str]:
+    return [stop] if isinstance(stop, str) else list(stop or ())
+
+
+def _fields_of(request: Any) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the `models` and `attributes` of a parser's state."""
+    *history, last = request.messages
+    request.messages = [*(message for message in history if getattr(message, "tools", None)), last]
+    for message in request.messages:
+        if message.role != "assistant":  # an answer may continue the assistant's text
+            message.content = ""
+    private = request.__pydantic_private__.items()
+    attributes: dict[str, Any] = {name: value for name, value in private if isinstance(value, str | int)}
+    model_names = set()
+    for name in request.model_fields_set - {"input_ids"}:
+        value = getattr(request, name)
+        if any(isinstance(item, BaseModel) for item in (value if isinstance(value, list) else [value])):
+            model_names.add(name)
+        else:
+            attributes[name] = value
+    return request.model_dump(mode="json", include=model_names, by_alias=True, exclude_unset=True), attributes
+
+
+def _request_of(state: _ParserState) -> Any:
+    request = ChatCompletionRequest.model_validate(state.models)
+    for name, value in state.attributes.items():
+        if hasattr(request, name):  # another version of SGLang may have rendered it
+            setattr(request, name, value)
+    return request
+
+
+class ChatRouteError(Exception):
+    """SGLang's chat route answered with an error event."""
+
+
+@types.coroutine
+def _next_frame() -> Generator[None, Any, Any]:
+    """Suspend the chat route until `SglangParser` sends it a frame."""
+    return (yield)
+
+
+class _FrameSource:
+    """Stands in for the tokenizer manager, so that the chat route reads our frames."""
+
+    def __init__(self, manager: Any) -> None:
+        self._manager = manager
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._manager, name)
+
+    async def generate_request(self, *args: Any, **kwargs: Any) -> AsyncIterator[dict[str, Any]]:
+        while (frame := await _next_frame()) is not None:
+            yield frame
+
+
+@cache
+def _stop_settings(serving: Any) -> Any:
+    """Return what SGLang's `trim_matched_stop` reads of its detokenizer, which is another process."""
+    return types.SimpleNamespace(
+        is_tool_call_parser_gpt_oss=serving.tool_call_parser == "gpt-oss",
+        tool_close_token_ids=tool_close_token_ids(serving.tool_call_parser, serving.tokenizer_manager.tokenizer),
+    )
+
+
+class SglangParser:
+    """The `ChatParser` for one `GenerateReqInput`. It must be closed.
+
+    The chat route awaits nothing but frames, so it runs as a plain coroutine, without the event loop.
+    """
+
+    def __init__(self, serving: Any, generation: Any, parser_state: str) -> None:
+        state = msgspec.json.decode(parser_state, type=_ParserState)
+        sampling = generation.sampling_params
+        self.model_stops: Sequence[str] = state.model_stops
+        self._tokenizer = serving.tokenizer_manager.tokenizer
+        self._decoding = {
+            name: sampling.get(name, True) for name in ("skip_special_tokens", "spaces_between_special_tokens")
+        }
+        self._stop_settings = _stop_settings(serving)
+        self._no_stop_trim = sampling.get("no_stop_trim", False)
+        self._meta = {"id": generation.rid, "prompt_tokens": len(generation.input_ids)}
+        self._ids: list[int] = []
+        self._text = ""
+        self._events: list[str] = []
+        serving = copy.copy(serving)
+        serving.tokenizer_manager = _FrameSource(serving.tokenizer_manager)
+        if not state.parse_calls:
+            serving.tool_call_parser = None
+        self._route = self._collect(serving._generate_chat_stream(generation, _request_of(state), None))
+        self._route.send(None)
+
+    async def _collect(self, events: AsyncIterator[str]) -> None:
+        async for event in events:
+            self._events.append(event)
+
+    def decode(self, ids: list[int]) -> str:
+        return str(self._tokenizer.decode(ids, **self._decoding))
+
+    def trim_stop(self, output: Any, finish: Finish) -> Any:
+        return DetokenizerManager.trim_matched_stop(self._stop_settings, output, finish, self._no_stop_trim)
+
+    def parse(self, ids: list[int], text: str, finish: Finish | None) -> list[Delta]:
+        """Raises whatever SGLang's parsers raise."""
+        self._ids += ids
+        self._text += text
+        meta = {**self._meta, "finish_reason": finish, "completion_tokens": len(self._ids)}
+        try:
+            self._route.send({"text": self._text, "output_ids": self._ids, "meta_info": meta})
+        except StopIteration:  # only an error ends the route before its frames end
+            raise ChatRouteError(*self._events[-2:-1]) from None
+        deltas = [delta for event in self._events for delta in _deltas_in(event)]
+        self._events.clear()
+        return deltas
+
+    def close(self) -> None:
+        with contextlib.suppress(Exception):  # StopIteration, or it has failed before
+            self._route.send(None)
+
+
+def _deltas_in(event: str) -> list[Delta]:
+    deltas: list[Delta] = []
+    for choice in msgspec.json.decode(event.removeprefix("data: "))["choices"]:
+        fields = choice["delta"]
+        if reasoning := fields.get("reasoning_content"):
+            deltas.append(("reasoning", reasoning))
+        if text := fields.get("content"):
+            deltas.append(("text", text))
+        for call in fields.get("tool_calls") or ():
+            if name := call["function"].get("name"):
+                deltas.append(("call", name))
+            if arguments := call["function"].get("arguments"):
+                deltas.append(("arguments", arguments))
+    return deltas

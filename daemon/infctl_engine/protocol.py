@@ -1,0 +1,94 @@
+"""What gateways and the plugin's routes exchange (ADR 16 and 17).
+
+A launch keeps its plugin through an upgrade, so fields may be added here but never changed.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Sequence
+from typing import Any, Literal
+
+import msgspec
+
+RENDER_PATH = "/infctl/render"
+GENERATE_PATH = "/infctl/generate"
+OPTIONS_FIELD = "infctl"  # of a generate request, which is otherwise SGLang's own
+
+# The types of an error frame, besides a refusal of the request.
+PARSER_FAILED = "parser_failed"
+PARSED_DIFFERENTLY = "parsed_differently"
+
+# The lists of `meta_info` that grow with the output. A frame has only their new entries.
+OUTPUT_LISTS = (
+    "output_token_logprobs",
+    "output_top_logprobs",
+    "output_token_ids_logprobs",
+    "output_token_sampling_mask",
+    "output_token_sampling_logprobs",
+)
+PROMPT_PREFIX = "input_"  # of the fields of `meta_info` that only the first frame has
+
+Delta = tuple[Literal["reasoning", "text", "call", "arguments"], str]
+"""A piece of a chat's answer. `call` has the name of a new tool call, and `arguments` continues the last call."""
+
+TokenDeltas = tuple[Delta, ...] | None
+"""What the parser returned after one token; None if it got that token together with the next."""
+
+
+class RenderRequest(msgspec.Struct):
+    """`chat` is a body for SGLang's chat route. Without `parse_calls`, tool calls stay in the text."""
+
+    chat: dict[str, Any]
+    parse_calls: bool = True
+
+
+class Rendered(msgspec.Struct):
+    """What SGLang's chat route would ask of its scheduler.
+
+    `parser_state` is opaque: it lets any worker parse the answer, and is empty if there is nothing to parse.
+    `reasoning_end` is the text that closes the model's reasoning.
+    """
+
+    input_ids: list[int]
+    sampling_params: dict[str, Any]
+    require_reasoning: bool = False
+    parser_state: str = ""
+    reasoning_end: str = ""
+
+
+class Options(msgspec.Struct, omit_defaults=True):
+    """`steps` divides a replay's carried ids as the parser got them before, and `checksum` is that of their deltas.
+
+    `each_token`: never parse tokens together. `always_meta`: every frame has `meta`, not only the first and the last.
+    """
+
+    parser_state: str = ""
+    steps: list[int] = []
+    checksum: int = 0
+    each_token: bool = False
+    always_meta: bool = False
+
+
+class WireFrame(msgspec.Struct, omit_defaults=True, gc=False):
+    """The output of request `rid` after its first `at` tokens.
+
+    With a parser, `deltas` has an entry for each of `ids`, or a single one if the output ends without a new token.
+    """
+
+    rid: str
+    at: int
+    ids: list[int]
+    deltas: list[TokenDeltas] | None = None
+    meta: dict[str, Any] | None = None
+    error: dict[str, Any] | None = None
+
+
+def checksum(deltas: Sequence[TokenDeltas]) -> int:
+    return zlib.crc32(msgspec.json.encode(deltas))
+
+
+def steps_of(deltas: Sequence[TokenDeltas]) -> list[int]:
+    """Return how many tokens the parser got at each step."""
+    ends = [position for position, entry in enumerate(deltas, 1) if entry is not None]
+    return [end - start for start, end in zip([0, *ends], ends, strict=False)]

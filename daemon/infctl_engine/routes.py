@@ -1,0 +1,102 @@
+"""The plugin's HTTP routes. SGLang's API key guards them like its own, and an exception ends only its request."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator
+from typing import Any
+
+import msgspec
+from fastapi import Request, Response
+from fastapi.responses import StreamingResponse
+from sglang.srt.entrypoints.api_contract import generate_contract_error
+from sglang.srt.managers.io_struct import GenerateReqInput
+from sglang.srt.utils.json_response import dumps_json
+
+from infctl_engine import chat, protocol
+from infctl_engine.frames import ParserFailed, error_event, frames_of
+from infctl_engine.protocol import Options, RenderRequest
+from infctl_engine.replay import COUNT, log
+from infctl_engine.token_feed import ParsedDifferently, TokenFeed
+
+_DONE = b"data: [DONE]\n\n"
+_encode = msgspec.json.Encoder(enc_hook=lambda value: msgspec.Raw(dumps_json(value))).encode
+
+
+def add_to(app: Any) -> None:
+    app.add_api_route(protocol.RENDER_PATH, render, methods=["POST"], include_in_schema=False)
+    app.add_api_route(protocol.GENERATE_PATH, generate, methods=["POST"], include_in_schema=False)
+
+
+async def render(request: Request) -> Response:
+    try:
+        body = msgspec.json.decode(await request.body(), type=RenderRequest)
+        rendered = await asyncio.to_thread(chat.render, request.app.state.openai_serving_chat, body)
+    except Exception as error:  # templates and encoders refuse a chat with exceptions of their own
+        if not isinstance(error, ValueError):
+            log.exception("infctl: cannot render a chat")
+        return _refusal(str(error))
+    return Response(_encode(rendered), media_type="application/json")
+
+
+async def generate(generation: GenerateReqInput, request: Request) -> Response:
+    body = await request.json()
+    options = msgspec.convert(body.pop(protocol.OPTIONS_FIELD), Options)
+    if (problem := generate_contract_error(body)) is not None:
+        return _refusal(problem)
+    if options.steps and generation.require_reasoning:
+        # With --enable-strict-thinking, SGLang follows the reasoning in a grammar that the gateway does not know of.
+        generation.sampling_params.setdefault("custom_params", {})[COUNT] = sum(options.steps)
+    trace = {name: request.headers[name] for name in ("traceparent", "tracestate") if name in request.headers}
+    generation.external_trace_header = trace or None
+    events = _events(request.app.state.openai_serving_chat, generation, options)
+    return _EventStream(events, media_type="text/event-stream")
+
+
+def _refusal(message: str) -> Response:
+    return Response(_encode({"error": {"message": message}}), 400, media_type="application/json")
+
+
+async def _events(serving: Any, generation: Any, options: Options) -> AsyncGenerator[bytes, None]:
+    rid = generation.rid
+    try:
+        async with contextlib.AsyncExitStack() as stack:
+            feed = None
+            if options.parser_state:
+                parser = _parser(serving, generation, options)
+                stack.callback(parser.close)
+                feed = TokenFeed(parser, generation.input_ids, options)
+            outputs = serving.tokenizer_manager.generate_request(generation, None)
+            stack.push_async_callback(outputs.aclose)  # aborts a request that still runs
+            async for frame in frames_of(outputs, rid, options, feed):
+                yield b"data: %b\n\n" % _encode(frame)
+    except (ParsedDifferently, ParserFailed, ValueError) as error:
+        if isinstance(error, ParserFailed):
+            log.exception("infctl: cannot parse the output of %s", rid)
+        yield error_event(rid, error)
+    yield _DONE
+
+
+def _parser(serving: Any, generation: Any, options: Options) -> chat.SglangParser:
+    try:
+        return chat.SglangParser(serving, generation, options.parser_state)
+    except Exception as error:
+        raise ParserFailed from error
+
+
+class _EventStream(StreamingResponse):  # type: ignore[misc]
+    """Ends its request as soon as the gateway disconnects. SGLang's own way to notice costs a timer for each token."""
+
+    async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
+        streaming = asyncio.create_task(self.stream_response(send))
+        listening = asyncio.create_task(self.listen_for_disconnect(receive))
+        try:
+            done, _ = await asyncio.wait((streaming, listening), return_when=asyncio.FIRST_COMPLETED)
+            for task in done:
+                task.result()
+        finally:
+            streaming.cancel()
+            listening.cancel()
+            await asyncio.wait((streaming, listening))
+            await self.body_iterator.aclose()
