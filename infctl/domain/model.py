@@ -39,6 +39,11 @@ class Contract(StrEnum):
 
 CONTINUED = frozenset({Contract.EXACT, Contract.CONTINUABLE})  # the contracts under which output can be replayed
 
+# The capabilities of the engine plugin's routes. All others restore a request's state in a replay.
+FRAMES = "frames"  # incremental frames
+CHAT = "chat"  # SGLang's own chat layer; only together with FRAMES
+ROUTE_CAPABILITIES = frozenset({FRAMES, CHAT})
+
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:

@@ -75,7 +75,7 @@ class Progress:
         new = chunk
         if chunk.token_ids:
             before = len(chunk.token_ids) - (through - answer.count)
-            if before != (answer.count if "output_ids" in chunk.body else 0):
+            if before != (answer.count if _is_cumulative(chunk) else 0):
                 raise Unreachable(f"expected tokens {answer.count} to {through}, got {len(chunk.token_ids)} tokens")
             ids = chunk.token_ids[before:]
             crc = zlib.crc32(struct.pack(f"<{len(ids)}I", *ids), answer.crc)
@@ -107,12 +107,19 @@ class Progress:
 
     @staticmethod
     def _cut(chunk: Chunk, answer: _Answer, ids: Sequence[int]) -> Chunk:
-        """Keep only what is new: `/generate` repeats the whole output in each event."""
-        if "output_ids" not in chunk.body:
+        """Keep only what is new."""
+        if not _is_cumulative(chunk):
             return chunk
         text = chunk.text[answer.letters :]
         answer.letters = len(chunk.text)
         return Chunk(chunk.body, chunk.index, text, ids, chunk.finish_reason, chunk.usage)
+
+
+def _is_cumulative(chunk: Chunk) -> bool:
+    """Check whether an event has the whole output, as those of `/generate` do unless its group streams increments."""
+    if "output_ids" not in chunk.body:
+        return False
+    return bool(chunk.body["meta_info"].get("completion_tokens", 0) <= len(chunk.token_ids))
 
 
 def _once_key(chunk: Chunk) -> str:

@@ -370,8 +370,9 @@ class EndpointRecord(Record, frozen=True, kw_only=True):
     rank_stopped: bool = False  # a signal has stopped a rank, so the engine is not working on any request
     replicas: int = 1  # data-parallel ones, each with its own prefix cache
     kv_feed: bool = False  # `read_api` serves the launch's block hashes
-    # the request state that this launch was proved to restore in a replay: grammar, penalties, stop_regex,
-    # thinking_budget, seed
+    incremental_output: bool = False  # the group's spec has --incremental-streaming-output, which gateways apply
+    # what the launch's plugin was proved to serve (frames, chat) and to restore in a replay (grammar, penalties,
+    # stop_regex, thinking_budget, seed)
     capabilities: list[str] = msgspec.field(default_factory=list)
     plugin_problem: str = ""  # why capabilities are missing
     template_hash: str = ""  # the launch's; prefill and decode groups pair only if theirs are equal

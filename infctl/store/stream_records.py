@@ -9,10 +9,12 @@ from typing import Any
 
 import msgspec
 
+from infctl.domain.parsing.deltas import Delta
 from infctl.store.codec import Record
 
 # Appended to `surface` for a request that 0.1.0 would continue wrongly. It takes over no request of an unknown API.
 STATEFUL = "+state"
+DELTAS = "+deltas"  # likewise for 0.2.0: the engine parses the output, or the client gets incremental frames
 
 
 class Prompt(msgspec.Struct, frozen=True, kw_only=True):
@@ -46,7 +48,7 @@ class PromptRecord(Record, frozen=True, kw_only=True):
 
     @property
     def api(self) -> str:
-        return self.surface.removesuffix(STATEFUL)
+        return self.surface.removesuffix(DELTAS).removesuffix(STATEFUL)
 
 
 class SegmentRecord(Record, frozen=True, kw_only=True):
@@ -60,13 +62,14 @@ class SegmentRecord(Record, frozen=True, kw_only=True):
 
 
 class ListedSegment(SegmentRecord, frozen=True, kw_only=True):
-    """A segment with log probabilities.
+    """A segment with log probabilities, or with the `deltas` that the engine parsed from each id.
 
     Each list in `logprobs` has one entry per id. `about_prompt` holds the prompt's, in the first segment of a term.
     """
 
     logprobs: dict[str, list[Any]] = msgspec.field(default_factory=dict)
     about_prompt: dict[str, Any] = msgspec.field(default_factory=dict)
+    deltas: list[tuple[Delta, ...] | None] = msgspec.field(default_factory=list)
 
 
 class IdemRecord(Record, frozen=True, kw_only=True):

@@ -4,9 +4,9 @@ import asyncio
 import json
 
 import pytest
+from infctl.domain.parsing.strict_calls import SYNTAXES, structural_tag, syntax_of
 from tokenizers import Tokenizer
 
-from infctl.domain.parsing.strict_calls import SYNTAXES, structural_tag, syntax_of
 from infctl.domain.parsing.tool_formats import remote_name
 from tests.conformance.bodies import END
 from tests.conformance.engines import MAX_RUNNING

@@ -19,7 +19,7 @@ from pathlib import Path
 import yaml
 
 from infctl.config.host_address import LOOPBACK, in_url
-from infctl.domain.engine.flags import refused, rewritten, value_of
+from infctl.domain.engine.flags import INCREMENTAL_OUTPUT, refused, rewritten, spells, value_of
 from infctl.domain.errors import ConfigError
 from infctl.domain.model import Role
 from infctl.domain.parsing.tool_formats import current_name
@@ -89,7 +89,8 @@ def _engine_args(spec: GroupSpec, warn: Callable[[str], None]) -> list[str]:
                 return str(_timeout(spec))
         return value
 
-    arguments = rewritten(spec.engine_args, "--tool-call-parser", current_name)
+    arguments = [argument for argument in spec.engine_args if not spells(argument, INCREMENTAL_OUTPUT)]
+    arguments = rewritten(arguments, "--tool-call-parser", current_name)
     for flag in _FATAL_TIMEOUTS:
         arguments = rewritten(arguments, flag, partial(raised, flag))
     return arguments

@@ -1,7 +1,8 @@
-"""Finds out which state of a request a launch restores in a replay, with one tiny replay for each kind.
+"""Finds out which of the plugin's routes a launch serves, and which state of a request it restores in a replay.
 
-Each result is one that no model gives unless the state was restored. The check never costs a group that would serve
-without it: a failure or a timeout only shortens the list, and if the launch dies, the next one is not checked.
+Each replay has a result that no model gives unless the state was restored. The check never costs a group that would
+serve without it: a failure or a timeout only shortens the list, and if the launch dies, the next one is not
+checked.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from typing import Any
 
 from infctl.domain.engine.flags import value_of
 from infctl.domain.errors import NotReady, Rejected
-from infctl.domain.model import Role
+from infctl.domain.model import CHAT, FRAMES, Role
 from infctl.store.records import GroupSpec
 from infctl_daemon.engine.client import EngineClient, GenerateResult
 from infctl_daemon.engine.warmup import PROMPT
@@ -48,6 +49,17 @@ class _Probes:
         if result.receipt != k:
             raise _NoReceipt
         return result
+
+    async def frames(self, parser_state: str = "") -> bool:
+        rid = f"{self.prefix}-{next(self._numbers)}"
+        frame = await self._engine.first_frame(PROMPT, rid, DEADLINE, parser_state)
+        return bool(frame.deltas) == bool(parser_state)
+
+    async def chat(self) -> bool:
+        """The prompt is given as ids, because a model need not have a chat template."""
+        tool = {"type": "function", "function": {"name": "probe", "parameters": {"type": "object", "properties": {}}}}
+        chat = {"messages": [{"role": "user", "content": "a"}], "tools": [tool], "input_ids": PROMPT}
+        return await self.frames((await self._engine.render(chat, DEADLINE)).parser_state)
 
     async def stop_regex(self) -> bool:
         """A prefill worker leaves all stop conditions to its decode worker, so its receipt is enough."""
@@ -98,6 +110,8 @@ class CapabilityCheck:
         probes, proved, problems = _Probes(engine, spec), [], []
         wanted: list[tuple[str, Callable[[], Awaitable[bool]], str]] = [
             ("stop_regex", probes.stop_regex, ""),
+            (FRAMES, probes.frames, ""),
+            (CHAT, probes.chat, ""),
             ("penalties", probes.penalties, "penalties"),
             ("grammar", probes.grammar, "grammar"),
         ]

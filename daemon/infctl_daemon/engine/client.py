@@ -21,6 +21,7 @@ from infctl.domain.errors import NotReady, Rejected
 from infctl.domain.tls_failure import explain
 from infctl_daemon.engine.http_pool import HttpPool
 from infctl_daemon.engine.tls import unverified_context
+from infctl_engine.protocol import GENERATE_PATH, OPTIONS_FIELD, RENDER_PATH, Rendered, WireFrame
 
 SHED = "Shed"
 # SGLang's marker for "no peer", as in its own health checks: no KV is transferred (0.5.23)
@@ -94,6 +95,15 @@ class EngineClient:
         self, method: str, path: str, timeout: float, body: Any = None, *, fresh: bool = False
     ) -> tuple[int, Any]:
         """Return the status and the JSON body, or None if there is none. Raises NotReady."""
+        status, raw = await self._exchange(method, path, timeout, body, fresh=fresh)
+        try:
+            return status, msgspec.json.decode(raw)
+        except (ValueError, RecursionError):
+            return status, None
+
+    async def _exchange(
+        self, method: str, path: str, timeout: float, body: Any, *, fresh: bool = False
+    ) -> tuple[int, bytes]:
         try:
             if method == "GET" and self._kept is not None and not fresh:
                 head = f"GET {path}".encode() + self._head
@@ -110,10 +120,7 @@ class EngineClient:
             if self._tls is not None and (why := explain(str(error), "the engine")) is not None:
                 raise NotReady(f"{path}: {why.message}", reason=why.reason, hint=why.hint) from None
             raise NotReady(f"{path}: {type(error).__name__}: {error}") from None
-        try:
-            return status, msgspec.json.decode(raw)
-        except (ValueError, RecursionError):
-            return status, None
+        return status, raw
 
     async def answers(self, timeout: float = 1.0) -> int:
         """Return the status of `/ready`; `/health` would wait for a generation on rank 0. Raises NotReady."""
@@ -193,6 +200,34 @@ class EngineClient:
     async def abort(self, rid: str, timeout: float = 1.5) -> None:
         """Abort every request whose id starts with `rid`. Raises NotReady."""
         await self._request("POST", "/abort_request", timeout, {"rid": rid})
+
+    async def render(self, chat: dict[str, Any], timeout: float) -> Rendered:
+        """Have the plugin render a chat. Raises NotReady or Rejected."""
+        status, raw = await self._exchange("POST", RENDER_PATH, timeout, {"chat": chat})
+        try:
+            return msgspec.json.decode(raw, type=Rendered)
+        except ValueError:
+            raise Rejected(f"{RENDER_PATH}: status {status}: {raw[:200]!r}") from None
+
+    async def first_frame(self, prompt: list[int], rid: str, timeout: float, parser_state: str = "") -> WireFrame:
+        """Generate one token through the plugin's route. Raises NotReady or Rejected."""
+        body = {
+            **self._alone,
+            **({"cache_salt": self.cache_salt} if self.cache_salt else {}),
+            "rid": rid,
+            "input_ids": prompt,
+            "stream": True,
+            "sampling_params": {"temperature": 0, "max_new_tokens": 1, "ignore_eos": True},
+            OPTIONS_FIELD: {"parser_state": parser_state},
+        }
+        status, raw = await self._exchange("POST", GENERATE_PATH, timeout, body)
+        try:
+            frame = msgspec.json.decode(raw.partition(b"\n")[0].removeprefix(b"data:"), type=WireFrame)
+        except ValueError:
+            raise Rejected(f"{GENERATE_PATH}: status {status}") from None
+        if not frame.ids:
+            raise Rejected(f"{GENERATE_PATH}: {frame.error or frame.meta}")
+        return frame
 
     async def generate(
         self,

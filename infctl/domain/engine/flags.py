@@ -57,7 +57,6 @@ _NO_TEXT = "it does not stream text token by token, so there is no committed pre
 
 BREAKS = {
     # frames and requests
-    "--incremental-streaming-output": "frames must be cumulative: the committed prefix is checked in each",
     "--skip-tokenizer-init": "frames would carry no text and stop strings would not work",
     "--enable-custom-logit-processor": "it runs code that a client sends",
     "--allow-auto-truncate": "it silently shortens a replayed prompt",
@@ -99,6 +98,8 @@ BREAKS = {
     "--delete-ckpt-after-loading": "the next launch would find no model",
     "--help": "the engine would print its help and exit",
 }
+
+INCREMENTAL_OUTPUT = "--incremental-streaming-output"  # gateways apply it, and the engine never gets it
 
 _SHORT = {"-h": "--help"}
 

@@ -1,6 +1,6 @@
-"""Splits streamed output into reasoning, content and tool calls.
+"""Splits streamed output into reasoning, text and tool calls, as far as the engine has not done so (ADR 16).
 
-The result depends only on the text, not on how it was chunked or which worker produced it. Formats that only SGLang can
+The result depends only on the input, not on how it was chunked. Without the engine plugin, formats that only SGLang can
 parse are buffered until the end and then sent to a worker.
 """
 
@@ -10,8 +10,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from infctl.domain.parsing.deltas import CallTracker, Delta, merged
 from infctl.domain.parsing.reasoning import FORMATS, ReasoningParser
-from infctl.domain.parsing.tool_calls import Delta, ToolCallParser
+from infctl.domain.parsing.tool_calls import ToolCallParser
 from infctl.domain.parsing.tool_formats import FORCED, format_of
 
 
@@ -22,7 +23,8 @@ class ParserOptions:
     `reasoning` and `calls` name SGLang parsers ("": none). `opened`: the prompt ends inside a reasoning block.
     `forced`: a grammar forces a list of tool calls. `earlier` counts the tool calls in the chat history.
     `inline` names the format of reasoning that stays in the content, and is only counted. `single`: the output
-    ends with its first tool call.
+    ends with its first tool call. `engine_calls`: the engine parses the calls. `reasoning_end` closes reasoning that
+    the engine parses.
     """
 
     reasoning: str = ""
@@ -34,107 +36,90 @@ class ParserOptions:
     earlier: int = 0
     inline: str = ""
     single: bool = False
+    engine_calls: bool = False
+    reasoning_end: str = ""
 
 
 class OutputParser:
-    """Parses one choice. After `finish`, `unsplit` or `unread` may hold text that a worker must parse."""
+    """Parses one choice, from its text (`feed`) or from the engine's deltas (`take`).
 
-    __slots__ = ("_calls", "_kept", "_stream_reasoning", "_thinking", "unsplit", "whole")
+    After `flush`, `unsplit` or `unread` may hold text that a worker must parse. `finish` comes last.
+    """
 
-    def __init__(self, parsing: ParserOptions) -> None:
+    __slots__ = ("_calls", "_held_reasoning", "_stream_reasoning", "_thinking", "_tracker", "unsplit", "whole")
+
+    def __init__(self, options: ParserOptions) -> None:
         self.unsplit = ""  # text in a reasoning format that only the engine can split
-        self._kept = ""  # reasoning buffered to be sent in one piece
-        self._stream_reasoning = parsing.stream_reasoning
+        self._held_reasoning = ""  # to be sent in one piece
+        self._stream_reasoning = options.stream_reasoning
         self._calls: ToolCallParser | None = None
-        if parsing.tools and (parsing.calls or parsing.forced):
-            names = frozenset(tool["function"]["name"] for tool in parsing.tools)
-            calls = FORCED if parsing.forced else format_of(parsing.calls)
-            self._calls = ToolCallParser(calls, names, single=parsing.single)
-        form = FORMATS.get(parsing.reasoning)
-        self._thinking = ReasoningParser(form, opened=parsing.opened) if form else None
-        self.whole = form is None and bool(parsing.reasoning)  # emit nothing before the end
+        if options.tools and (options.calls or options.forced) and not options.engine_calls:
+            names = frozenset(tool["function"]["name"] for tool in options.tools)
+            self._calls = ToolCallParser(FORCED if options.forced else format_of(options.calls), names)
+        self._tracker = CallTracker(single=options.single) if self._calls or options.engine_calls else None
+        form = FORMATS.get(options.reasoning)
+        self._thinking = ReasoningParser(form, opened=options.opened) if form else None
+        self.whole = form is None and bool(options.reasoning)  # emit nothing before the end
 
     @property
-    def thinking(self) -> bool:
-        """Whether all text so far may be reasoning."""
-        return self._thinking is not None and self._thinking.thinking is not False
-
-    @property
-    def thought(self) -> bool:
-        """Whether the output is known to start with reasoning."""
-        return self._thinking is not None and self._thinking.opened
-
-    @property
-    def calls(self) -> int:
-        """The number of tool calls so far."""
-        return self._calls.count if self._calls is not None else 0
+    def in_call(self) -> bool:
+        """Whether the arguments of the last tool call have not ended."""
+        return self._tracker is not None and self._tracker.in_call
 
     @property
     def complete_calls(self) -> int:
-        return self._calls.complete if self._calls is not None else 0
+        return self._tracker.count - self.in_call if self._tracker is not None else 0
 
     @property
     def unread(self) -> str:
         """Tool-call text that only the engine can parse."""
         return self._calls.deferred if self._calls is not None else ""
 
-    def feed(self, text: str) -> Delta:
+    def feed(self, text: str) -> list[Delta]:
         """Parse more text and return what can be emitted."""
-        out = Delta()
         if self.whole:
             self.unsplit += text
-        elif self._thinking is None:
-            self._answer(text, out)
-        else:
-            self._split(*self._thinking.feed(text), out)
-        return out
+            return []
+        if self._thinking is None:
+            return self.take([("text", text)])
+        reasoning, answer = self._thinking.feed(text)
+        self._held_reasoning += reasoning
+        if not self._stream_reasoning and self._thinking.thinking is not False:
+            return []
+        return self._take_with_reasoning(answer)
 
-    def finish(self) -> Delta:
-        """Flush the buffered text at the end of the output."""
-        out = Delta()
-        if not self.whole:
-            if self._thinking is not None:
-                self._split(*self._thinking.finish(), out)
-                out.reasoning, self._kept = self._kept + out.reasoning, ""
-            self._end(out)
-        return out
+    def take(self, deltas: Iterable[Delta]) -> list[Delta]:
+        """Take output whose reasoning is set apart, and return what can be emitted."""
+        parsed: list[Delta] = []
+        for delta in deltas:
+            if self._calls is not None and delta[0] == "text":
+                self._calls.feed(delta[1], parsed)
+            elif delta[1]:
+                parsed.append(delta)
+        return self.track(parsed)
 
-    def _split(self, reasoning: str, answer: str, out: Delta) -> None:
-        if self._stream_reasoning:
-            out.reasoning += reasoning
-        else:
-            self._kept += reasoning
-            if not self.thinking:
-                out.reasoning, self._kept = self._kept, ""
-        self._answer(answer, out)
+    def track(self, deltas: list[Delta]) -> list[Delta]:
+        """Take output that is fully parsed, and return what can be emitted."""
+        return merged(deltas if self._tracker is None else self._tracker.take(deltas))
 
-    def _answer(self, text: str, out: Delta) -> None:
-        if self._calls is None:
-            out.content += text
-        elif text:
-            self._calls.feed(text, out)
+    def flush(self) -> list[Delta]:
+        """Parse the text that the reasoning parser holds at the end."""
+        if self._thinking is None:
+            return []
+        reasoning, answer = self._thinking.finish()
+        self._held_reasoning += reasoning
+        return self._take_with_reasoning(answer)
 
-    def _end(self, out: Delta) -> None:
+    def finish(self, *, is_cut: bool) -> list[Delta]:
+        """Return the rest. `is_cut`: the model did not end the answer itself."""
+        if self._tracker is None:
+            return []
+        rest: list[Delta] = []
         if self._calls is not None:
-            self._calls.finish(out)
+            self._calls.finish(rest)
+        return self._tracker.take(rest) + self._tracker.finish(is_cut=is_cut)
 
-    # results of parsing by a worker
-    def split(self, reasoning: str, answer: str) -> Delta:
-        """Take a worker's result for `unsplit`."""
-        self.unsplit = ""
-        out = Delta(reasoning=reasoning)
-        self._answer(answer, out)
-        self._end(out)
-        return out
-
-    def read(self, content: str, calls: Iterable[tuple[str, str]]) -> Delta:
-        """Take a worker's result for `unread`; each call is a name and its arguments."""
-        out = Delta(content=content)
-        if self._calls is not None:
-            self._calls.deferred = ""
-            for name, arguments in calls:
-                out.call(self._calls.count, name, arguments)
-                self._calls.count += 1
-                if self._calls.single:
-                    break
-        return out
+    def _take_with_reasoning(self, answer: str) -> list[Delta]:
+        reasoning = self._held_reasoning
+        self._held_reasoning = ""
+        return self.take([("reasoning", reasoning), ("text", answer)])

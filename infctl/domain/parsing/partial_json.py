@@ -25,6 +25,11 @@ class JsonValue:
         self._depth = 0
         self._quoted = False
 
+    @property
+    def is_closed(self) -> bool:
+        """Whether it has ended properly, and not at a character that JSON does not allow."""
+        return self.done and not self._depth
+
     def take(self, text: str, at: int) -> int:
         """Consume from `text[at]`; return the index after the last character that belongs to the value."""
         size = len(text)
@@ -143,11 +148,6 @@ class CallObject:
                 self.name = _string(self._word)
             self._next, self._in_arguments = "key", False
         self._value = None
-
-    @property
-    def has_arguments(self) -> bool:
-        """Whether the arguments have ended; the object may go on."""
-        return self._found and not self._in_arguments
 
     def arguments(self) -> str:
         """Return the new argument text verbatim, or `{}` at the end of a call without arguments."""

@@ -52,7 +52,7 @@ FORMATS = {
     "mistral": ReasoningFormat("[THINK]", "[/THINK]", asked=True, special=True),
 }
 
-# Parsers whose output only the engine splits. These entries decide only whether a grammar waits for the reasoning.
+# Parsers whose output only the engine splits. These entries tell only whether the output begins with reasoning.
 _ENGINE_FORMATS = {
     **dict.fromkeys(("gigachat35", "minimax-append-think", "step5"), _ALWAYS),
     **dict.fromkeys(
@@ -79,6 +79,10 @@ _ENGINE_FORMATS = {
 _UNKNOWN = ReasoningFormat(asked=True)
 
 
+def reasoning_format(parser: str) -> ReasoningFormat:
+    return FORMATS.get(parser) or _ENGINE_FORMATS.get(parser, _UNKNOWN)
+
+
 def opened_by(form: ReasoningFormat, prompt: str, continued: str = "") -> bool:
     """Check whether the output starts inside the reasoning, given the end of the prompt.
 
@@ -96,7 +100,7 @@ def reasons_first(parser: str, prompt: str, continued: str, switches: Mapping[st
 
     `prompt` and `continued` are as in `opened_by`; `switches` are the arguments of the chat template.
     """
-    form = FORMATS.get(parser) or _ENGINE_FORMATS.get(parser, _UNKNOWN)
+    form = reasoning_format(parser)
     if opened_by(form, prompt, continued):
         return True
     if continued or prompt.rstrip().endswith(form.closing):

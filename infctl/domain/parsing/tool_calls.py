@@ -8,49 +8,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Container
-from dataclasses import dataclass, field
 from functools import cache
 
+from infctl.domain.parsing.deltas import Delta
 from infctl.domain.parsing.partial_json import CallObject, JsonValue
 from infctl.domain.parsing.tool_formats import ToolFormat
 
 LONGEST_NAME = 200
 _NAME = re.compile(r"(?:functions\.)?(.*?)(?::\d+)?", re.DOTALL)  # Kimi appends a call counter to the name
-
-
-@dataclass(slots=True)
-class CallDelta:
-    """An increment of call `index`; the name comes once, first. `offset` is its place in the delta's content."""
-
-    index: int
-    name: str = ""
-    arguments: str = ""
-    offset: int = 0
-
-
-@dataclass(slots=True)
-class Delta:
-    """An increment of the parsed output."""
-
-    reasoning: str = ""
-    content: str = ""
-    calls: list[CallDelta] = field(default_factory=list)
-
-    def add(self, later: Delta) -> None:
-        self.reasoning += later.reasoning
-        done = 0
-        for call in later.calls:
-            self.content += later.content[done : call.offset]
-            self.call(call.index, call.name, call.arguments)
-            done = call.offset
-        self.content += later.content[done:]
-
-    def call(self, index: int, name: str = "", arguments: str = "") -> None:
-        """Append to call `index`, starting it if it is new."""
-        if not self.calls or self.calls[-1].index != index:
-            self.calls.append(CallDelta(index, offset=len(self.content)))
-        self.calls[-1].name += name
-        self.calls[-1].arguments += arguments
 
 
 @cache
@@ -70,15 +35,13 @@ def overlap(text: str, mark: str) -> int:
 class ToolCallParser:
     """Parses content without reasoning; `names` are the available tools.
 
-    `deferred` collects the text that only the engine can parse, from the first opening marker. With `single`,
-    everything after the first call is dropped.
+    `deferred` collects the text that only the engine can parse, from the first opening marker.
     """
 
     __slots__ = ("_array", "_form", "_gap", "_names", "_object", "_shown", "_state", "_text", "_unmarked", "_value",
-                 "count", "deferred", "single")  # fmt: skip
+                 "count", "deferred")  # fmt: skip
 
-    def __init__(self, form: ToolFormat, names: Container[str], *, single: bool = False) -> None:
-        self.single = single
+    def __init__(self, form: ToolFormat, names: Container[str]) -> None:
         self.count = 0  # calls started
         self.deferred = ""
         self._form = form
@@ -90,47 +53,41 @@ class ToolCallParser:
         self._object = CallObject()
         self._shown = False  # whether the current call has been emitted
         self._value = JsonValue()
-        self._state: Callable[[Delta], bool] = self._begin if form.ours else self._plain
+        self._state: Callable[[list[Delta]], bool] = self._begin if form.ours else self._plain
         if not form.openings and not form.ours:
             self._state = self._defer
 
-    @property
-    def complete(self) -> int:
-        """The number of calls whose arguments have ended."""
-        in_object = self._state == self._in_object and not self._object.has_arguments
-        return self.count - (self._shown and (in_object or self._state in (self._before_value, self._in_value)))
-
-    def feed(self, text: str, out: Delta) -> None:
+    def feed(self, text: str, out: list[Delta]) -> None:
         self._text += text
         while self._text and self._state(out):
             pass
 
-    def finish(self, out: Delta) -> None:
+    def finish(self, out: list[Delta]) -> None:
         """Flush at the end: an incomplete call opening is content, unless calls preceded it."""
         if self._state == self._in_object and self._unmarked and not self._shown:
-            out.content += self._gap
+            out.append(("text", self._gap))
         elif self._state in (self._plain, self._begin) and not self.count:
-            out.content += self._text
+            out.append(("text", self._text))
         self._text = self._gap = ""
 
     # states: each consumes from `_text` and returns whether parsing can continue
-    def _begin(self, out: Delta) -> bool:
+    def _begin(self, out: list[Delta]) -> bool:
         """Handle the first character: some models start a call without a marker."""
         self._unmarked = self._form.bare and self._text[0] in "{["
         self._state = self._call if self._unmarked else self._plain
         return True
 
-    def _plain(self, out: Delta) -> bool:
+    def _plain(self, out: list[Delta]) -> bool:
         text, marks = self._text, _marks(self._form)
         found = marks.search(text) if marks else None
         if found is None:
             keep = max((overlap(text, mark) for mark in self._form.openings + self._form.fillers), default=0)
             shown = text[: len(text) - keep].rstrip()
-            out.content += shown
+            out.append(("text", shown))
             self._text = text[len(shown) :]
             return False
         shown = text[: found.start()].rstrip()
-        out.content += shown
+        out.append(("text", shown))
         if found[0] in self._form.openings:
             self._gap, self._unmarked = text[len(shown) : found.end()], False
             self._state = self._call if self._form.ours else self._defer
@@ -140,12 +97,12 @@ class ToolCallParser:
         self._text = text[found.end() :]
         return True
 
-    def _defer(self, out: Delta) -> bool:
+    def _defer(self, out: list[Delta]) -> bool:
         self.deferred += self._text
         self._text = ""
         return False
 
-    def _call(self, out: Delta) -> bool:
+    def _call(self, out: list[Delta]) -> bool:
         """Parse the start of a call."""
         text, form = self._text.lstrip(), self._form
         if not text:
@@ -172,13 +129,13 @@ class ToolCallParser:
             return False
         return self._no_call(out)
 
-    def _no_call(self, out: Delta) -> bool:
-        out.content += self._gap
+    def _no_call(self, out: list[Delta]) -> bool:
+        out.append(("text", self._gap))
         self._gap = ""
         self._state = self._plain
         return True
 
-    def _named(self, word: str, out: Delta) -> None:
+    def _named(self, word: str, out: list[Delta]) -> None:
         """Handle a name that precedes its arguments."""
         short = _NAME.fullmatch(word)
         name = word if word in self._names or short is None else short[1]
@@ -188,26 +145,26 @@ class ToolCallParser:
         self._value = JsonValue()
         self._state = self._before_value
 
-    def _emit_call(self, name: str, out: Delta) -> None:
-        out.call(self.count, name)
+    def _emit_call(self, name: str, out: list[Delta]) -> None:
+        out.append(("call", name))
         self.count += 1
 
-    def _before_value(self, out: Delta) -> bool:
+    def _before_value(self, out: list[Delta]) -> bool:
         self._text = self._text.lstrip()
         if self._text:
             self._state = self._in_value
         return True
 
-    def _in_value(self, out: Delta) -> bool:
+    def _in_value(self, out: list[Delta]) -> bool:
         value, before = self._value, self._value.held
         end = value.take(self._text, 0)
         fresh = before + self._text[:end]
         if self._shown:
-            out.call(self.count - 1, arguments=fresh[: len(fresh) - len(value.held)])
+            out.append(("arguments", fresh[: len(fresh) - len(value.held)]))
         self._text = self._text[end:]
         return value.done and self._ended()
 
-    def _in_object(self, out: Delta) -> bool:
+    def _in_object(self, out: list[Delta]) -> bool:
         call = self._object
         end = call.take(self._text, 0)
         if self._unmarked and not self._shown:
@@ -218,24 +175,17 @@ class ToolCallParser:
             self._emit_call(str(call.name), out)
         if self._shown:
             if fresh := call.arguments():
-                out.call(self.count - 1, arguments=fresh)
+                out.append(("arguments", fresh))
         elif self._unmarked and (call.done or call.other or call.name is not None):
             return self._no_call(out)
         return call.done and self._ended()
 
     def _ended(self) -> bool:
         self._gap = ""
-        if self.single and self.count:
-            self._state = self._discard
-        else:
-            self._state = self._more if self._array or self._form.separator == ";" else self._plain
+        self._state = self._more if self._array or self._form.separator == ";" else self._plain
         return True
 
-    def _discard(self, out: Delta) -> bool:
-        self._text = ""
-        return False
-
-    def _more(self, out: Delta) -> bool:
+    def _more(self, out: list[Delta]) -> bool:
         """Parse the separator between calls in a list."""
         text = self._text.lstrip()
         if not text:

@@ -57,6 +57,10 @@ _OURS = {
         any_name=True,
     ),
 }
+LINEAR = frozenset({"qwen", "mistral"})
+"""The formats that gateways parse even with the engine plugin: SGLang's parser reads a call again for each token."""
+
+GLM_PARSERS = ("glm47", "flint")
 _OPENINGS = {
     "<tool_call>": ("qwen3_coder", "qwen4", "glm", "glm45", "glm47", "flint", "mimo", "nanbeige", "step3p5"),
     "<minimax:tool_call>": ("minimax-m2",),
@@ -73,7 +77,7 @@ def current_name(parser: str) -> str:
 
 def remote_name(parser: str) -> str:
     """Return the parser to ask a worker for. `/parse_function_call` crashes with three, whose formats others read."""
-    return {"glm47": "ling3", "flint": "ling3", "qwen4": "qwen3_coder"}.get(parser) or current_name(parser)
+    return {**dict.fromkeys(GLM_PARSERS, "ling3"), "qwen4": "qwen3_coder"}.get(parser) or current_name(parser)
 
 
 def format_of(parser: str) -> ToolFormat:

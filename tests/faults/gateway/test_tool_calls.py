@@ -214,7 +214,7 @@ CUT = written("look", '{"where": "here and there"}')
         (CUT, {"tool_choice": "none"}, ("", CUT, [], "stop")),
         (written("fly", "{}"), {}, ("", "", [], "stop")),
         ("One two three", {"stop": [" three"]}, ("", "One two", [], "stop")),
-        (CUT, {"stop": ["and"]}, ("", "", [["look", '{"where": "here ']], "tool_calls")),
+        (CUT, {"stop": ["and"]}, ("", "", [["look", '{"where": "here ']], "stop")),
         (CUT, {"max_tokens": 44}, ("", "", [["look", '{"where": "here']], "length")),
     ],
 )

@@ -10,6 +10,8 @@ import json
 import time
 from typing import Any
 
+import msgspec
+
 from infctl_daemon.engine.sim.logprobs import LogprobLists
 
 DONE = b"data: [DONE]\n\n"
@@ -82,8 +84,15 @@ class Answer:
 
     def ids(self) -> list[int]:
         """All that it has said."""
-        said: list[int] = json.loads(b"[" + self._ids + b"]")
+        said: list[int] = msgspec.json.decode(b"[" + self._ids + b"]")
         return said
+
+    def new_ids(self) -> list[int]:
+        """Return the ids since the last call, and forget them and their text."""
+        ids = self.ids()
+        self._ids.clear()
+        self._text.clear()
+        return ids
 
     def label(self, weight_version: str) -> None:
         """From the next token on the weights have this name."""

@@ -19,11 +19,14 @@ from infctl_daemon.engine.sim.control import Gate
 from infctl_daemon.engine.sim.engine import Engine, Live
 from infctl_daemon.engine.sim.ipc import PeerGone
 from infctl_daemon.engine.sim.kv_transfer import KvTransfer
+from infctl_daemon.engine.sim.plugin_routes import PluginRoutes
 from infctl_daemon.engine.sim.replies import json_body, json_reply
 from infctl_daemon.engine.sim.schema import read_body
 from infctl_daemon.engine.sim.stream import EventStream, Whole
 from infctl_daemon.engine.sim.validation import Limits, Refused
 from infctl_daemon.engine.sim.wire_faults import WireFaults
+from infctl_engine.frames import error_event
+from infctl_engine.token_feed import ParsedDifferently
 
 _LATE_ABORT = 2.0
 _NOTICE = 4.0
@@ -41,11 +44,12 @@ class Generation:
         self._limits = limits
         self._gate = gate
 
-    async def handle(self, request: web.Request) -> web.StreamResponse:
+    async def handle(self, request: web.Request, plugin: PluginRoutes | None = None) -> web.StreamResponse:
+        """`plugin` is given on the plugin's route."""
         body = self._wire_faults.received(read_body(await json_body(request)))
         if (refusal := self._wire_faults.refuses(body)) is not None:
             return refusal
-        return await (self._stream(request, body) if body["stream"] else self._answer(body))
+        return await (self._stream(request, body, plugin) if body["stream"] else self._answer(body))
 
     async def _dispatch(self, wanted: Plan, lives: list[Live], body: dict[str, Any]) -> None:
         """Lets requests pass once nothing is paused; those that prime the cache go before the others."""
@@ -60,13 +64,17 @@ class Generation:
         else:
             self._engine.dispatch(*lives)
 
-    async def _stream(self, request: web.Request, body: dict[str, Any]) -> web.StreamResponse:
+    async def _stream(
+        self, request: web.Request, body: dict[str, Any], plugin: PluginRoutes | None
+    ) -> web.StreamResponse:
         out = EventStream(request)
         lives: list[Live] = []
         rids = [body["rid"]] if isinstance(body.get("rid"), str) else []
         try:
             out.start()
             wanted = plan(body, self._limits)
+            if plugin is not None:
+                out.encode_frame = await plugin.frame_encoder(body)
             out.expect(len(wanted.requests))
             rids = [r.rid for r in wanted.requests]
             lives = self._engine.enter(wanted.requests, out)
@@ -74,8 +82,11 @@ class Generation:
             await self._dispatch(wanted, lives, body)
             out.flush()
             await out.run()
-        except Refused as error:
-            out.end_with(frames.refusal_frame(str(error)))
+        except (Refused, ParsedDifferently) as error:
+            if plugin is None:
+                out.end_with(frames.refusal_frame(str(error)))
+            else:
+                out.end_with(error_event(body["rid"], error))
         except Crashed:
             out.break_off()
         except ConnectionError:

@@ -12,6 +12,7 @@ import time
 import uuid
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from aiohttp import web
@@ -25,12 +26,14 @@ from infctl_daemon.engine.sim.generate import Generation
 from infctl_daemon.engine.sim.kv_transfer import KvTransfer
 from infctl_daemon.engine.sim.load_snapshot import LoadSnapshot
 from infctl_daemon.engine.sim.lora import Adapters
+from infctl_daemon.engine.sim.plugin_routes import PluginRoutes
 from infctl_daemon.engine.sim.replies import json_body, json_reply
 from infctl_daemon.engine.sim.scheduler import HEALTH_PREFIX
 from infctl_daemon.engine.sim.schema import Contract, Malformed, parse_json
 from infctl_daemon.engine.sim.tokens import Vocabulary
 from infctl_daemon.engine.sim.validation import Limits, one_token
 from infctl_daemon.engine.sim.wire_faults import WireFaults
+from infctl_engine.protocol import GENERATE_PATH, RENDER_PATH
 
 _ADMIN_PATHS = (
     "/abort_request", "/flush_cache", "/pause_generation", "/continue_generation", "/update_weight_version",
@@ -162,6 +165,11 @@ class HttpApi:
         route.add_get("/v1/models/{name:.+}", self.one_model)
         for method in ("POST", "PUT"):
             route.add_route(method, "/generate", self._generation.handle)
+        if self._options.plugin != "missing":
+            model = info.model_info(self._options, self._name, self._vocab, self._engine.version)
+            plugin = PluginRoutes(self._tokenizer, model["reasoning_parser"] or "", model["tool_call_parser"] or "")
+            route.add_post(RENDER_PATH, plugin.render)
+            route.add_post(GENERATE_PATH, partial(self._generation.handle, plugin=plugin))
         self._control.routes(route)
         for prefix in ("", "/v1"):
             route.add_post(prefix + "/tokenize", self.tokenize)

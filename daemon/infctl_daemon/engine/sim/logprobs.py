@@ -59,6 +59,11 @@ class LogprobLists:
             return b"null"
         return b"[" + b",".join(self._one(*entry) for entry in entries) + b"]"
 
+    def clear(self) -> None:
+        """Forget the entries that an incremental frame has carried."""
+        for entries in (*self._input, *self._output):
+            entries.clear()
+
     def body(self) -> bytes:
         """The keys of meta_info, each with a comma behind it."""
         own, top, ids = self._input

@@ -7,6 +7,7 @@ only the newest frame. The body of an interrupted call is never terminated prope
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from email.utils import formatdate
 
 from aiohttp import web
@@ -22,6 +23,7 @@ class EventStream(web.StreamResponse):
 
     def __init__(self, request: web.Request) -> None:
         super().__init__()
+        self.encode_frame: Callable[[Answer], bytes] = Answer.chunk
         self._call = request
         self._left = 0
         self._pending: list[bytes] = []
@@ -87,7 +89,7 @@ class EventStream(web.StreamResponse):
         if self._blocked:
             self._behind[answer] = None
         else:
-            self._pending.append(answer.chunk())
+            self._pending.append(self.encode_frame(answer))
 
     def flush(self) -> None:
         if self._blocked or self._over:
@@ -112,7 +114,7 @@ class EventStream(web.StreamResponse):
                 await self._call.writer.drain()
                 self._blocked = False
                 for answer in self._behind:
-                    self._pending.append(answer.chunk())
+                    self._pending.append(self.encode_frame(answer))
                 self._behind.clear()
                 self.flush()
 

@@ -27,7 +27,7 @@ def tokenize(body: Any, encode: Callable[[str], list[int]], context: int) -> dic
     tokens: list[int] | list[list[int]]
     count: int | list[int]
     if messages is not None:
-        tokens = _chat(body, encode)
+        tokens = chat_ids(body, encode)
         count = len(tokens)
     elif isinstance(prompt, str):
         tokens = encode(prompt)
@@ -43,7 +43,7 @@ def tokenize(body: Any, encode: Callable[[str], list[int]], context: int) -> dic
     return {"tokens": tokens, "count": count, "max_model_len": context}
 
 
-def _chat(body: dict[str, Any], encode: Callable[[str], list[int]]) -> list[int]:
+def chat_ids(body: dict[str, Any], encode: Callable[[str], list[int]]) -> list[int]:
     """Ids of a conversation. A last word of the assistant becomes the user's unless the caller says what to do."""
     messages, tools = body["messages"], body.get("tools")
     for field, value in (("messages", messages), ("tools", tools or [])):

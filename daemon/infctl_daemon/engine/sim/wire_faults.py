@@ -17,6 +17,7 @@ from infctl_daemon.engine.sim import frames
 from infctl_daemon.engine.sim.engine import Live
 from infctl_daemon.engine.sim.replies import json_reply
 from infctl_daemon.engine.sim.stream import EventStream
+from infctl_engine.protocol import OPTIONS_FIELD
 
 LIVE = ("cut", "garbage", "bad_id", "taken_back", "abort_500", "abort_503")
 NEXT = ("http_500", "retokenize")
@@ -36,6 +37,7 @@ class Call:
 
     rid: str
     lives: Sequence[Live]
+    incremental: bool = False
 
     @property
     def tokens(self) -> int:
@@ -55,7 +57,7 @@ class WireFaults:
 
     def opened(self, stream: EventStream, body: dict[str, Any], lives: Sequence[Live]) -> None:
         if of_a_gateway(body):
-            call = self._open[stream] = Call(body["rid"], lives)
+            call = self._open[stream] = Call(body["rid"], lives, OPTIONS_FIELD in body)
             self.on_call(call)
 
     def closed(self, stream: EventStream) -> None:
@@ -85,23 +87,28 @@ class WireFaults:
             elif kind == "garbage":
                 stream.end_with(b'data: {"text":"\xff\x00","output_ids":[1,\n\n')
             elif kind == "bad_id":
-                stream.end_with(_last(call, [*call.ids(), _FAR]))
+                stream.end_with(_last(call, call.tokens, [_FAR]))
             elif kind == "taken_back":
-                stream.end_with(_last(call, call.ids()[:-1]))
+                stream.end_with(_last(call, call.tokens - 1, []))
             else:
                 status = int(kind[-3:])
                 finish = {"type": "abort", "message": _WORDS[status], "status_code": status}
-                stream.end_with(_frame(call.rid, [], finish))
+                stream.end_with(_frame(call, call.tokens, [], finish))
 
     def clear(self) -> None:
         self._next.clear()
 
 
-def _last(call: Call, ids: list[int]) -> bytes:
+def _last(call: Call, at: int, ids: list[int]) -> bytes:
     """An end that looks like a good one."""
-    return _frame(call.rid, ids, {"type": "length", "length": len(ids)})
+    return _frame(call, at, ids, {"type": "length", "length": at + len(ids)})
 
 
-def _frame(rid: str, ids: list[int], finish: dict[str, Any]) -> bytes:
-    meta = {"id": rid, "finish_reason": finish, "weight_version": "default", "completion_tokens": len(ids)}
-    return b"data: " + frames.encode({"text": "", "output_ids": ids, "meta_info": meta}) + b"\n\n"
+def _frame(call: Call, at: int, ids: list[int], finish: dict[str, Any]) -> bytes:
+    """A last frame in which `ids` follow the first `at` tokens."""
+    meta = {"id": call.rid, "finish_reason": finish, "weight_version": "default", "completion_tokens": at + len(ids)}
+    if call.incremental:
+        frame = {"rid": call.rid, "at": at, "ids": ids, "meta": meta}
+    else:
+        frame = {"text": "", "output_ids": call.ids()[:at] + ids, "meta_info": meta}
+    return b"data: " + frames.encode(frame) + b"\n\n"

@@ -1,7 +1,7 @@
 """The fast path from an engine's socket to a client's, for a stream that is only receiving tokens (ADR 10).
 
 A stream's state leaves the CPU cache between tokens, so a frame's cost depends on the memory it touches. The fast path
-keeps what it needs from the frame reader, stream and writer in one object, and updates them later (`sync`).
+keeps what it needs from the stream and writer in one object, and updates them later (`sync`).
 
 It decides nothing: it takes a frame whole or leaves it to the normal path, which would send the same bytes. Ids are
 committed before the client gets them. Anything else that touches the stream, attempt or client closes it first.
@@ -10,21 +10,13 @@ committed before the client gets them. Anything else that touches the stream, at
 from __future__ import annotations
 
 import asyncio
-import zlib
 from collections.abc import Sequence
-from typing import Final, Protocol
-
-from msgspec import MsgspecError
+from typing import Protocol
 
 from infctl_daemon.gateway.streams.ports import FastPathStream
-from infctl_daemon.gateway.streams.stream import UNREAD
-from infctl_daemon.gateway.upstream.frames import BEGIN, IDS, RECENT, SHORTER, FrameReader
+from infctl_daemon.gateway.tokenizer.checksum import crc_of
+from infctl_daemon.gateway.upstream.frames import IncrementalReader
 from infctl_daemon.gateway.upstream.poller import Chunk, FastPath
-
-STRIDE: Final = 16  # tokens between updates of the search offsets
-_OPENING: Final = b"%x\r\n" + BEGIN
-_CLOSING: Final = b"}\n\n\r\n"
-crc32: Final = zlib.crc32
 
 
 class FastPathWriter(Protocol):
@@ -40,118 +32,54 @@ class FastPathWriter(Protocol):
 class SocketFastPath:
     """Registered in `fast_paths` under the engine's socket descriptor, from construction until `close`.
 
-    `choice` and `transport` must have no pending output, and `frames` no partial frame. `ending` follows the engine's
-    own text and ids if those are forwarded (`GenerateChoiceEncoder.ending`), and is empty otherwise.
-    `id_format` formats the end of a frame from its position and digest.
+    `choice` and `transport` must have no pending output, and `frames` no partial frame. `id_format` formats the end
+    of a frame from its position and digest.
     """
 
-    __slots__ = (
-        "_before",
-        "_beyond",
-        "_choice",
-        "_client",
-        "_crc",
-        "_due",
-        "_ending",
-        "_fast_paths",
-        "_fd",
-        "_frames",
-        "_id_format",
-        "_ids_of",
-        "_last_token_at",
-        "_meta_prefix",
-        "_read_at",
-        "_recent",
-        "_skipped",
-        "_stream",
-        "_synced",
-        "_tokens",
-        "_transport",
-        "launch",
-    )  # fmt: skip
+    __slots__ = ("_choice", "_client", "_crc", "_deltas", "_detokenizer", "_fast_paths", "_fd", "_frames", "_id_format",
+                 "_last_token_at", "_stream", "_synced", "_tokens", "_transport", "launch")  # fmt: skip
 
     def __init__(
         self,
         fast_paths: dict[int, FastPath],
         fd: int,
-        frames: FrameReader,
+        frames: IncrementalReader,
         stream: FastPathStream,
         choice: FastPathWriter,
         transport: asyncio.Transport,
-        ending: bytes,
         id_format: bytes,
     ) -> None:
-        self._fast_paths, self._fd = fast_paths, fd
-        self._frames, self._stream, self._choice, self._transport = frames, stream, choice, transport
+        self._fast_paths = fast_paths
+        self._fd = fd
+        self._frames = frames
+        self._stream = stream
+        self._choice = choice
+        self._transport = transport
         self._client: int = transport.get_extra_info("socket").fileno()
-        self._ending, self._id_format = ending and ending + id_format + b"\r\n", id_format
-        self._ids_of = frames.id_cache.__getitem__
-        self._meta_prefix = frames.meta_prefix.removeprefix(b"]")
-        self._beyond = self._meta_prefix + b"\xff"
-        self._before, length, self._recent = frames.cursor
-        self._skipped = len(IDS) + length - len(self._recent)  # bytes from `IDS` to the recent ids
-        self._tokens, self._crc, self._last_token_at = stream.tokens, stream.crc, stream.last_token_at
-        self._synced = self._due = len(stream.tokens)
-        self._read_at = self._synced + stream.crc % UNREAD  # staggers streams that began together
+        self._id_format = id_format
+        self._tokens = stream.tokens
+        self._deltas = stream.job.deltas
+        self._detokenizer = stream.detok
+        self._crc = stream.crc
+        self._last_token_at = stream.last_token_at
+        self._synced = len(stream.tokens)
         self.launch = stream.placement.launch
         fast_paths[fd] = stream.fast_path = choice.fast_path = self
 
     def take(self, data: bytes, now: float) -> Chunk | None:
-        """Commit the ids of an HTTP chunk with one frame and return what to send, or None for the normal path."""
-        ending = self._ending
-        begin = data.find(10) + 1
-        try:
-            cut = data.index(IDS, self._before) + self._skipped
-            ids, _, meta = data[cut:].partition(b"]")
-            raw = ids.removeprefix(self._recent)
-            fresh, packed = self._ids_of(raw)
-        except (MsgspecError, ValueError):
+        """Commit the tokens of whole HTTP chunks and return what to send, or None for the normal path."""
+        if self._transport.is_closing():  # the descriptor may belong to another client by now
             return None
-        if (
-            raw == ids
-            or not self._meta_prefix <= meta < self._beyond  # `startswith` at half the cost
-            or meta[-5:] != _CLOSING
-            or data[: begin + 14] != _OPENING % (len(data) - begin - 2)
-            or data.find(10, begin, -4) > 0  # a line break would let an engine inject SSE fields
-            or (ending and data.rfind(13, begin, -4) > 0)
-            or self._transport.is_closing()  # the descriptor may belong to another client by now
-        ):
+        if (steady := self._frames.read_steady(data)) is None:
             return None
-        self._crc = crc = crc32(packed, self._crc)
-        self._recent, self._last_token_at, tokens = ids, now, self._tokens
-        tokens += fresh
-        if (count := len(tokens)) > self._due:
-            self._advance(cut - self._skipped, count)
-        if not ending:
-            frame = self._choice.frame(fresh, self._stream.detok.feed(fresh), self._id_format % (count, crc))
-            chunk = frame and b"%x\r\n%b\r\n" % (len(frame), frame)
-            return self, self._client, (chunk,), len(chunk)
-        ending %= (count, count, crc)
-        end = cut + len(ids)
-        size = end - begin + len(ending)
-        head = b"%x\r\n" % (size - 2)
-        return self, self._client, (head, memoryview(data)[begin:end], ending), len(head) + size
-
-    def _advance(self, at: int, count: int) -> None:
-        """Advance the search offsets and detokenize if due. `at` is the offset of the ids in the last frame."""
-        self._due, self._before = count + STRIDE, max(0, at - SHORTER)
-        if (old := len(self._recent) - RECENT) > 0:
-            self._skipped += old
-            self._recent = self._recent[old:]
-        if self._ending and count > self._read_at:
-            self._read_at = count + UNREAD - STRIDE
-            self._stream.read()
-
-    def take_last(self, data: bytes, now: float) -> Chunk | None:
-        """Like `take`, for several chunks. Frames are cumulative, so only the last is needed."""
-        *chunks, rest = data.split(_CLOSING)
-        if rest or len(chunks) < 2:
-            return None
-        for chunk in chunks[:-1]:
-            size, _, raw = chunk.partition(b"\r\n")
-            if size != b"%x" % (len(raw) + 3) or 10 in raw or raw.rfind(self._meta_prefix) < 0:
-                return None
-        return self.take(chunks[-1] + _CLOSING, now)
+        ids, deltas = steady
+        self._tokens += ids
+        self._deltas += deltas
+        self._crc = crc_of(ids, self._crc)
+        self._last_token_at = now
+        event_id = self._id_format % (len(self._tokens), self._crc)
+        frame = self._choice.frame(ids, self._detokenizer.feed(ids), event_id)
+        return self, self._client, frame and b"%x\r\n%b\r\n" % (len(frame), frame)
 
     def overflow(self, rest: bytes) -> None:
         """Close, and hand the unsent bytes to the transport, which buffers them or reports the error."""
@@ -160,12 +88,10 @@ class SocketFastPath:
             self._transport.write(rest)
 
     def sync(self) -> None:
-        """Bring the frame reader, stream and writer up to date."""
+        """Bring the stream and writer up to date."""
         count = len(self._tokens)
         if more := count - self._synced:
             self._synced = count
-            length = self._skipped - len(IDS) + len(self._recent)
-            self._frames.passed(more, self._before, length, self._recent)
             self._stream.passed(more, self._crc, self._last_token_at)
             self._choice.passed(count, self._crc)
 

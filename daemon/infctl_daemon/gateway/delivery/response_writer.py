@@ -21,7 +21,6 @@ from infctl.domain.request.events import ErrorType
 from infctl_daemon.gateway.delivery.fast_path import SocketFastPath
 from infctl_daemon.gateway.delivery.sse_response import SseResponse
 from infctl_daemon.gateway.errors import INTERNAL_ERROR, ClientError
-from infctl_daemon.gateway.protocols.generate.response import GenerateChoiceEncoder
 from infctl_daemon.gateway.protocols.sse import (
     EVENT_ID,
     NO_EVENT_ID,
@@ -33,7 +32,7 @@ from infctl_daemon.gateway.protocols.usage import Usage
 from infctl_daemon.gateway.request.generation import GenerationJob, RequestBatch
 from infctl_daemon.gateway.streams.ports import FastPathStream, Subscriber
 from infctl_daemon.gateway.tokenizer.checksum import crc_of
-from infctl_daemon.gateway.upstream.frames import Frame, FrameReader
+from infctl_daemon.gateway.upstream.frames import IncrementalReader
 from infctl_daemon.gateway.upstream.poller import FastPath, Pieces, Poller
 
 HIGH_WATER: Final = 256 * 1024
@@ -49,7 +48,6 @@ class ChoiceWriter(Subscriber):
     __slots__ = (
         "_ids",
         "_pending",
-        "_repeated",
         "_text",
         "_writer",
         "choice_encoder",
@@ -71,7 +69,6 @@ class ChoiceWriter(Subscriber):
         self.fast_path: FastPath | None = None
         self.finished: tuple[str, str | int | None] | None = None
         self._pending: tuple[list[int], str, int, int, str] | None = None
-        self._repeated: tuple[Frame, int, int, str] | None = None
         self._ids: list[int] = []
         self._text: list[str] = []
 
@@ -97,9 +94,6 @@ class ChoiceWriter(Subscriber):
             self._ids.extend(ids)
             self._text.append(text)
             return
-        if self._repeated is not None:
-            note = note or self._repeated[3]
-            self._repeated = None  # the next frame includes it
         # merge pending tokens into one frame
         if self._pending is None:
             self._pending = (list(ids), text, position, crc, note)
@@ -112,38 +106,11 @@ class ChoiceWriter(Subscriber):
     def rewind(self) -> None:
         self.count, self._ids, self._text = 0, [], []
 
-    @property
-    def repeats(self) -> bool:
-        """Whether the engine's frames can be forwarded unchanged, through `repeat`."""
-        return self._writer.streaming and self.choice_encoder.repeats
-
-    def repeat(self, frame: Frame, position: int, crc: int) -> None:
-        """Forward a cumulative frame; `read` supplies its text later."""
-        self.count = position
-        if self._writer.error is not None:
-            return
-        note = self._repeated[3] if self._repeated is not None else ""
-        if self._pending is not None:
-            (ids, text, _, _, note), self._pending = self._pending, None
-            self.read(ids, text)
-            if self._writer.error is not None:
-                return  # `read` failed
-        self._repeated = frame, position, crc, note
-        self._writer.wait()
-
-    def read(self, ids: Sequence[int], text: str) -> None:
-        """Feed the forwarded tokens to the encoder, before `tokens` or `finish` continues from there."""
-        try:
-            self.choice_encoder.tokens(ids, text, b"", "")
-        except Exception as error:
-            self._writer.on_error(error)
-
     def open_fast_path(
-        self, stream: FastPathStream, frames: FrameReader, fast_paths: dict[int, FastPath], fd: int, *, repeats: bool
+        self, stream: FastPathStream, frames: IncrementalReader, fast_paths: dict[int, FastPath], fd: int
     ) -> None:
         if (transport := self._writer.idle_transport()) is not None:
-            ending = cast("GenerateChoiceEncoder", self.choice_encoder).ending if repeats else b""
-            SocketFastPath(fast_paths, fd, frames, stream, self, transport, ending, self._writer.id_format)
+            SocketFastPath(fast_paths, fd, frames, stream, self, transport, self._writer.id_format)
 
     def frame(self, ids: Sequence[int], text: str, event_id: bytes) -> bytes:
         """Encode a frame for the fast path to send; return b"" on an error."""
@@ -184,10 +151,6 @@ class ChoiceWriter(Subscriber):
             if self._pending is not None:
                 (ids, text, self.position, self.crc, note), self._pending = self._pending, None
                 return (self.choice_encoder.tokens(ids, text, *self._writer.frame_end(self, note)),)
-            if self._repeated is not None:
-                (frame, self.position, self.crc, note), self._repeated = self._repeated, None
-                choice_encoder = cast("GenerateChoiceEncoder", self.choice_encoder)
-                return choice_encoder.repeat(frame, self.position, *self._writer.frame_end(self, note))
         except Exception as error:
             self._writer.on_error(error)
         return ()
@@ -212,8 +175,10 @@ class ParsedChoiceWriter(ChoiceWriter):
 
     def finish(self, reason: str, matched: str | int | None, text: str) -> None:
         self._writer.catch_up()
+        is_cut = reason != "stop" or (isinstance(matched, str) and matched not in self._writer.batch.model_stops)
         try:
-            parsing = cast("ParsingChoiceEncoder", self.choice_encoder).close("".join(self._text) + text)
+            encoder = cast("ParsingChoiceEncoder", self.choice_encoder)
+            parsing = encoder.close(self._ids, "".join(self._text) + text, is_cut=is_cut)
         except Exception as error:
             self._writer.on_error(error)
             return
@@ -246,7 +211,7 @@ class ResponseWriter:
         self.direct = False
         self.id_format = EVENT_ID if ids else NO_EVENT_ID
         self._ids = ids
-        self._batch = batch
+        self.batch = batch
         self._running = 0
         self._pending_response: SseResponse | None = None  # its headers go out with the first frame
         self._response: web.StreamResponse | None = None
@@ -261,7 +226,7 @@ class ResponseWriter:
         self._parse_tasks: set[asyncio.Future[None]] = set()
 
     def join(self, stream: str, job: GenerationJob) -> ChoiceWriter:
-        kind = ChoiceWriter if self._batch.parsing is None else ParsedChoiceWriter
+        kind = ChoiceWriter if self.batch.parsing is None else ParsedChoiceWriter
         choice = kind(self, self.encoder.choice_encoder(len(self.choices), stream, job), job)
         self.choices.append(choice)
         self._running += 1
@@ -361,7 +326,10 @@ class ResponseWriter:
     def wait_for(self, parsing: Awaitable[None], then: Callable[[], None]) -> None:
         def over(done: asyncio.Future[None]) -> None:
             self._parse_tasks.discard(done)
-            if not done.cancelled() and isinstance(error := done.exception(), Exception):
+            error = None if done.cancelled() else done.exception()
+            if isinstance(error, ClientError):
+                self.fail(error.error, error.message)
+            elif isinstance(error, Exception):
                 self.on_error(error)
             else:
                 then()
@@ -482,7 +450,7 @@ class ResponseWriter:
 
     def usage(self) -> Usage:
         """Return the usage: each prompt once, however many choices it has, and every generated token."""
-        prompts = [choice.job for choice in self.choices[:: self._batch.per_prompt]]
+        prompts = [choice.job for choice in self.choices[:: self.batch.per_prompt]]
         prompt = sum(job.prompt_tokens for job in prompts)
         completion = sum(choice.count for choice in self.choices)
         reasoning = sum(choice.reasoning_tokens for choice in self.choices)
@@ -498,7 +466,7 @@ class ResponseWriter:
         return {**body, "index": number} if "index" in body else body
 
     def _chosen(self) -> list[ChoiceWriter]:
-        each, keep = self._batch.per_prompt, self._batch.keep
+        each, keep = self.batch.per_prompt, self.batch.keep
         if keep == each:
             return self.choices
         chosen: list[ChoiceWriter] = []

@@ -28,7 +28,7 @@ from infctl_daemon.gateway.metrics import PAIR_CANARIES
 from infctl_daemon.gateway.routing.engine_client import EngineClient
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.streams.transfer import bind
-from infctl_daemon.gateway.upstream.frame_schema import read_full
+from infctl_daemon.gateway.upstream.frames import read_cumulative
 from infctl_daemon.gateway.upstream.request import NO_TRANSFER, bootstrap_fields
 
 log = structlog.get_logger()
@@ -229,7 +229,7 @@ class PairCanary:
                 raw = await response.read()
             if response.status != 200:
                 raise _NoAnswer(f"group/{worker.group} answered {response.status}: {engine_message(raw)}")
-            answer = read_full(raw)
+            answer = read_cumulative(raw)
         except (aiohttp.ClientError, OSError, ValueError, msgspec.MsgspecError) as error:
             raise _NoAnswer(f"group/{worker.group} did not answer: {type(error).__name__}") from None
         reason = (answer.meta_info.finish_reason if answer.meta_info else None) or {}

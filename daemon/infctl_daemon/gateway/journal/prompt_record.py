@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from infctl.domain.model import CONTINUED, Contract
 from infctl.domain.request.replay import required
 from infctl.store.records import EndpointRecord
-from infctl.store.stream_records import STATEFUL, Prompt, PromptRecord
+from infctl.store.stream_records import DELTAS, STATEFUL, Prompt, PromptRecord
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.protocols.registry import APIS
 from infctl_daemon.gateway.request.generation import GenerationJob, GenerationRequest, RequestBatch, multiply
@@ -63,9 +63,14 @@ def prompt_record_of(request: str, created: int, prepared: PreparedRequest, *, s
         Prompt(ids=job.prompt_ids, text=job.text, asked=msgspec.to_builtins(replace(job.request, prompt="")))
         for job in jobs[:: batch.per_prompt]
     ]
+    surface = prepared.api
+    if any(required(job.sampling) or job.request.images for job in jobs):
+        surface += STATEFUL
+    if batch.incremental or jobs[0].request.parser_state:
+        surface += DELTAS
     return PromptRecord(
         stream=request,
-        surface=prepared.api + (STATEFUL if any(required(job.sampling) or job.request.images for job in jobs) else ""),
+        surface=surface,
         created=created,
         ids=first.ids,
         text=first.text,

@@ -213,7 +213,10 @@ def _request(stream: Stream) -> str:
 
 def _segment(stream: Stream, start: int, end: int) -> SegmentRecord:
     ids, known = stream.tokens[start:end], stream.job.logprobs
+    deltas = stream.job.deltas[start:end]
     if known is None:
-        return SegmentRecord(start=start, ids=ids)
+        return ListedSegment(start=start, ids=ids, deltas=deltas) if deltas else SegmentRecord(start=start, ids=ids)
     about_prompt = {} if start else known.prompt
-    return ListedSegment(start=start, ids=ids, logprobs=known.between(start, end), about_prompt=about_prompt)
+    return ListedSegment(
+        start=start, ids=ids, logprobs=known.between(start, end), about_prompt=about_prompt, deltas=deltas
+    )

@@ -23,12 +23,21 @@ def weight_versions(revision: str, count: int) -> dict[str, Any]:
 
 
 def meta_info(
-    job: GenerationJob, engine: dict[str, Any], name: str, revision: str, count: int, finish: dict[str, Any] | None
+    job: GenerationJob,
+    engine: dict[str, Any],
+    name: str,
+    revision: str,
+    count: int,
+    finish: dict[str, Any] | None,
+    start: int = 0,
 ) -> dict[str, Any]:
-    """Return the `engine`'s fields, corrected for a stream of `count` tokens whose id is `name`."""
+    """Return the `engine`'s fields, corrected for a stream of `count` tokens whose id is `name`.
+
+    Log probabilities begin at token `start`.
+    """
     meta = {
         "reasoning_tokens": 0,
-        **(engine if job.logprobs is None else job.logprobs.into(engine, count)),
+        **(engine if job.logprobs is None else job.logprobs.into(engine, count, start)),
         "id": name,
         "finish_reason": finish,
         "prompt_tokens": job.prompt_tokens,

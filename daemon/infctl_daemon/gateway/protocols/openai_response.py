@@ -94,8 +94,6 @@ class OpenAiResponseEncoder(ResponseEncoder):
 class ExtendedChoiceEncoder:
     """Adds what `returns` names to the output of another encoder. Other requests do not pay for it."""
 
-    repeats = False
-
     def __init__(
         self, inner: ChoiceEncoder, job: GenerationJob, returns: Sequence[str], name: str, revision: str
     ) -> None:
@@ -110,8 +108,8 @@ class ExtendedChoiceEncoder:
     def reasoning_tokens(self) -> int:
         return getattr(self._inner, "reasoning_tokens", 0)
 
-    def close(self, text: str) -> Awaitable[None] | None:
-        return cast("ParsingChoiceEncoder", self._inner).close(text)
+    def close(self, ids: Sequence[int], text: str, *, is_cut: bool) -> Awaitable[None] | None:
+        return cast("ParsingChoiceEncoder", self._inner).close(ids, text, is_cut=is_cut)
 
     def on_meta(self, meta: dict[str, Any]) -> None:
         """Ignore it: only the last one counts, and the job has that."""

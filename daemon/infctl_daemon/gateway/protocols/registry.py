@@ -23,7 +23,7 @@ from infctl_daemon.gateway.protocols.messages.response import MessagesResponseEn
 from infctl_daemon.gateway.protocols.responses.request import read_responses, render_responses, responses_error
 from infctl_daemon.gateway.protocols.responses.response import ResponsesEncoder
 from infctl_daemon.gateway.protocols.sse import ResponseEncoder
-from infctl_daemon.gateway.request.generation import RequestBatch
+from infctl_daemon.gateway.request.generation import GenerationJob, RequestBatch
 from infctl_daemon.gateway.request.media import AllowedHosts
 from infctl_daemon.gateway.request.prepared import ServedVariant
 from infctl_daemon.gateway.routing.worker_rpc import WorkerRpc
@@ -53,10 +53,10 @@ class ResponseInfo:
     def call_worker(self) -> WorkerCall:
         return partial(self.rpc.post, self.served.record, once=True)
 
-    def parser(self, stream: str) -> ChoiceParser | None:
+    def parser(self, stream: str, job: GenerationJob) -> ChoiceParser | None:
         """Return a parser for the reasoning and tool calls of one stream, or None if its output is plain text."""
         options = self.batch.parsing
-        return ChoiceParser(options, self.served.tokenizer, self.call_worker, stream) if options else None
+        return ChoiceParser(options, self.served.tokenizer, self.call_worker, stream, job) if options else None
 
 
 @dataclass(frozen=True, slots=True)

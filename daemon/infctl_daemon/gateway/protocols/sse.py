@@ -42,11 +42,6 @@ def event(name: str, /, **fields: Any) -> bytes:
 class ChoiceEncoder(Protocol):
     """Encodes one choice of a response."""
 
-    @property
-    def repeats(self) -> bool:
-        """Whether the engine's frames can be passed through, as `GenerateChoiceEncoder.repeat` does."""
-        ...
-
     def tokens(self, ids: Sequence[int], text: str, event_id: bytes, comment: str) -> bytes:
         """Encode a frame with `ids` and the `text` that they complete. `event_id` is its id line."""
         ...
@@ -68,8 +63,8 @@ class ParsingChoiceEncoder(ChoiceEncoder, Protocol):
     @property
     def reasoning_tokens(self) -> int: ...
 
-    def close(self, text: str) -> Awaitable[None] | None:
-        """Parse the remaining text. Call it, and await any result, before `finish` or `choice`."""
+    def close(self, ids: Sequence[int], text: str, *, is_cut: bool) -> Awaitable[None] | None:
+        """Parse the remaining output. Call it, and await any result, before `finish` or `choice`."""
         ...
 
 

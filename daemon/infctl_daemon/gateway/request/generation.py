@@ -6,6 +6,7 @@ an engine cannot abort or continue a single choice of a request with n > 1.
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -18,6 +19,7 @@ from infctl.domain.request.replay import Sampling
 from infctl_daemon.gateway.errors import invalid
 from infctl_daemon.gateway.request.logprobs import Logprobs
 from infctl_daemon.gateway.request.response_options import ResponseOptions
+from infctl_engine.protocol import Delta, TokenDeltas
 
 MAX_N = 128  # as in OpenAI's API
 MAX_STREAMS = 256  # two hex digits tell the streams of one request apart
@@ -34,7 +36,8 @@ class PromptImage(Struct):
 class GenerationRequest(Struct):
     """One choice to generate. `prompt` is text or ids; `may_be_empty` allows zero new tokens.
 
-    `images` describes the `image_data` in `extra`, if the gateway has checked it and so can replay it.
+    `images` describes the `image_data` in `extra`, if the gateway has checked it and so can replay it. With a
+    `parser_state`, the engine parses the output.
     """
 
     model: str
@@ -45,6 +48,7 @@ class GenerationRequest(Struct):
     limit_given: bool = True
     may_be_empty: bool = False
     images: list[PromptImage] = []
+    parser_state: str = ""
 
     @property
     def image_tokens(self) -> int:
@@ -73,6 +77,11 @@ class GenerationJob:
     meta: dict[str, Any] | None = None  # the engine's last `meta_info`, if it finished at this gateway
     tokenizer_path: str = ""  # on its latest worker; see `Revisions`
     image_tokens: int = 0  # what the engine adds to `prompt_ids`; the request's estimate until the first token
+    deltas: list[TokenDeltas] = dataclasses.field(default_factory=list)  # by token, if the engine parses the output
+
+    def deltas_between(self, start: int, end: int | None) -> list[Delta]:
+        """Return what the engine parsed from these output tokens."""
+        return [delta for entry in self.deltas[start:end] if entry for delta in entry]
 
     @property
     def prompt_tokens(self) -> int:
@@ -108,6 +117,8 @@ class RequestBatch(Struct):
     returns: list[str] = []  # optional parts of the response that the client asked for
     ignored: list[str] = []  # fields that are accepted without their effect
     response: ResponseOptions | None = None  # set by the Responses API
+    model_stops: list[str] = []  # stop strings that the model's format adds to the client's
+    incremental: bool = False  # frames of `/generate` carry only what is new
 
     @property
     def model(self) -> str:

@@ -79,11 +79,11 @@ class Logprobs:
         value = _value(self.prompt.get("input_token_logprobs") or [], number)
         return value, _alternatives(self.prompt.get("input_top_logprobs") or [], number)
 
-    def into(self, meta: dict[str, Any], count: int) -> dict[str, Any]:
-        """Return the engine's `meta_info` with the whole stream's lists, cut to `count` tokens."""
+    def into(self, meta: dict[str, Any], count: int, start: int = 0) -> dict[str, Any]:
+        """Return the engine's `meta_info` with the whole stream's lists, from token `start` up to `count`."""
         merged = {**meta, **self.prompt}
         for name, known in self.lists.items():
-            merged[name] = known[:count]
+            merged[name] = known[start:count]
         if _LENGTH in merged:
             merged[_LENGTH] = count
         return merged

@@ -36,6 +36,7 @@ class ServedVariant:
     shortest: int = 0
     later_system: bool | None = None  # whether its chat template shows later system messages, once that is known
     vision: Vision | Literal[False] | None = None  # False: a text-only model; None: not known yet
+    has_chat_layer: bool = False  # all its workers have, so a chat that needs it can run and fail over anywhere
 
     @property
     def variant(self) -> Variant:

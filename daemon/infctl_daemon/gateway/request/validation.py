@@ -59,13 +59,15 @@ def validate(
     if request.extra:
         _check_logprobs(request.extra, vocab_size, len(prompt_ids))
     # SGLang trims a `stop_regex` from the text only if it occurs there literally.
-    stops = _strings(request.sampling.get("stop")) + _strings(request.sampling.get("stop_regex"))[:MAX_STOP_PATTERNS]
+    stops = (
+        strings_of(request.sampling.get("stop")) + strings_of(request.sampling.get("stop_regex"))[:MAX_STOP_PATTERNS]
+    )
     return GenerationJob(
         request, prompt_ids, sampling, stops, Logprobs() if request.extra.get("return_logprob") else None
     )
 
 
-def _strings(given: Any) -> tuple[str, ...]:
+def strings_of(given: Any) -> tuple[str, ...]:
     return tuple(one for one in (given if isinstance(given, list) else [given]) if isinstance(one, str))
 
 

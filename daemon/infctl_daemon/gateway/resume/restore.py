@@ -138,6 +138,9 @@ class Restorer:
         stream.placement = replace(stream.placement, engine_version=record.engine_version)
         if job.logprobs is not None:
             job.logprobs.restore(choice.logprobs, choice.about_prompt)
+        if job.request.parser_state and len(choice.deltas) != len(tokens):
+            raise UnreadablePromptRecord(f"{len(choice.deltas)} deltas were stored for {len(tokens)} tokens")
+        job.deltas = choice.deltas
         stream.restore(tokens)
         if over and record.state == Phase.COMPLETED:
             stream.finished(record.finish_reason, record.matched)

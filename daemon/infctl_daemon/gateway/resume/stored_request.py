@@ -16,8 +16,9 @@ from infctl.store.codec import Stored, decode, decode_stored, encode
 from infctl.store.keys import Keys
 from infctl.store.records import StreamRecord
 from infctl.store.stream_records import ListedSegment, SegmentRecord
+from infctl_engine.protocol import TokenDeltas
 
-SEGMENT_TOKENS = 128  # tokens per rewritten segment with log probabilities
+SEGMENT_TOKENS = 128  # tokens per rewritten segment with log probabilities or deltas
 
 
 @dataclass(slots=True)
@@ -28,6 +29,7 @@ class StoredChoice:
     tokens: list[int]
     logprobs: dict[str, list[Any]] = field(default_factory=dict)
     about_prompt: dict[str, Any] = field(default_factory=dict)
+    deltas: list[TokenDeltas] = field(default_factory=list)
 
     @property
     def record(self) -> StreamRecord:
@@ -42,7 +44,7 @@ class StoredChoice:
     def segments(self, keys: Keys, lease: int) -> list[Put]:
         """Return the writes that store its tokens under the next term."""
         stream, term, ids = self.record.stream, self.record.term + 1, self.tokens
-        if not self.logprobs:
+        if not self.logprobs and not self.deltas:
             return [Put(keys.segment(stream, term, 0), encode(SegmentRecord(start=0, ids=ids)), lease)] if ids else []
         puts = []
         for start in range(0, len(ids), SEGMENT_TOKENS):
@@ -52,6 +54,7 @@ class StoredChoice:
                 ids=ids[start:end],
                 logprobs={name: known[start:end] for name, known in self.logprobs.items()},
                 about_prompt={} if start else self.about_prompt,
+                deltas=self.deltas[start:end],
             )
             puts.append(Put(keys.segment(stream, term, start), encode(segment), lease))
         return puts
@@ -106,6 +109,7 @@ def read_stored(keys: Keys, found: Sequence[Sequence[KeyValue]]) -> StoredReques
 def _choice(stored: Stored[StreamRecord], segments: list[tuple[int, ListedSegment]]) -> StoredChoice:
     term = stored.record.term
     choice = StoredChoice(stored, join_segments([(at, one.start, one.ids) for at, one in segments], term))
+    choice.deltas = join_segments([(at, segment.start, segment.deltas) for at, segment in segments], term)
     for name in {name for _, one in segments for name in one.logprobs}:
         choice.logprobs[name] = join_segments(
             [(at, one.start, one.logprobs.get(name, [])) for at, one in segments], term

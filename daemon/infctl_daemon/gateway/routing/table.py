@@ -17,7 +17,7 @@ from typing import TypeVarTuple
 import structlog
 from tokenizers import Tokenizer
 
-from infctl.domain.model import Endpoint, EndpointState, Role
+from infctl.domain.model import ROUTE_CAPABILITIES, Endpoint, EndpointState, Role
 from infctl.domain.routing.candidates import Candidates
 from infctl.domain.routing.pairs import PairState
 from infctl.domain.routing.peer_load import PeerLoad
@@ -111,7 +111,7 @@ class RoutingTable:
         if view.state is EndpointState.READY and (launch in self._quarantine or launch in open_circuits):
             view = replace(view, state=EndpointState.SUSPECT)
         if launch in self._incapable:
-            view = replace(view, capabilities=frozenset())
+            view = replace(view, capabilities=view.capabilities & ROUTE_CAPABILITIES)
         if view.role is Role.DECODE:
             states = self._pairs.get(launch, {}).items()
             passed, wrong = (frozenset(p for p, state in states if state is wanted) for wanted in _CONCLUSIVE)

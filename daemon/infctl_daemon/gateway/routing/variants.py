@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from infctl.domain.model import Endpoint, EndpointState, Role
+from infctl.domain.model import CHAT, Endpoint, EndpointState, Role
 from infctl.domain.request.events import ErrorType
 from infctl.domain.routing.candidates import Candidates
 from infctl.domain.routing.pairs import answering, by_variant, longest_context
@@ -80,7 +80,9 @@ class Variants:
             context_length=longest_context(endpoints) or lead.context_length,
             deterministic=any(e.deterministic for e in endpoints),
         )
-        return ServedVariant(record, tokenizer, endpoints, min(e.context_length for e in endpoints))
+        shortest = min(e.context_length for e in endpoints)
+        has_chat_layer = all(CHAT in e.capabilities for e in endpoints)
+        return ServedVariant(record, tokenizer, endpoints, shortest, has_chat_layer=has_chat_layer)
 
     def _rank(self, served: ServedVariant) -> tuple[bool, bool, float, float]:
         """Rank by utilisation. Ties are drawn by capacity, so that an idle pool uses all variants."""

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from infctl.domain.ids import Epoch, engine_rid
-from infctl.domain.model import CONTINUED
+from infctl.domain.model import CONTINUED, FRAMES
 from infctl.domain.request import events as ev
 from infctl.domain.request import machine
 from infctl.domain.request.events import ErrorType
@@ -33,15 +33,17 @@ from infctl_daemon.gateway.scheduler.prefix_lookup import Booking
 from infctl_daemon.gateway.scheduler.prepare import pin
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.scheduler.router import Router
-from infctl_daemon.gateway.streams.attempt import Attempt, FailureSink, PrefillAttempt
+from infctl_daemon.gateway.streams.attempt import Attempt, FailureSink, PrefillAttempt, wants_meta
 from infctl_daemon.gateway.streams.ports import LiveAttempt, Placement
 from infctl_daemon.gateway.streams.registry import StreamObserver, StreamRegistry
 from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.streams.transfer import bind
+from infctl_daemon.gateway.upstream.frames import CumulativeReader, FrameReader, IncrementalReader
 from infctl_daemon.gateway.upstream.last_seen import LastSeen
 from infctl_daemon.gateway.upstream.poller import Poller
 from infctl_daemon.gateway.upstream.pool import ConnectionPool
 from infctl_daemon.gateway.upstream.request import address, bootstrap_fields, http_request, request_body
+from infctl_engine.protocol import GENERATE_PATH, OPTIONS_FIELD, Options, checksum, steps_of
 
 NOT_BY_PAIRS = "prefill/decode pairs cannot return log probabilities of the prompt"
 
@@ -156,16 +158,21 @@ class Dispatcher(StreamObserver):
         job.tokenizer_path = record.tokenizer
         ids, trace = job.prompt_ids + stream.tokens, self.trace_of(stream, epoch)
 
-        def request(to: EndpointRecord) -> bytes:
-            body = request_body(rid, ids, job.request.sampling, plan, extra, to.cache_salt)
-            return http_request(to.url, table.api_key(to.launch), body, trace)
+        def request(to: EndpointRecord, path: str = "/generate", **fields: Options) -> bytes:
+            body = request_body(rid, ids, job.request.sampling, plan, {**extra, **fields}, to.cache_salt)
+            return http_request(to.url, table.api_key(to.launch), body, trace, path)
 
+        frames: FrameReader
+        if FRAMES in worker.capabilities:
+            payload = request(record, GENERATE_PATH, **{OPTIONS_FIELD: _plugin_options(stream)})
+            frames = IncrementalReader(record.vocab_size, rid, parsed=bool(job.request.parser_state))
+        else:
+            payload = request(record)
+            frames = CumulativeReader(record.vocab_size, keep_meta=wants_meta(stream))
         digest = stream.placement.tokenizer_digest
         where = worker.group, worker.launch, worker.node
         placement = Placement(worker.revision, digest, worker.engine_version, *where, rid, choice, transfer)
-        attempt = Attempt(
-            stream, epoch, placement, request(record), record.vocab_size, self.registry, self.failures, self.last_seen
-        )
+        attempt = Attempt(stream, epoch, placement, payload, frames, self.registry, self.failures, self.last_seen)
         if plan.carried:
             attempt.expect_receipts(plan.carried, {record.launch, (partner or record).launch})
         attempt.upstream.start(*address(record.url), self._tls(record), self.poller, self.pool)
@@ -214,3 +221,15 @@ class Dispatcher(StreamObserver):
             self.admission.ended(stream.job.request.model, time.time() - stream.started_ms / 1000.0)
         if (reservation := stream.caller.reservation) is not None:
             reservation.end(stream.job.prompt_tokens + stream.state.committed)
+
+
+def _plugin_options(stream: Stream) -> Options:
+    options = Options(always_meta=wants_meta(stream))
+    if parser_state := stream.job.request.parser_state:
+        deltas = stream.job.deltas[: len(stream.tokens)]
+        options.parser_state = parser_state
+        options.steps = steps_of(deltas)
+        options.checksum = checksum(deltas)
+        # After a takeover the client may be ahead of the journal, at a position that new frames would step over.
+        options.each_token = stream.journal is JournalMode.INTERVAL
+    return options

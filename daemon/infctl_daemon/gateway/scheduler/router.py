@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from functools import partial
 
-from infctl.domain.model import CONTINUED, Contract, Endpoint, EndpointState
+from infctl.domain.model import CONTINUED, ROUTE_CAPABILITIES, Contract, Endpoint, EndpointState
 from infctl.domain.request import events as ev
 from infctl.domain.request.replay import NO_CAPABILITIES, context_needed, preferred, required
 from infctl.domain.routing.pairs import Route
@@ -123,10 +123,10 @@ class Router:
         """Return the ready workers that the stream could move to now; full ones count only if it is `urgent`."""
         wanted = self._wanted_again(stream, exclude, recovering=True, retry=False)
         if stream.state.restartable:
-            wanted = replace(wanted, capabilities=NO_CAPABILITIES)
+            wanted = replace(wanted, capabilities=wanted.capabilities & ROUTE_CAPABILITIES)
         route = self._table.candidates().route(wanted, self._table.cluster_load.load, ignore_caps=urgent)
         if isinstance(route, NoRoute) and self._switchable(stream):
-            wanted = replace(wanted, revision="", tokenizer_digest="", engine_version="")
+            wanted = replace(wanted, revision="", tokenizer_digest="", engine_version="", capabilities=NO_CAPABILITIES)
             route = self._table.candidates().route(wanted, self._table.cluster_load.load, ignore_caps=urgent)
         return None if isinstance(route, NoRoute) else route
 
@@ -150,6 +150,9 @@ class Router:
         job = stream.job
         # with a recovery contract, some group had the adapter, even if none is available now
         bound = stream.contract in CONTINUED or self._table.has_adapter(job.request.model, job.adapter)
+        capabilities = required(job.sampling) if stream.tokens else NO_CAPABILITIES
+        if job.request.parser_state:
+            capabilities |= ROUTE_CAPABILITIES
         return Requirements(
             model=job.request.model,
             revision=self._table.revisions.resolve(stream.placement.revision, job.tokenizer_path),
@@ -158,7 +161,7 @@ class Router:
             deterministic=stream.contract is Contract.EXACT,
             adapter=job.adapter if bound else "",
             engine_version=stream.placement.engine_version,
-            capabilities=required(job.sampling) if stream.tokens else NO_CAPABILITIES,
+            capabilities=capabilities,
         )
 
     def any_worker(self, wanted: Requirements, pin: str = "") -> EndpointRecord | None:

@@ -11,6 +11,7 @@ from functools import partial
 
 import structlog
 from aiohttp import web
+from msgspec.structs import replace
 
 from infctl.domain.ids import stream_id
 from infctl.domain.model import Variant
@@ -81,6 +82,8 @@ class Pipeline:
                     raise ClientError(ErrorType.DEADLINE, message) from None
             assert isinstance(batch, RequestBatch)
             target.apply(batch)
+            if APIS[api].native and served.record.incremental_output:
+                batch = replace(batch, incremental=True)
             return await prepare(self.table, self.token_log.settings.mode, caller, api, arrived_at, batch, served)
 
         variants = PreparedVariants(

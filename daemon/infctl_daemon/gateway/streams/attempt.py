@@ -18,9 +18,10 @@ from infctl_daemon.gateway.streams.ports import Placement
 from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.streams.transfer import mismatch
 from infctl_daemon.gateway.upstream.connection import ConnectionEnd, EngineConnection
-from infctl_daemon.gateway.upstream.frames import Frame
+from infctl_daemon.gateway.upstream.frames import CumulativeReader, Frame, FrameReader, IncrementalReader
 from infctl_daemon.gateway.upstream.last_seen import LastSeen
 from infctl_daemon.gateway.upstream.poller import FastPath
+from infctl_engine.protocol import PARSED_DIFFERENTLY, PARSER_FAILED
 
 
 class FailureSink(Protocol):
@@ -58,7 +59,7 @@ class Attempt:
         epoch: Epoch,
         placement: Placement,
         request: bytes,
-        vocab_size: int,
+        frames: FrameReader,
         events: AttemptEvents,
         failures: FailureSink,
         last_seen: LastSeen,
@@ -78,8 +79,8 @@ class Attempt:
         self._carried = 0
         self._unconfirmed: set[str] = set()  # launches whose receipt is outstanding
         self._held: list[Frame] = []  # frames that wait for the prefill worker's receipt
-        self._wants_meta = (stream.shows_meta and stream.contract not in CONTINUED) or stream.job.logprobs is not None
-        self.upstream = EngineConnection(self, request, vocab_size, keep_meta=self._wants_meta)
+        self._wants_meta = wants_meta(stream)
+        self.upstream = EngineConnection(self, request, frames)
 
     @property
     def launches(self) -> tuple[str, ...]:
@@ -90,9 +91,6 @@ class Attempt:
     @property
     def received(self) -> int:
         """The number of tokens that the engine has sent."""
-        stream = self.stream
-        if stream.fast_path is not None and stream.attempt is self:
-            return len(stream.tokens) - self.base
         return self.upstream.frames.count
 
     def expect_receipts(self, carried: int, launches: set[str]) -> None:
@@ -114,11 +112,10 @@ class Attempt:
     def _confirmed(self, frame: Frame) -> bool:
         """Check the receipts before a replay's first tokens. Return whether the frame may be used now."""
         if not frame.ids and not _is_last(frame):
-            self.upstream.frames.meta_prefix = b""  # so that the next frame's `meta_info` is parsed
-        elif why := self.check_receipt(self.launch, frame):
+            return False
+        if why := self.check_receipt(self.launch, frame):
             self._broken(Break.NOT_RESTORED, why)
         elif self._unconfirmed:
-            frame.raw = b""  # it repeats all earlier output
             self._held.append(frame)
         return not self._unconfirmed
 
@@ -184,20 +181,34 @@ class Attempt:
             stream.on_meta(meta)
             if (logprobs := stream.job.logprobs) is not None:
                 logprobs.on_meta(meta, frame.start, ids)
+        start = self.base + frame.start
+        if frame.deltas and stream.attempt is self:
+            stream.job.deltas[start:] = frame.deltas  # first, because the encoders read them for each token
         if ids:
-            start = self.base + frame.start
             only_tokens = reason is None and frame.error is None and not self._wants_meta
-            if not (only_tokens and stream.grow(self.epoch, self.launch, start, frame)):
+            if not (only_tokens and stream.grow(self.epoch, self.launch, start, ids)):
                 stream.feed(ev.TokensArrived(self.epoch, self.launch, start, len(ids)), ids)
             stream.last_token_at = now
         if frame.error is not None:
-            self._broken(*_of_error(frame.error))
+            self._on_error(frame.error)
         elif reason is not None and not self._closed:
             self._finished(reason)
 
+    def _on_error(self, error: dict[str, Any]) -> None:
+        kind, why = _of_error(error)
+        if error.get("type") == PARSED_DIFFERENTLY:
+            kind = Break.NOT_RESTORED
+        elif error.get("type") == PARSER_FAILED:
+            why = f"SGLang's parser failed on the model's output ({why}); see infctl logs {self.placement.group}"
+            if not self.base or self.received:
+                self.stream.feed(ev.GatewayFailed(why))
+                return
+            kind = Break.NOT_RESTORED  # another worker has parsed the carried tokens
+        self._broken(kind, why)
+
     def on_drained(self, fast_paths: dict[int, FastPath], fd: int) -> None:
         frames = self.upstream.frames
-        if frames.meta_prefix and frames.count and not self._closed:
+        if isinstance(frames, IncrementalReader) and frames.count and not (self._closed or self._wants_meta):
             self.stream.offer_fast_path(self, frames, fast_paths, fd)
 
     def on_end(self, end: ConnectionEnd) -> None:
@@ -254,7 +265,7 @@ class PrefillAttempt:
         self._attempt = attempt
         self.launch = launch
         self.open = True
-        self.upstream = EngineConnection(self, request, vocab_size)
+        self.upstream = EngineConnection(self, request, CumulativeReader(vocab_size))
 
     def on_frame(self, frame: Frame) -> None:
         attempt = self._attempt
@@ -304,6 +315,11 @@ class PrefillAttempt:
         if was_open:
             self._attempt.events.leave(self.launch, self._attempt)
         return was_open
+
+
+def wants_meta(stream: Stream) -> bool:
+    """Check whether the stream needs the engine's `meta_info` with every frame."""
+    return (stream.shows_meta and stream.contract not in CONTINUED) or stream.job.logprobs is not None
 
 
 def _is_last(frame: Frame) -> bool:

@@ -13,8 +13,9 @@ from infctl.domain.request.events import ErrorType
 from infctl.domain.request.replay import FinishHere
 from infctl.store.routing_choice import RoutingChoice
 from infctl.store.transfer_record import TransferRecord
+from infctl_daemon.gateway.request.generation import GenerationJob
 from infctl_daemon.gateway.tokenizer.detokenizer import Detokenizer
-from infctl_daemon.gateway.upstream.frames import Frame, FrameReader
+from infctl_daemon.gateway.upstream.frames import IncrementalReader
 from infctl_daemon.gateway.upstream.poller import FastPath
 
 S = TypeVar("S", contravariant=True)  # Stream, which imports this module
@@ -77,6 +78,7 @@ class FastPathStream(Protocol):
     """All that a fast path may use of its stream."""
 
     tokens: list[int]
+    job: GenerationJob
     crc: int
     last_token_at: float
     placement: Placement
@@ -84,8 +86,6 @@ class FastPathStream(Protocol):
     fast_path: FastPath | None
 
     def passed(self, count: int, crc: int, last_token_at: float) -> None: ...
-
-    def read(self) -> None: ...
 
     def failed(self, error: Exception) -> None: ...
 
@@ -115,18 +115,7 @@ class Subscriber:
     def disconnect(self) -> None:
         """Close the connection without a last frame: another gateway has the stream."""
 
-    @property
-    def repeats(self) -> bool:
-        """Whether it forwards the engine's frames unchanged, and so can be fed through `repeat` and `read`."""
-        return False
-
-    def repeat(self, frame: Frame, position: int, crc: int) -> None:
-        """Forward a cumulative frame whose text has not been decoded."""
-
-    def read(self, ids: Sequence[int], text: str) -> None:
-        """Catch up on the text of the forwarded frames."""
-
     def open_fast_path(
-        self, stream: FastPathStream, frames: FrameReader, fast_paths: dict[int, FastPath], fd: int, *, repeats: bool
+        self, stream: FastPathStream, frames: IncrementalReader, fast_paths: dict[int, FastPath], fd: int
     ) -> None:
         """Register a fast path under the engine's socket `fd`, if the client's connection allows one."""

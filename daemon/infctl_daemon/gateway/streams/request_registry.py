@@ -64,6 +64,7 @@ class ClientRequest:
         listed += self.batch.response.size if self.batch.response else 0
         if (request := self.streams[0].job.request).images:
             listed += sum(map(len, request.extra["image_data"])) * (2 if self.batch.stored else 1)
+        listed += len(request.parser_state) + sum(PER_TOKEN * len(s.job.deltas) for s in self.streams)
         return listed + sum(PER_TOKEN * (len(s.job.prompt_ids) + len(s.tokens)) + len(s.text) for s in self.streams)
 
 

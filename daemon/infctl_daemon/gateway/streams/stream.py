@@ -34,11 +34,10 @@ from infctl_daemon.gateway.streams.output_buffer import OutputBuffer
 from infctl_daemon.gateway.streams.ports import Dispatch, LiveAttempt, Placement, StreamEvents, Subscriber
 from infctl_daemon.gateway.tokenizer.checksum import crc_of
 from infctl_daemon.gateway.tokenizer.detokenizer import Detokenizer
-from infctl_daemon.gateway.upstream.frames import Frame, FrameReader
+from infctl_daemon.gateway.upstream.frames import IncrementalReader
 from infctl_daemon.gateway.upstream.poller import FastPath
 
 log = structlog.get_logger()
-UNREAD: Final = 256  # forwarded tokens whose text is decoded together; other frames wait meanwhile
 _INTERRUPTIONS: Final = frozenset({"stream.migrating", "stream.moving", "stream.taken-over"})  # clients see these too
 
 
@@ -49,7 +48,7 @@ def _ignore_term(term: int) -> None:
 class Stream:
     """`tokens` are the committed ids; subscribers' positions index into them.
 
-    While a `fast_path` is open only `tokens` is current; `state` and `read` bring the rest up to date.
+    While a `fast_path` is open only the output is current; reading `state` brings the rest up to date.
     """
 
     __slots__ = (
@@ -63,10 +62,8 @@ class Stream:
         "_final_text",
         "_meta",
         "_queue",
-        "_repeats",
         "_state",
         "_timers",
-        "_unread",
         "allowed",
         "attempt",
         "buffer",
@@ -152,8 +149,6 @@ class Stream:
         self.note = ""
         self.ended = asyncio.Event()
         self.detok = detokenizer
-        self._repeats: Subscriber | None = None  # the only subscriber, if it forwards frames unchanged
-        self._unread = 0  # forwarded tokens that are not detokenized yet
         self._meta: dict[str, Any] = {}
         self._final_text = ""  # text flushed at the end
         self.matched: str | int | None = None
@@ -201,7 +196,7 @@ class Stream:
         self.matched = matched
         self.feed(event)
 
-    def grow(self, epoch: Epoch, launch: str, start: int, frame: Frame) -> bool:
+    def grow(self, epoch: Epoch, launch: str, start: int, ids: list[int]) -> bool:
         """Commit the live attempt's next tokens without the machine. Return False if they must go through `feed`."""
         state = self._state
         if start != state.committed + self._ahead:
@@ -211,30 +206,13 @@ class Stream:
             if not self._only_grows(epoch, launch):
                 return False
             self._can_grow = state, epoch, launch
-            self._choose_forwarding(whole=start == frame.start)
         if self._busy:
             return False
-        ids = frame.ids
         self._ahead += len(ids)
         self._busy = True
         try:
-            subscribers, reader = self.subscribers, self._repeats
-            if (
-                reader is not None
-                and frame.raw
-                and len(subscribers) == 1
-                and subscribers[0] is reader
-                and self.buffer is None
-            ):
-                self._commit(ids)
-                self._unread += len(ids)
-                reader.repeat(frame, len(self.tokens), self.crc)
-                if self._unread >= UNREAD:
-                    self.read()
-            else:
-                self.read()
-                self._commit(ids)
-                self._publish(ids, self.detok.feed(ids))
+            self._commit(ids)
+            self._publish(ids, self.detok.feed(ids))
             while self._queue:
                 self._step(*self._queue.popleft())
         except Exception as error:
@@ -248,17 +226,8 @@ class Stream:
             machine.straight(self._state, epoch, launch) and not self.context.recorder.on and self.job.logprobs is None
         )
 
-    def _choose_forwarding(self, *, whole: bool) -> None:
-        """Decide whether frames can be forwarded undecoded. `whole`: they contain the entire output."""
-        only = self.subscribers[0] if len(self.subscribers) == 1 else None
-        plain = whole and self.detok.plain and not self.note
-        chosen = only if plain and only is not None and only.repeats else None
-        if chosen is not self._repeats:
-            self.read()
-            self._repeats = chosen
-
     def offer_fast_path(
-        self, attempt: LiveAttempt, frames: FrameReader, fast_paths: dict[int, FastPath], fd: int
+        self, attempt: LiveAttempt, frames: IncrementalReader, fast_paths: dict[int, FastPath], fd: int
     ) -> None:
         """Offer a fast path to the only subscriber, if `grow` would take the attempt's next frames."""
         subscribers = self.subscribers
@@ -270,8 +239,7 @@ class Stream:
         ):
             return
         if self._only_grows(attempt.epoch, attempt.placement.launch):
-            self._choose_forwarding(whole=not attempt.base)
-            subscribers[0].open_fast_path(self, frames, fast_paths, fd, repeats=self._repeats is not None)
+            subscribers[0].open_fast_path(self, frames, fast_paths, fd)
 
     def close_fast_path(self) -> None:
         if self.fast_path is not None:
@@ -281,18 +249,6 @@ class Stream:
         """Account for `count` tokens that the fast path has added to `tokens`."""
         self._ahead += count
         self.crc, self.last_token_at = crc, last_token_at
-        if self._repeats is not None:
-            self._unread += count
-
-    def read(self) -> None:
-        """Detokenize the tokens that were forwarded without their text."""
-        if self.fast_path is not None:
-            self.fast_path.sync()
-        if self._unread:
-            ids, self._unread = self.tokens[-self._unread :], 0
-            text = self.detok.feed(ids)
-            if self._repeats in self.subscribers:
-                self._repeats.read(ids, text)
 
     def failed(self, error: Exception) -> None:
         """End this stream, in whatever state, after a bug in the gateway."""
@@ -359,7 +315,6 @@ class Stream:
             self._events.first_token(self)
 
     def _deliver(self, effect: ev.Deliver, ids: list[int]) -> None:
-        self.read()
         if effect.skip or effect.count != len(ids):
             ids = ids[effect.skip : effect.skip + effect.count]
         self._commit(ids)
@@ -376,6 +331,7 @@ class Stream:
         self.job.recomputed += self.job.prompt_tokens + len(self.tokens)
         if self.job.logprobs is not None:
             self.job.logprobs.restore({}, {})
+        self.job.deltas.clear()
         self.tokens, self.crc, self.detok, self._meta = [], 0, self.detok.fresh(), {}
         if self.buffer is not None:
             self.buffer.rewind()
@@ -416,7 +372,6 @@ class Stream:
             known.offsets = self.detok.feed_each(tokens)[1]
 
     def finished(self, reason: str, matched: str | int | None) -> None:
-        self.read()
         self.finish_reason, self.matched = reason, matched
         self._final_text = self.detok.finish(matched)
 
@@ -445,7 +400,6 @@ class Stream:
     @property
     def text(self) -> str:
         """The text of the committed tokens, excluding what was flushed at the end."""
-        self.read()
         text = self.detok.text
         return text[: len(text) - len(self._final_text)] if self._final_text else text
 
@@ -488,7 +442,6 @@ class Stream:
     @property
     def full_text(self) -> str:
         """The text, including what was flushed at the end."""
-        self.read()
         return self.detok.text
 
     @property
@@ -567,7 +520,6 @@ class Stream:
         for timer in self._timers.values():
             timer.cancel()
         self._timers.clear()
-        self._repeats = None
         self.pause()
         self.ended.set()
         self._events.closed(self)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from infctl.domain.ids import room_of
 from infctl.store.records import EndpointRecord
 from infctl.store.transfer_record import TransferRecord
-from infctl_daemon.gateway.upstream.frame_schema import FrameMeta
+from infctl_daemon.gateway.upstream.frames import FrameMeta
 
 
 def bind(rid: str, source: EndpointRecord, destination: EndpointRecord, tokens: int) -> TransferRecord:

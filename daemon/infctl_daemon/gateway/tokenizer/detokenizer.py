@@ -61,11 +61,6 @@ class Detokenizer:
             self.feed(self._prompt[-partial:])
 
     @property
-    def plain(self) -> bool:
-        """Whether text is never buffered or trimmed."""
-        return not self._stops and not self._ends
-
-    @property
     def text(self) -> str:
         """All text emitted so far."""
         if len(self._emitted) > 1:

@@ -50,7 +50,10 @@ class RewindGuard:
             numbers = [key.number for key in claimed if key.stream == stream.id]
             if numbers and stream.state.phase not in TERMINAL:
                 parser = OutputParser(parsing)
-                await asyncio.to_thread(parser.feed, stream.text)
+                if stream.job.request.parser_state:
+                    await asyncio.to_thread(parser.take, stream.job.deltas_between(0, None))
+                else:
+                    await asyncio.to_thread(parser.feed, stream.text)
                 if max(numbers) >= parser.complete_calls:
                     raise _refusal(ToolKey(stream.id, max(numbers)), "continued from its journal, which ends earlier")
 

@@ -17,7 +17,7 @@ import structlog
 
 from infctl.domain.tls_failure import explain
 from infctl_daemon.gateway.errors import INTERNAL_ERROR
-from infctl_daemon.gateway.upstream.frames import BadFrame, Frame, FrameReader
+from infctl_daemon.gateway.upstream.frames import BadFrame, CumulativeReader, Frame, FrameReader
 from infctl_daemon.gateway.upstream.poller import FastPath, Poller
 from infctl_daemon.gateway.upstream.pool import ConnectionPool
 
@@ -26,8 +26,9 @@ TLS_TIMEOUT: Final = 5.0  # includes the handshake; a failover starts hundreds a
 CLOSE_TIMEOUT: Final = 1.0  # seconds to wait for the end of the response after its last frame
 LOOP_LAG: Final = 0.1  # seconds; if our own timer fires later than this, the timeout is not the engine's fault
 BODY_LIMIT: Final = 64 * 1024
-FRAME_LIMIT: Final = 128 * 1024 * 1024  # frames are cumulative: 30,000 tokens with 20 alternatives each take 20 MiB
-SLOW_PARSE: Final = 0.001  # seconds; after a slower parse, frames are skipped for ten times as long
+FRAME_LIMIT: Final = 128 * 1024 * 1024  # a cumulative frame of 30,000 tokens with 20 alternatives each takes 20 MiB
+LONG_FRAME: Final = 32 * 1024  # bytes; after a longer cumulative frame, others are skipped
+SKIP_FACTOR: Final = 100  # for this many times as long as it took to parse
 MAX_SKIP: Final = 0.25
 log = structlog.get_logger()
 
@@ -57,9 +58,9 @@ class ConnectionEnd:
 
 
 class EngineConnection(asyncio.Protocol):
-    """POSTs one request to `/generate` and reads its event stream."""
+    """POSTs one request and reads its event stream."""
 
-    def __init__(self, listener: AttemptListener, request: bytes, vocab_size: int, *, keep_meta: bool = False) -> None:
+    def __init__(self, listener: AttemptListener, request: bytes, frames: FrameReader) -> None:
         self._listener: AttemptListener | None = listener
         self._payload = request
         self._parser: httptools.HttpResponseParser | None = httptools.HttpResponseParser(self)
@@ -77,7 +78,7 @@ class EngineConnection(asyncio.Protocol):
         self._reusable = False  # the response ended cleanly, with no bytes after it
         self._fd: int | None = None
         self._skip_until = 0.0
-        self.frames = FrameReader(vocab_size, keep_meta=keep_meta)
+        self.frames = frames
 
     def start(
         self,
@@ -176,9 +177,7 @@ class EngineConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._listener is None and self._pool is None:
             return
-        if (frame := self.one_frame(data)) is not None:
-            self.deliver(frame)
-        elif self._parser is not None:
+        if self._parser is not None:
             self._parse(data, self._parser)
         if self._fd is None and self._poller is not None and self.frames.count and self._listener is not None:
             assert self._transport is not None
@@ -195,29 +194,6 @@ class EngineConnection(asyncio.Protocol):
             self._end(True, f"invalid HTTP: {error}")
         if self._reusable:
             self._return_to_pool()
-
-    def one_frame(self, data: bytes) -> Frame | None:
-        """Parse a chunk that holds exactly one frame, bypassing the HTTP parser. Return None for anything else.
-
-        The listener is not called; see `deliver`.
-        """
-        if not self._between_chunks or self._buffer:
-            return None
-        if data[-5:] != b"}\n\n\r\n":  # slicing is cheaper than `endswith`, here and in `frames`
-            return None
-        at = data.find(b"\r\n", 0, 10)
-        if at < 0 or data[:at] != b"%x" % (len(data) - at - 4):
-            return None
-        return self.frames.next(data, at + 2, -5)
-
-    def deliver(self, frame: Frame) -> None:
-        """Pass a frame from `one_frame` to the listener, unless the attempt has been closed."""
-        if (listener := self._listener) is None:
-            return
-        try:
-            listener.on_frame(frame)
-        except Exception as error:
-            self._failed(error)
 
     def drained(self, fast_paths: dict[int, FastPath]) -> None:
         """Offer a fast path, now that all received data is handled and written to clients."""
@@ -258,9 +234,6 @@ class EngineConnection(asyncio.Protocol):
         if self._listener is None:
             return
         buffer = self._buffer
-        if not buffer and self._status == 200 and data.endswith(b"}\n\n") and (frame := self.frames.next(data, 0, -3)):
-            self._listener.on_frame(frame)
-            return
         buffer += data
         if self._status != 200:
             del buffer[BODY_LIMIT:]
@@ -298,16 +271,16 @@ class EngineConnection(asyncio.Protocol):
         listener = self._listener
         if listener is None:
             return
-        keep_meta = self.frames.keep_meta
-        if keep_meta and (began := time.monotonic()) < self._skip_until and b'"finish_reason":null' in data:
+        may_skip = len(data) > LONG_FRAME and isinstance(self.frames, CumulativeReader)
+        if may_skip and (began := time.monotonic()) < self._skip_until and b'"finish_reason":null' in data:
             return  # frames are cumulative, so the next one covers this one
         try:
             frame = self.frames.read(data)
         except BadFrame as error:
             self._end(True, f"bad frame: {error}")
             return
-        if keep_meta and (took := time.monotonic() - began) > SLOW_PARSE:
-            self._skip_until = began + min(MAX_SKIP, 10 * took)
+        if may_skip:
+            self._skip_until = began + min(MAX_SKIP, SKIP_FACTOR * (time.monotonic() - began))
         listener.on_frame(frame)
 
     def _end(self, connected: bool, why: str, *, bug: bool = False, reset: bool = False) -> None:

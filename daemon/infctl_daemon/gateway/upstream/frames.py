@@ -1,188 +1,193 @@
-"""Incremental parser for the frames of SGLang's `/generate` stream.
+"""Reads an engine's frames: the plugin's incremental ones (ADR 17), or SGLang's cumulative ones.
 
-Frames are cumulative: the n-th repeats all n ids. The reader remembers the length and tail of the ids it has seen. If
-the next frame matches them and belongs to the same request, only the new ids are parsed (ADR 8). Any other frame is
-decoded in full, so the optimisation never decides what is accepted.
-
-Engine output is untrusted: malformed frames, ids outside the vocabulary and retracted ids raise `BadFrame`.
+Engine output is untrusted. A frame that is malformed, belongs to another request, leaves a gap, repeats or changes
+tokens, or has an id outside the vocabulary raises `BadFrame`.
 """
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
+from functools import lru_cache
 from typing import Any, Final
 
 import msgspec
 
-from infctl_daemon.gateway.upstream.frame_schema import FrameMeta, id_cache_of, read_full, read_meta, read_object
+from infctl_engine.protocol import OUTPUT_LISTS, PROMPT_PREFIX, TokenDeltas, WireFrame
 
-BEGIN: Final = b'data: {"text":'
-IDS: Final = b'"output_ids":['
-_META: Final = b'],"meta_info":'
-_UNFINISHED: Final = b'"finish_reason":null,'
-UNFINISHED_META: Final = FrameMeta()  # stands for the `meta_info` of any frame but the last
-RECENT: Final = 128  # bytes of known ids to compare: at least this many if available, at most twice as many
-LONG: Final = 8 * 1024  # bytes; below this, one copy is cheaper than a vectored write
-SHORTER: Final = 64  # bytes by which the text may shrink between frames without a full rescan
-
-
-def _meta_prefix(data: bytes, at: int) -> bytes:
-    """Return the bytes from the end of the ids through `finish_reason`, unless a nested object comes first."""
-    until = data.find(_UNFINISHED, at) + len(_UNFINISHED)
-    raw = data[at:until] if until >= len(_UNFINISHED) else b""
-    return raw if raw.count(b"{") == 1 else b""
+CHUNK_END: Final = b"\n\n\r\n"
 
 
 class BadFrame(Exception):
-    """The engine sent an invalid `/generate` frame."""
+    """The engine sent an invalid frame."""
 
 
-class Frame:
-    """The ids that are new since the previous frame; `start` is the index of the first.
+class FrameMeta(msgspec.Struct):
+    """The fields of `meta_info` that the gateway acts on."""
 
-    `raw[begin:end]` is the original event through its last id, or empty if the frame needed a full parse.
+    id: str = ""
+    finish_reason: dict[str, Any] | None = None
+    prompt_tokens: int | None = None
+    cached_tokens: int | None = None
+    cached_tokens_details: dict[str, Any] | None = None
+    weight_version: Any = None
+    infctl_ack: Any = None  # the engine plugin's receipt: a list that begins with the number of restored tokens
+
+
+class Frame(msgspec.Struct, gc=False):
+    """The ids that are new since the attempt's previous frame; `start` is the index of the first."""
+
+    start: int
+    ids: list[int]
+    meta: FrameMeta | None
+    error: dict[str, Any] | None = None
+    deltas: list[TokenDeltas] | None = None
+
+
+class CumulativeFrame(msgspec.Struct):
+    output_ids: list[int] | None = None
+    meta_info: FrameMeta | None = None
+    error: dict[str, Any] | None = None
+
+
+read_cumulative: Final = msgspec.json.Decoder(CumulativeFrame).decode
+_read_incremental: Final = msgspec.json.Decoder(WireFrame).decode
+
+
+@lru_cache(maxsize=1 << 16)
+def _shared(entry: TokenDeltas) -> TokenDeltas:
+    """Return one object for equal entries, so that a stream's deltas take little more memory than its ids."""
+    return entry
+
+
+def _compact(deltas: list[TokenDeltas]) -> list[TokenDeltas]:
+    return [_shared(entry) if entry and len(entry) == 1 and len(entry[0][1]) < 32 else entry for entry in deltas]
+
+
+class FrameReader(ABC):
+    """Reads one attempt's frames. `count` is the number of ids so far.
+
+    `last_meta` is the whole `meta_info` of the finishing frame, or of the latest one if the attempt asked for that.
     """
 
-    __slots__ = ("begin", "end", "error", "ids", "meta", "raw", "start")
+    __slots__ = ("_vocab_size", "count", "last_meta")
 
-    def __init__(self, start: int, ids: list[int], meta: FrameMeta | None, error: dict[str, Any] | None = None) -> None:
-        self.start = start
-        self.ids = ids
-        self.meta = meta
-        self.error = error
-        self.raw = b""
-        self.begin = self.end = 0
-
-
-class FrameReader:
-    """Parses the data lines of one attempt into frames. `count` is the number of ids read so far.
-
-    `last_meta` is the whole `meta_info` of the finishing frame, or with `keep_meta` of the latest one.
-    """
-
-    __slots__ = (
-        "_before",
-        "_id",
-        "_length",
-        "_recent",
-        "_vocab_size",
-        "count",
-        "id_cache",
-        "keep_meta",
-        "last_meta",
-        "meta_prefix",
-    )
-
-    def __init__(self, vocab_size: int, *, keep_meta: bool = False) -> None:
-        self.count = 0
+    def __init__(self, vocab_size: int) -> None:
         self._vocab_size = vocab_size
-        self.id_cache = id_cache_of(vocab_size)
-        self._length = 0  # bytes that the known ids took in the last frame
-        self._recent = b""  # the tail of those bytes
-        self._id = ""  # the request id, from the first frame
-        self._before = 0  # search offset, to avoid rescanning the growing text
-        self.meta_prefix = b""  # how this attempt's `meta_info` begins until it finishes
-        self.keep_meta = keep_meta
+        self.count = 0
         self.last_meta: dict[str, Any] = {}
-
-    @property
-    def cursor(self) -> tuple[int, int, bytes]:
-        """The search offset, and the length and tail of the known ids, for a fast path."""
-        return self._before, self._length, self._recent
-
-    def passed(self, count: int, before: int, length: int, recent: bytes) -> None:
-        """Account for `count` ids that a fast path has read, and adopt its `cursor`."""
-        self.count += count
-        self._before, self._length, self._recent = before, length, recent
-
-    def next(self, data: bytes, begin: int, until: int) -> Frame | None:
-        """Parse one complete event (`data: {…}`) of the usual shape; return None if it needs the full parser.
-
-        It starts at `begin`, and its `meta_info` ends at the negative offset `until`.
-        """
-        if self.keep_meta or data[begin : begin + len(BEGIN)] != BEGIN:
-            return None
-        if data.find(b"\n", begin) != len(data) + until + 1:
-            return None  # more than one line
-        try:
-            frame = self._fast(data, until)
-        except (msgspec.MsgspecError, ValueError):
-            return None
-        if frame is not None and data.find(b"\r", begin, frame.end) < 0:  # clients treat CR as a line end too
-            frame.raw, frame.begin = data, begin
-        return frame
 
     def read(self, data: bytes) -> Frame:
         """Read one JSON object. Raises BadFrame."""
         try:
-            frame = None if self.keep_meta else self._fast(data, -1)
-        except (msgspec.MsgspecError, ValueError):
-            frame = None
-        try:
-            return frame or self._full(data)
+            frame = self._decode(data)
         except (msgspec.MsgspecError, ValueError) as error:
             raise BadFrame(str(error)) from None
-
-    def _fast(self, data: bytes, until: int) -> Frame | None:
-        """Parse only the new ids, or return None. `meta_info` must end at `until`."""
-        # quotes inside JSON strings are escaped, so neither marker can occur in the text
-        at = data.find(IDS, self._before)
-        recent = self._recent
-        cut = at + len(IDS) + self._length
-        if at < 0 or data[cut - len(recent) : cut] != recent:
-            return None
-        prefix, meta = self.meta_prefix, UNFINISHED_META
-        end = data.find(prefix, cut) if prefix else -1
-        if end < 0:
-            end = data.find(_META, cut)
-            if end < 0:
-                return None
-            meta = read_meta(raw_meta := data[end + len(_META) : until])
-            if not self._is_ours(meta):
-                return None
-            if meta.finish_reason is not None:
-                self.last_meta = read_object(raw_meta)
-            self.meta_prefix = _meta_prefix(data, end) if meta.finish_reason is None else b""
-        start = self.count
-        ids: list[int] = []
-        if end > cut:
-            fresh = data[cut:end]
-            ids = list(self.id_cache[fresh if start else b"," + fresh][0])  # no comma: 12 has become 123
-            recent += fresh
-            self._recent = recent if len(recent) <= 2 * RECENT else recent[-RECENT:]
-            self._length += end - cut
-        self.count = start + len(ids)
-        self._before = max(0, at - SHORTER)
-        frame = Frame(start, ids, meta)
-        frame.end = end
-        return frame
-
-    def _is_ours(self, meta: FrameMeta) -> bool:
-        self._id = self._id or meta.id
-        return not meta.id or meta.id == self._id
-
-    def _full(self, data: bytes) -> Frame:
-        full = read_full(data)
-        if full.error is not None:
-            return Frame(self.count, [], None, full.error)
-        if full.meta_info is None:
-            raise BadFrame("neither meta_info nor error")
-        if self.keep_meta or full.meta_info.finish_reason is not None:
-            self.last_meta = read_object(data).get("meta_info", {})
-        all_ids = full.output_ids or []
-        start = self.count
-        if len(all_ids) < start:
-            if (full.meta_info.finish_reason or {}).get("type") != "abort":
-                raise BadFrame(f"{len(all_ids)} ids after {start}")
-            # an abort frame may have no ids; those already read remain valid
-            return Frame(start, [], full.meta_info)
-        known = ",".join(map(str, all_ids[:start])).encode()
-        if len(known) != self._length or not known.endswith(self._recent) or not self._is_ours(full.meta_info):
-            raise BadFrame("earlier token ids changed: these are another request's frames")
-        for token in all_ids[start:]:
+        for token in frame.ids:
             if not 0 <= token < self._vocab_size:
                 raise BadFrame(f"token id {token} is outside the vocabulary of {self._vocab_size}")
-        self.count = len(all_ids)
-        known = ",".join(map(str, all_ids)).encode()
-        self._length, self._recent = len(known), known[-RECENT:]
-        self._before = 0
-        return Frame(start, all_ids[start:], full.meta_info)
+        self.count += len(frame.ids)
+        return frame
+
+    @abstractmethod
+    def _decode(self, data: bytes) -> Frame: ...
+
+
+class IncrementalReader(FrameReader):
+    """`parsed`: the frames must have deltas."""
+
+    __slots__ = ("_parsed", "_rid")
+
+    def __init__(self, vocab_size: int, rid: str, *, parsed: bool = False) -> None:
+        super().__init__(vocab_size)
+        self._rid = rid
+        self._parsed = parsed
+
+    def _decode(self, data: bytes) -> Frame:
+        wire = _read_incremental(data)
+        if wire.rid != self._rid:
+            raise BadFrame("it belongs to another request")
+        if wire.error is not None:
+            return Frame(self.count, [], None, wire.error)
+        if wire.at != self.count:
+            raise BadFrame(f"it continues at token {wire.at}, not at {self.count}")
+        if wire.ids and not self._has_its_deltas(wire):
+            raise BadFrame("its deltas do not match its tokens")
+        meta = None
+        if wire.meta is not None:
+            meta = msgspec.convert(wire.meta, FrameMeta)
+            self._add_meta(wire.meta)
+        return Frame(wire.at, wire.ids, meta, None, wire.deltas and _compact(wire.deltas))
+
+    def _has_its_deltas(self, wire: WireFrame) -> bool:
+        if wire.deltas is None:
+            return not self._parsed
+        return self._parsed and len(wire.deltas) == len(wire.ids) and wire.deltas[-1] is not None
+
+    def _add_meta(self, meta: dict[str, Any]) -> None:
+        """Complete a frame's `meta_info` with what only earlier frames had."""
+        for name, earlier in self.last_meta.items():
+            if name.startswith(PROMPT_PREFIX):
+                meta.setdefault(name, earlier)
+            elif name in OUTPUT_LISTS and isinstance(earlier, list) and isinstance(meta.get(name), list):
+                earlier += meta[name]
+                meta[name] = earlier
+        self.last_meta = meta
+
+    def read_steady(self, data: bytes) -> tuple[list[int], list[TokenDeltas]] | None:
+        """Read whole HTTP chunks whose frames only add tokens. For any other data, read nothing and return None."""
+        chunks = data.split(CHUNK_END)
+        if chunks.pop():
+            return None
+        ids: list[int] = []
+        deltas: list[TokenDeltas] = []
+        for chunk in chunks:
+            size, _, body = chunk.partition(b"\r\ndata: ")
+            try:
+                wire = _read_incremental(body)
+            except (msgspec.MsgspecError, ValueError):
+                return None
+            is_next = wire.rid == self._rid and wire.at == self.count + len(ids)
+            is_steady = wire.ids and wire.meta is None and wire.error is None
+            is_whole = size == b"%x" % (len(body) + len(b"data: \n\n"))
+            if not (is_next and is_steady and is_whole and self._has_its_deltas(wire)):
+                return None
+            ids += wire.ids
+            if wire.deltas:
+                deltas += _compact(wire.deltas)
+        for token in ids:
+            if not 0 <= token < self._vocab_size:
+                return None
+        self.count += len(ids)
+        return ids, deltas
+
+
+class CumulativeReader(FrameReader):
+    """For engines without the plugin's routes. Each frame repeats all ids, and so costs more than the last."""
+
+    __slots__ = ("_ids", "_keep_meta", "_rid")
+
+    def __init__(self, vocab_size: int, *, keep_meta: bool = False) -> None:
+        super().__init__(vocab_size)
+        self._keep_meta = keep_meta
+        self._ids: list[int] = []
+        self._rid = ""  # from the first frame
+
+    def _decode(self, data: bytes) -> Frame:
+        whole = read_cumulative(data)
+        meta = whole.meta_info
+        if whole.error is not None:
+            return Frame(self.count, [], None, whole.error)
+        if meta is None:
+            raise BadFrame("neither meta_info nor error")
+        if self._keep_meta or meta.finish_reason is not None:
+            self.last_meta = msgspec.json.decode(data)["meta_info"]
+        ids = whole.output_ids or []
+        if len(ids) < self.count:
+            if (meta.finish_reason or {}).get("type") != "abort":
+                raise BadFrame(f"{len(ids)} ids after {self.count}")
+            return Frame(self.count, [], meta)  # an abort frame may have no ids; those already read remain valid
+        self._rid = self._rid or meta.id
+        if ids[: self.count] != self._ids or meta.id not in ("", self._rid):
+            raise BadFrame("earlier token ids changed: these are another request's frames")
+        self._ids = ids
+        return Frame(self.count, ids[self.count :], meta)

@@ -16,7 +16,6 @@ from typing import Final, Protocol
 
 import structlog
 
-from infctl_daemon.gateway.upstream.frames import LONG, Frame
 from infctl_daemon.gateway.upstream.last_seen import LastSeen
 
 MIN_BATCH: Final = 32  # sockets per batch, so that other work runs in between
@@ -24,13 +23,14 @@ BATCH_DIVISOR: Final = 8  # or this fraction of all sockets, up to `MAX_BATCH`: 
 MAX_BATCH: Final = 128
 READ_SIZE: Final = 64 * 1024
 CACHE_BYTES: Final = 128 * 1024  # bytes to handle before reading more, while they are still in the CPU cache
+LONG: Final = 8 * 1024  # bytes; below this, one copy is cheaper than a vectored write
 READABLE: Final[int] = select.EPOLLIN
 read: Final = os.read
-writev: Final = os.writev
+write: Final = os.write
 log = structlog.get_logger()
 
 Pieces = Sequence[bytes | memoryview]
-Chunk = tuple["FastPath", int, tuple[bytes | memoryview, ...], int]  # path, client socket, pieces, size
+Chunk = tuple["FastPath", int, bytes]  # path, client socket, data
 
 
 class FastPath(Protocol):
@@ -39,16 +39,13 @@ class FastPath(Protocol):
     launch: str
 
     def take(self, data: bytes, now: float) -> Chunk | None:
-        """Commit the tokens of one HTTP chunk and return what to send, or None if it needs the full parser."""
-
-    def take_last(self, data: bytes, now: float) -> Chunk | None:
-        """Do the same for several chunks, using only the last, cumulative one."""
+        """Commit the tokens of whole HTTP chunks and return what to send, or None if they need the full parser."""
 
     def overflow(self, rest: bytes) -> None:
         """Queue the bytes that the client's socket did not accept."""
 
     def sync(self) -> None:
-        """Bring the stream, its frame reader and its writer up to date."""
+        """Bring the stream and its writer up to date."""
 
     def close(self) -> None: ...
 
@@ -57,10 +54,6 @@ class FastPath(Protocol):
 
 class FrameSource(Protocol):
     """A connection to an engine whose socket the poller reads."""
-
-    def one_frame(self, data: bytes) -> Frame | None: ...
-
-    def deliver(self, frame: Frame) -> None: ...
 
     def data_received(self, data: bytes) -> None: ...
 
@@ -79,13 +72,13 @@ class Flushable(Protocol):
 
 def _send(chunks: list[Chunk]) -> None:
     """Write to client sockets; must run in the loop iteration that produced the chunks."""
-    for fast_path, client, pieces, size in chunks:
+    for fast_path, client, data in chunks:
         try:
-            sent = writev(client, pieces)
+            sent = write(client, data)
         except OSError:
             sent = 0
-        if sent != size:
-            fast_path.overflow(b"".join(pieces)[sent:])
+        if sent != len(data):
+            fast_path.overflow(data[sent:])
 
 
 def _write(transport: asyncio.Transport, pieces: Pieces, size: int) -> None:
@@ -183,8 +176,7 @@ class Poller:
         for number, data in pieces:
             if (fast_path := fast_paths.get(number)) is not None:
                 try:
-                    if (chunk := fast_path.take(data, now)) is None:
-                        chunk = fast_path.take_last(data, now)
+                    chunk = fast_path.take(data, now)
                 except Exception as error:
                     fast_path.on_error(error)
                     continue
@@ -216,19 +208,9 @@ class Poller:
             source.drained(self._fast_paths)
 
     def _read_frames(self, sources: list[FrameSource], pieces: list[bytes]) -> None:
-        frames: list[Frame | None] = []
-        for number in range(len(sources)):
+        for source, data in zip(sources, pieces, strict=True):
             try:
-                frames.append(sources[number].one_frame(pieces[number]))
-            except Exception:
-                frames.append(None)  # it is parsed again below, which reports the error
-        for number in range(len(sources)):
-            source, frame = sources[number], frames[number]
-            try:
-                if frame is not None:
-                    source.deliver(frame)
-                else:
-                    source.data_received(pieces[number])
+                source.data_received(data)
             except Exception as error:  # must not affect the other connections
                 log.error("attempt.failed", exc_info=error)
                 source.abort()

@@ -1,4 +1,4 @@
-"""Builds the engine request for an attempt: always a streaming `/generate` with token ids."""
+"""Builds the engine request for an attempt: always streamed, and with token ids."""
 
 from __future__ import annotations
 
@@ -25,14 +25,16 @@ def address(url: str) -> tuple[str, int]:
     return at.hostname or "127.0.0.1", at.port or 80
 
 
-def http_request(url: str, api_key: str, body: bytes, trace: TraceParent | None = None) -> bytes:
-    """Return a POST of `body` to `/generate`, with an optional trace context."""
+def http_request(
+    url: str, api_key: str, body: bytes, trace: TraceParent | None = None, path: str = "/generate"
+) -> bytes:
+    """Return a POST of `body`, with an optional trace context."""
     host, port = address(url)
     auth = f"authorization: Bearer {api_key}\r\n" if api_key else ""
     if trace is not None:
         auth += f"traceparent: {trace}\r\n" + (f"tracestate: {trace.state}\r\n" if trace.state else "")
     return (
-        f"POST /generate HTTP/1.1\r\nhost: {in_url(host)}:{port}\r\ncontent-type: application/json\r\n"
+        f"POST {path} HTTP/1.1\r\nhost: {in_url(host)}:{port}\r\ncontent-type: application/json\r\n"
         f"content-length: {len(body)}\r\n{auth}\r\n"
     ).encode("latin-1") + body
 
@@ -45,7 +47,7 @@ def request_body(
     if plan.logit_bias:
         sampling["logit_bias"] = {str(token): bias for token, bias in plan.logit_bias}
     if plan.carried:
-        sampling["custom_params"] = {"infctl_k": plan.carried}
+        sampling["custom_params"] = {**(sampling.get("custom_params") or {}), "infctl_k": plan.carried}
     body = {**extra, "rid": rid, "input_ids": ids, "sampling_params": sampling, "stream": True}
     body.pop("cache_salt", None)
     if salt := cache_salt(endpoint_salt, extra):

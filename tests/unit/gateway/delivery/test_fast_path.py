@@ -12,6 +12,7 @@ import pytest
 import uvloop
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from infctl_daemon.gateway.upstream.frame_schema import IdParseCache
 from msgspec import MsgspecError
 
 from infctl.domain.ids import Epoch
@@ -22,7 +23,6 @@ from infctl_daemon.gateway.streams.attempt import Attempt
 from infctl_daemon.gateway.streams.ports import Placement
 from infctl_daemon.gateway.streams.stream import UNREAD
 from infctl_daemon.gateway.tokenizer.checksum import crc_of
-from infctl_daemon.gateway.upstream.frame_schema import IdParseCache
 from infctl_daemon.gateway.upstream.frames import LONG
 from infctl_daemon.gateway.upstream.last_seen import LastSeen
 from infctl_daemon.gateway.upstream.poller import Poller

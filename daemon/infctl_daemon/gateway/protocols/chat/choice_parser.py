@@ -1,4 +1,4 @@
-"""Parses one choice of a chat into reasoning, content and tool calls, for any API that renders a chat template."""
+"""Gives the encoders one choice of a chat as reasoning, text and tool calls, wherever it was parsed."""
 
 from __future__ import annotations
 
@@ -8,73 +8,86 @@ from functools import partial
 
 from tokenizers import Tokenizer
 
+from infctl.domain.parsing.deltas import Delta, merged
 from infctl.domain.parsing.output import OutputParser, ParserOptions
 from infctl.domain.parsing.reasoning import FORMATS
-from infctl.domain.parsing.tool_calls import CallDelta, Delta
 from infctl.domain.parsing.tool_formats import call_id
 from infctl.domain.tools.key import ToolKey
 from infctl_daemon.gateway.protocols.chat.reasoning_tokens import ReasoningTokenCounter
 from infctl_daemon.gateway.protocols.chat.remote_parse import WorkerCall, parse_remotely
+from infctl_daemon.gateway.request.generation import GenerationJob
 
 
 class ChoiceParser:
-    """`call_worker` is for formats that only the engine can parse. After `close`, `last` holds the remaining output.
+    """`call_worker` is for engines without the plugin. After `close`, `last` holds the remaining output.
 
     Tool call ids derive from `stream`, so they stay the same after a failover or takeover.
     """
 
-    __slots__ = ("_call_worker", "_counter", "_options", "_reader", "_reasoning", "_stream", "_tokenizer", "last")
+    __slots__ = ("_call_worker", "_counter", "_has_reasoning", "_job", "_options", "_output", "_position", "_stream",
+                 "_tokenizer", "last")  # fmt: skip
 
-    def __init__(self, options: ParserOptions, tokenizer: Tokenizer, call_worker: WorkerCall, stream: str) -> None:
+    def __init__(
+        self, options: ParserOptions, tokenizer: Tokenizer, call_worker: WorkerCall, stream: str, job: GenerationJob
+    ) -> None:
         form = FORMATS.get(options.reasoning or options.inline)
-        closing = tokenizer.encode(form.closing, add_special_tokens=False).ids if form else []
-        self._counter = ReasoningTokenCounter(closing)
-        self._reader = OutputParser(options)
-        self._reasoning = self._reader  # tells whether the output begins with reasoning
-        if options.inline:
-            self._reasoning = OutputParser(ParserOptions(options.inline, opened=options.opened))
+        closing = form.closing if form else options.reasoning_end
+        self._counter = ReasoningTokenCounter(tokenizer.encode(closing, add_special_tokens=False).ids)
+        self._has_reasoning = options.opened
+        self._output = OutputParser(options)
+        self._position = 0
         self._tokenizer = tokenizer
         self._options = options
         self._call_worker = call_worker
         self._stream = stream
-        self.last = Delta()
+        self._job = job
+        self.last: list[Delta] = []
 
     @property
     def reasoning_tokens(self) -> int:
-        return self._counter.count if self._reasoning.thought or self._reader.whole else 0
+        return self._counter.count if self._has_reasoning or self._counter.over else 0
 
     @property
-    def calls(self) -> int:
-        """The number of tool calls so far."""
-        return self._reader.calls
+    def in_call(self) -> bool:
+        """Whether the arguments of the last tool call have not ended. After `close`, that call is cut."""
+        return self._output.in_call
 
-    def feed(self, ids: Sequence[int], text: str) -> Delta:
-        if not self._counter.over and self._reasoning.thinking:
+    def feed(self, ids: Sequence[int], text: str) -> list[Delta]:
+        return self._parse(ids, text, self._position + len(ids))
+
+    def _parse(self, ids: Sequence[int], text: str, end: int | None) -> list[Delta]:
+        if self._job.request.parser_state:
+            deltas = self._output.take(self._job.deltas_between(self._position, end))
+        else:
+            deltas = self._output.feed(text)
+        self._position += len(ids)
+        if not self._counter.over:
             self._counter.take(ids)
-            if self._reasoning is not self._reader:
-                self._reasoning.feed(text)
-        return self._reader.feed(text)
+            self._has_reasoning = self._has_reasoning or any(kind == "reasoning" for kind, _ in deltas)
+        return deltas
 
-    def count(self, ids: Sequence[int]) -> None:
-        """Count the reasoning tokens of an output that was passed whole to `close`."""
-        self._counter.take(ids)
+    def close(self, ids: Sequence[int], text: str, *, is_cut: bool) -> Awaitable[None] | None:
+        """Parse the remaining output. Any result must be awaited before `last` is complete, and raises ClientError."""
+        self.last = self._parse(ids, text, None) + self._output.flush()
+        if self._output.unsplit or self._output.unread:
+            return self._parse_remotely(is_cut=is_cut)
+        self._finish(is_cut=is_cut)
+        return None
 
-    def close(self, text: str) -> Awaitable[None] | None:
-        """Parse the remaining text. Any result must be awaited before `last` is complete."""
-        self.last = self.feed((), text)
-        self.last.add(self._reader.finish())
-        return self._parse_remotely() if self._reader.unsplit or self._reader.unread else None
-
-    async def _parse_remotely(self) -> None:
-        self.last.add(await parse_remotely(self._reader, self._options, self._call_worker))
-        if self._reader.whole and self.last.reasoning:  # the worker returns only its text
+    async def _parse_remotely(self, *, is_cut: bool) -> None:
+        self.last += await parse_remotely(self._output, self._options, self._call_worker, is_cut=is_cut)
+        self._finish(is_cut=is_cut)
+        if self._output.whole:  # the worker returns only the text of the reasoning
+            reasoning = "".join(text for kind, text in self.last if kind == "reasoning")
             encode = partial(self._tokenizer.encode_batch_fast, add_special_tokens=False)
-            self._counter.count = len((await asyncio.to_thread(encode, [self.last.reasoning]))[0])
+            self._counter.count = len((await asyncio.to_thread(encode, [reasoning]))[0])
 
-    def call_id(self, call: CallDelta) -> str:
-        return call_id(self._options.calls, self._stream, call.index, call.name, self._options.earlier)
+    def _finish(self, *, is_cut: bool) -> None:
+        self.last = merged(self.last + self._output.finish(is_cut=is_cut))
+        self._has_reasoning = self._has_reasoning or any(kind == "reasoning" for kind, _ in self.last)
 
-    def key_field(self, call: CallDelta) -> dict[str, str]:
-        """Return the field with the call's idempotency key, if the model's template keeps its id from being the key."""
-        key = str(ToolKey(self._stream, call.index))
-        return {} if key == self.call_id(call) else {"idempotency_key": key}
+    def call_ids(self, number: int, name: str) -> tuple[str, dict[str, str]]:
+        """Return a call's id, and the field with its idempotency key if the model's template needs another id."""
+        key = str(ToolKey(self._stream, number))
+        shown_id = call_id(self._options.calls, self._stream, number, name, self._options.earlier)
+        return shown_id, {} if shown_id == key else {"idempotency_key": key}

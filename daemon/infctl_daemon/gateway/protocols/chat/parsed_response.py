@@ -12,7 +12,7 @@ from typing import Any
 
 from tokenizers import Tokenizer
 
-from infctl.domain.parsing.tool_calls import CallDelta, Delta
+from infctl.domain.parsing.deltas import Delta
 from infctl_daemon.gateway.protocols.chat.choice_parser import ChoiceParser
 from infctl_daemon.gateway.protocols.chat.remote_parse import WorkerCall
 from infctl_daemon.gateway.protocols.chat.response import (
@@ -43,7 +43,11 @@ class ParsedChatResponseEncoder(ChatResponseEncoder):
 
     def _choice_encoder(self, number: int, stream: str, job: GenerationJob) -> ParsedChatChoiceEncoder:
         return ParsedChatChoiceEncoder(
-            self._chunk, number, self._parser(stream), token_ids=self._batch.token_ids, logprobs=self._logprobs_for(job)
+            self._chunk,
+            number,
+            self._parser(stream, job),
+            token_ids=self._batch.token_ids,
+            logprobs=self._logprobs_for(job),
         )
 
 
@@ -61,6 +65,7 @@ class ParsedChatChoiceEncoder(ChatChoiceEncoder):
     ) -> None:
         super().__init__(chunk, number, token_ids=token_ids, logprobs=logprobs)
         self._parser = parser
+        self._calls = 0
 
     @property
     def reasoning_tokens(self) -> int:
@@ -71,8 +76,8 @@ class ParsedChatChoiceEncoder(ChatChoiceEncoder):
         frame = b"".join((self._opening, delta, self._after_delta(ids), tail(event_id, comment)))
         return frame if self._begun else self._begin() + frame
 
-    def close(self, text: str) -> Awaitable[None] | None:
-        return self._parser.close(text)
+    def close(self, ids: Sequence[int], text: str, *, is_cut: bool) -> Awaitable[None] | None:
+        return self._parser.close(ids, text, is_cut=is_cut)
 
     def finish(self, reason: str, matched: str | int | None, text: str) -> bytes:
         begin = b"" if self._begun else self._begin()
@@ -81,27 +86,35 @@ class ParsedChatChoiceEncoder(ChatChoiceEncoder):
         return begin + data({**self._chunk, "choices": [choice]})
 
     def choice(self, ids: Sequence[int], text: str, reason: str, matched: str | int | None) -> dict[str, Any]:
-        self._parser.count(ids)
-        whole = super().choice(ids, self._parser.last.content, self._reason(reason), matched)
         fields = self._fields(self._parser.last)
+        if self._parser.in_call:  # as in SGLang, which also refuses a cut call in a chat's history
+            fields["tool_calls"].pop()
+            if not fields["tool_calls"]:
+                del fields["tool_calls"]
+        whole = super().choice(ids, "", self._reason(reason), matched)
         if fields != NO_TEXT:
             whole["message"] = {"role": "assistant", "content": None, **fields}
         return whole
 
     def _reason(self, reason: str) -> str:
-        return "tool_calls" if reason == "stop" and self._parser.calls else reason
+        return "tool_calls" if reason == "stop" and self._calls and not self._parser.in_call else reason
 
-    def _fields(self, delta: Delta) -> dict[str, Any]:
-        fields: dict[str, Any] = {"reasoning_content": delta.reasoning or None}
-        if delta.content:
-            fields["content"] = delta.content
-        if delta.calls:
-            fields["tool_calls"] = [self._call(call) for call in delta.calls]
+    def _fields(self, deltas: list[Delta]) -> dict[str, Any]:
+        fields: dict[str, Any] = {"reasoning_content": None}
+        for kind, text in deltas:
+            if kind == "call":
+                fields.setdefault("tool_calls", []).append(self._begin_call(text))
+            elif kind == "arguments":
+                calls = fields.setdefault("tool_calls", [{"index": self._calls - 1, "function": {"arguments": ""}}])
+                calls[-1]["function"]["arguments"] += text
+            else:
+                name = "content" if kind == "text" else "reasoning_content"
+                fields[name] = (fields.get(name) or "") + text
         return fields
 
-    def _call(self, call: CallDelta) -> dict[str, Any]:
-        if not call.name:
-            return {"index": call.index, "function": {"arguments": call.arguments}}
-        function = {"name": call.name, "arguments": call.arguments}
-        ids = {"id": self._parser.call_id(call), **self._parser.key_field(call)}
-        return {"index": call.index, **ids, "type": "function", "function": function}
+    def _begin_call(self, name: str) -> dict[str, Any]:
+        index = self._calls
+        self._calls += 1
+        call_id, key_field = self._parser.call_ids(index, name)
+        function = {"name": name, "arguments": ""}
+        return {"index": index, "id": call_id, **key_field, "type": "function", "function": function}

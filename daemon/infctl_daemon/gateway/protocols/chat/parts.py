@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from infctl.domain.parsing.tool_calls import Delta
+from infctl.domain.parsing.deltas import Delta
 from infctl_daemon.gateway.protocols.chat.choice_parser import ChoiceParser
 from infctl_daemon.gateway.protocols.sse import tail
 
@@ -41,13 +41,12 @@ class PartsEncoder(ABC):
     dropped. Without streaming, `choice` fills `parts` the same way. `parser` is None for plain text.
     """
 
-    repeats = False
-
     def __init__(self, parser: ChoiceParser | None) -> None:
         self.parts: list[Part] = []
         self.finished: tuple[str, str | int | None] | None = None  # the engine's finish reason and matched stop
         self._parser = parser
         self._begun = False
+        self._calls = 0
 
     @abstractmethod
     def on_start(self) -> bytes:
@@ -72,15 +71,20 @@ class PartsEncoder(ABC):
     def reasoning_tokens(self) -> int:
         return self._parser.reasoning_tokens if self._parser else 0
 
+    @property
+    def in_call(self) -> bool:
+        """Whether the last part is a tool call whose arguments have not ended."""
+        return self._parser is not None and self._parser.in_call
+
     def tokens(self, ids: Sequence[int], text: str, event_id: bytes, comment: str) -> bytes:
         events = b"" if self._begun else self._begin()
         events += self._add("text", text) if self._parser is None else self._add_all(self._parser.feed(ids, text))
         events = events or self.on_idle()
         return events and events[:-1] + tail(event_id, comment)
 
-    def close(self, text: str) -> Awaitable[None] | None:
+    def close(self, ids: Sequence[int], text: str, *, is_cut: bool) -> Awaitable[None] | None:
         assert self._parser is not None
-        return self._parser.close(text)
+        return self._parser.close(ids, text, is_cut=is_cut)
 
     def finish(self, reason: str, matched: str | int | None, text: str) -> bytes:
         events = b"" if self._begun else self._begin()
@@ -90,8 +94,6 @@ class PartsEncoder(ABC):
 
     def choice(self, ids: Sequence[int], text: str, reason: str, matched: str | int | None) -> dict[str, Any]:
         """Complete `parts` and `finished`, from which the response's encoder builds the body."""
-        if self._parser is not None:
-            self._parser.count(ids)
         self.finish(reason, matched, text)
         return {}
 
@@ -102,16 +104,17 @@ class PartsEncoder(ABC):
         self._begun = True
         return self.on_start()
 
-    def _add_all(self, delta: Delta) -> bytes:
+    def _add_all(self, deltas: list[Delta]) -> bytes:
         assert self._parser is not None
-        events, done = self._add("reasoning", delta.reasoning) if delta.reasoning else b"", 0
-        for call in delta.calls:
-            events += self._add("text", delta.content[done : call.offset])
-            done = call.offset
-            if call.name:
-                events += self._open("call", call.name, self._parser.call_id(call), **self._parser.key_field(call))
-            events += self._add("call", call.arguments)
-        return events + self._add("text", delta.content[done:])
+        events = b""
+        for kind, text in deltas:
+            if kind == "call":
+                call_id, key_field = self._parser.call_ids(self._calls, text)
+                events += self._open("call", text, call_id, **key_field)
+                self._calls += 1
+            else:
+                events += self._add("call" if kind == "arguments" else kind, text)
+        return events
 
     def _add(self, kind: Kind, text: str) -> bytes:
         if not text:

@@ -1,30 +1,33 @@
-"""Has a worker parse finished output whose format only SGLang's own parsers understand.
+"""Has a worker without the engine plugin parse finished output whose format only SGLang understands.
 
-If no worker responds in time, the raw text is returned as content, so no output is lost.
+SGLang's routes for that know neither the prompt nor how the output ended. Output that cannot be parsed is an error.
 """
 
 from __future__ import annotations
 
-import asyncio
+import json
 import re
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 import msgspec
 
+from infctl.domain.parsing.deltas import Delta
 from infctl.domain.parsing.output import OutputParser, ParserOptions
-from infctl.domain.parsing.tool_calls import Delta
-from infctl.domain.parsing.tool_formats import remote_name
+from infctl.domain.parsing.reasoning import reasoning_format
+from infctl.domain.parsing.tool_formats import GLM_PARSERS, remote_name
+from infctl.domain.request.events import ErrorType
+from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.routing.worker_rpc import NoWorkerResponse, WorkerResponse
 
 T = TypeVar("T")
 
-TIMEOUT = 5.0  # seconds for all calls about one choice
 # SGLang 0.5.23 parses tool calls on its HTTP event loop, with regular expressions that are exponential in the number of
 # arguments (pythonic) or rescan the text for each unclosed tag. Input beyond these limits would stall the worker.
 MAX_ARGUMENTS = 12
 MAX_OPENINGS = 200
 _ARGUMENT = re.compile(r"[a-zA-Z]\w*=")
+_GLM_ARGUMENT = re.compile(r"<arg_key>([^<]*)</arg_key>\s*<arg_value>(.*)", re.DOTALL)
 WorkerCall = Callable[[str, dict[str, Any]], Awaitable[WorkerResponse]]
 """POSTs a body to a path on any worker of the request's model."""
 
@@ -48,22 +51,49 @@ _separated = msgspec.json.Decoder(_Separated)
 _parsed = msgspec.json.Decoder(_Parsed)
 
 
-async def parse_remotely(reader: OutputParser, parsing: ParserOptions, call_worker: WorkerCall) -> Delta:
-    """Parse the text that `reader` has buffered."""
-    out = Delta()
-    deadline = asyncio.get_running_loop().time() + TIMEOUT
-    if text := reader.unsplit:
-        body = {"text": text, "reasoning_parser": parsing.reasoning}
-        parts = await _call(call_worker, "/separate_reasoning", body, _separated, deadline)
-        out.add(reader.split(parts.reasoning_text or "", parts.text or "") if parts else reader.split("", text))
-    if text := reader.unread:
-        request = {"text": text, "tool_call_parser": remote_name(parsing.calls), "tools": parsing.tools}
-        parsed = None
-        if _safe_to_parse(text, parsing.calls):
-            parsed = await _call(call_worker, "/parse_function_call", request, _parsed, deadline)
-        calls = [(call.name, call.parameters) for call in parsed.calls if call.name] if parsed else []
-        out.add(reader.read((parsed.normal_text or "") if parsed else text, calls))
-    return out
+async def parse_remotely(
+    output: OutputParser, options: ParserOptions, call_worker: WorkerCall, *, is_cut: bool
+) -> list[Delta]:
+    """Parse the text that `output` has buffered. Raises ClientError."""
+    deltas: list[Delta] = []
+    if text := output.unsplit:
+        form = reasoning_format(options.reasoning)
+        if options.opened and not form.always:
+            text = form.opening + text
+        body = {"text": text, "reasoning_parser": options.reasoning}
+        parts = await _call(call_worker, "/separate_reasoning", body, _separated)
+        deltas += output.take([("reasoning", parts.reasoning_text or ""), ("text", parts.text or "")])
+    if text := output.unread:
+        deltas += output.track(await _parse_calls(text, options, call_worker, is_cut=is_cut))
+    return deltas
+
+
+async def _parse_calls(text: str, options: ParserOptions, call_worker: WorkerCall, *, is_cut: bool) -> list[Delta]:
+    if not _safe_to_parse(text, options.calls):
+        raise ClientError(ErrorType.INTERNAL, "these tool calls need the engine plugin; run infctl doctor")
+    body = {"text": text, "tool_call_parser": remote_name(options.calls), "tools": options.tools}
+    parsed = await _call(call_worker, "/parse_function_call", body, _parsed)
+    if options.calls in GLM_PARSERS:
+        _restore_glm_strings(parsed.calls, text)
+    if is_cut and parsed.calls:
+        parsed.calls[-1].parameters = ""  # the parser may have closed them
+    deltas: list[Delta] = [("text", parsed.normal_text or "")]
+    for call in parsed.calls:
+        if call.name:
+            deltas += [("call", call.name), ("arguments", call.parameters)]
+    return deltas
+
+
+def _restore_glm_strings(calls: list[_Call], text: str) -> None:
+    """Put string arguments back as the model wrote them: the parser that stands in for GLM's reads 3.10 as 3.1."""
+    blocks = iter(text.split("<tool_call>")[1:])
+    for call in calls:
+        block = next((block for block in blocks if block.partition("<")[0].strip() == call.name), "")
+        arguments = json.loads(call.parameters)
+        for piece in block.split("</arg_value>"):
+            if (found := _GLM_ARGUMENT.search(piece)) and isinstance(arguments.get(found[1]), str):
+                arguments[found[1]] = found[2]
+        call.parameters = json.dumps(arguments, ensure_ascii=False)
 
 
 def _safe_to_parse(text: str, parser: str) -> bool:
@@ -73,11 +103,8 @@ def _safe_to_parse(text: str, parser: str) -> bool:
     return text.count("<tool_call>") <= MAX_OPENINGS
 
 
-async def _call(
-    call_worker: WorkerCall, path: str, body: dict[str, Any], decoder: msgspec.json.Decoder[T], deadline: float
-) -> T | None:
+async def _call(call_worker: WorkerCall, path: str, body: dict[str, Any], decoder: msgspec.json.Decoder[T]) -> T:
     try:
-        async with asyncio.timeout_at(deadline):
-            return decoder.decode((await call_worker(path, body)).body)
-    except (TimeoutError, NoWorkerResponse, msgspec.MsgspecError, ValueError):
-        return None
+        return decoder.decode((await call_worker(path, body)).body)
+    except (NoWorkerResponse, msgspec.MsgspecError, ValueError) as error:
+        raise ClientError(ErrorType.UNAVAILABLE, f"no worker could parse the model's output: {error}") from None

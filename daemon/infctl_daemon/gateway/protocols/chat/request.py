@@ -1,7 +1,4 @@
-"""Parses `POST /v1/chat/completions` into the input for the chat template and the generation settings.
-
-A forced tool call becomes a grammar, and so do `strict` tools once the model is known.
-"""
+"""Parses `POST /v1/chat/completions` into the input for the chat template and the generation settings."""
 
 from __future__ import annotations
 
@@ -10,15 +7,11 @@ from typing import Annotated, Any
 
 import msgspec
 from msgspec.structs import replace
-from tokenizers import Tokenizer
 
 from infctl.domain.parsing.output import ParserOptions
-from infctl.domain.parsing.strict_calls import structural_tag, syntax_of
-from infctl.domain.parsing.tool_choice import schema_of_calls
 from infctl.store.records import EndpointRecord
 from infctl_daemon.gateway.errors import invalid
 from infctl_daemon.gateway.protocols.chat.history import check_messages, tools_in
-from infctl_daemon.gateway.protocols.chat.parser_choice import has_grammar, parse_as
 from infctl_daemon.gateway.protocols.json_body import LaxDecoder
 from infctl_daemon.gateway.protocols.refused_fields import check_refused
 from infctl_daemon.gateway.protocols.response_format import for_template
@@ -35,6 +28,8 @@ from infctl_daemon.gateway.request.size_limits import (
     check_settings,
     checked_rids,
 )
+
+GRAMMARS = ("json_schema", "regex", "ebnf", "structural_tag")
 
 
 class ChatBody(SamplingBody, kw_only=True):
@@ -73,7 +68,7 @@ class ChatBody(SamplingBody, kw_only=True):
 
 @dataclass(slots=True)
 class ChatRequest:
-    """A chat before it is rendered. `rendering` is sent unchanged to a worker's `/tokenize`.
+    """A chat before it is rendered. `rendering` is sent unchanged to a worker.
 
     `parsing` holds the client's options; the endpoint determines which parsers are available. `input_ids` is the
     prompt if the client rendered it itself. `images` is set by the route.
@@ -98,21 +93,22 @@ class ChatRequest:
     def model(self) -> str:
         return self.generation.model
 
-    def batch(self, prompt_ids: list[int], record: EndpointRecord, tokenizer: Tokenizer) -> RequestBatch:
-        """Build the batch for the rendered prompt. Unset sampling parameters take the model's defaults."""
-        generation = replace(
-            self.generation, prompt=prompt_ids, sampling={**record.sampling_defaults, **self.generation.sampling}
-        )
-        ignored = [] if self.parsing.forced else self._enforce(generation, record.tool_call_parser, tokenizer)
-        parsing = parse_as(
-            self.parsing,
-            self.rendering,
-            generation,
-            prompt_ids,
-            record,
-            tokenizer,
-            separate_reasoning=self.separate_reasoning,
-        )
+    def generation_for(self, prompt_ids: list[int], record: EndpointRecord) -> GenerationRequest:
+        """Return a copy of `generation` for the rendered prompt, with the model's defaults for unset parameters."""
+        sampling = {**record.sampling_defaults, **self.generation.sampling}
+        return replace(self.generation, prompt=prompt_ids, sampling=sampling)
+
+    def batch(
+        self, generation: GenerationRequest, parsing: ParserOptions | None, *, enforces_tools: bool
+    ) -> RequestBatch:
+        """Build the batch. `enforces_tools`: a grammar holds tool calls to their schemas."""
+        tools = self.parsing.tools
+        ignored = []
+        if not enforces_tools and any(tool["function"].get("strict") for tool in tools):
+            ignored.append("strict")
+        finds_calls = parsing is not None and (parsing.calls or parsing.forced)
+        if tools and self.parsing.single and not finds_calls:
+            ignored.append("parallel_tool_calls")
         answers = multiply(generation, self.n)
         return RequestBatch(
             answers,
@@ -129,22 +125,9 @@ class ChatRequest:
             ignored=ignored,
         )
 
-    def _enforce(self, generation: GenerationRequest, parser: str, tokenizer: Tokenizer) -> list[str]:
-        """Add the grammar of strict tools, and return the fields that cannot be enforced. Raises ClientError.
 
-        As in SGLang, the request is served either way, and the client's own grammar takes precedence.
-        """
-        tools, ignored = self.parsing.tools, []
-        if any(tool["function"].get("strict") for tool in tools):
-            syntax = syntax_of(parser, args_token=tokenizer.token_to_id("[ARGS]") is not None)
-            if syntax is None or has_grammar(generation):
-                ignored.append("strict")
-            else:
-                generation.sampling["structural_tag"] = msgspec.json.encode(structural_tag(syntax, tools)).decode()
-                check_settings([generation], self.n)
-        if tools and self.parsing.single and not parser:
-            ignored.append("parallel_tool_calls")
-        return ignored
+def has_grammar(sampling: dict[str, Any]) -> bool:
+    return any(sampling.get(name) for name in GRAMMARS)
 
 
 _decoder = LaxDecoder(ChatBody, no_booleans=("max_tokens", "max_completion_tokens"))
@@ -169,7 +152,7 @@ def chat_request(parsed: ChatBody) -> ChatRequest:
     tools = _callable(parsed)
     forced = parsed.tool_choice not in (None, "auto", "none")
     if forced:
-        sampling["json_schema"] = _grammar(parsed, tools)
+        _check_no_grammar(parsed)
     if top is not None:
         extra |= {"return_logprob": True, "top_logprobs_num": top}
     if parsed.return_meta_info:
@@ -193,7 +176,7 @@ def chat_request(parsed: ChatBody) -> ChatRequest:
             forced=forced,
             stream_reasoning=parsed.stream_reasoning,
             earlier=_calls_in(parsed.messages),
-            single=not forced and parsed.parallel_tool_calls is False,
+            single=parsed.parallel_tool_calls is False,
         ),
         separate_reasoning=parsed.separate_reasoning,
         input_ids=parsed.input_ids,
@@ -255,16 +238,10 @@ def _callable(parsed: ChatBody) -> list[dict[str, Any]]:
     return tools
 
 
-def _grammar(parsed: ChatBody, tools: list[dict[str, Any]]) -> str:
-    """Return the JSON schema of a forced tool call. Raises ClientError."""
-    for name in ("response_format", "json_schema", "regex", "ebnf", "structural_tag"):
+def _check_no_grammar(parsed: ChatBody) -> None:
+    for name in ("response_format", *GRAMMARS):
         if (given := getattr(parsed, name)) and given != {"type": "text"}:
             raise invalid(f"{name} cannot be combined with a tool_choice that forces a call", name)
-    try:
-        schema = schema_of_calls(tools, several=parsed.parallel_tool_calls is not False)
-    except ValueError as error:
-        raise invalid(str(error), "tools") from None
-    return msgspec.json.encode(schema).decode()
 
 
 def _calls_in(messages: list[dict[str, Any]]) -> int:

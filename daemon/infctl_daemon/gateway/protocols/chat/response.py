@@ -35,8 +35,6 @@ class ChatResponseEncoder(OpenAiResponseEncoder):
 class ChatChoiceEncoder:
     """Encodes one choice."""
 
-    repeats = False
-
     def __init__(
         self, chunk: dict[str, Any], number: int, *, token_ids: bool, logprobs: ChatLogprobsEncoder | None = None
     ) -> None:

@@ -7,13 +7,15 @@ cannot disagree about it.
 from __future__ import annotations
 
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
 from infctl.domain.request.events import ErrorType
 from infctl.store.records import EndpointRecord
 from infctl_daemon.gateway.errors import ClientError, engine_message, invalid
+from infctl_daemon.gateway.protocols.chat.engine_chat import engine_batch, render_request
+from infctl_daemon.gateway.protocols.chat.fallback import fallback_batch
 from infctl_daemon.gateway.protocols.chat.image_parts import sources_in
 from infctl_daemon.gateway.protocols.chat.request import ChatRequest
 from infctl_daemon.gateway.protocols.chat.size_check import check_chat
@@ -21,25 +23,43 @@ from infctl_daemon.gateway.protocols.chat.vision import ImageRenderer
 from infctl_daemon.gateway.request.generation import RequestBatch
 from infctl_daemon.gateway.request.prepared import ServedVariant
 from infctl_daemon.gateway.routing.worker_rpc import NoWorkerResponse, WorkerRpc, WorkerTimeout
+from infctl_engine.protocol import RENDER_PATH, Rendered
 
 
-class _Rendered(msgspec.Struct):
+class _Tokenized(msgspec.Struct):
     tokens: list[int]
 
 
-_rendered = msgspec.json.Decoder(_Rendered)
+Reply = TypeVar("Reply")
+_ONLY_TOKENIZE = frozenset({"add_special_tokens", "add_generation_prompt"})  # fields that the chat route ignores
 _PROBE = "xylophone"
 
 
 async def render_batch(chat: ChatRequest, size: int, served: ServedVariant, rpc: WorkerRpc, pin: str) -> RequestBatch:
     """Check that a chat of `size` bytes can fit the variant, then render it. Raises ClientError."""
-    if (ids := chat.input_ids) is None:
+    if chat.input_ids is None:
         await check_chat(chat, size, served.tokenizer, served.record.context_length)
+    build = partial(_build_batch, served, rpc, pin)
     if sources := sources_in(chat.rendering["messages"]):
-        return await ImageRenderer(served, rpc, pin, partial(render, rpc, served.record, pin=pin)).batch(chat, sources)
+        renderer = ImageRenderer(served, rpc, pin, partial(render, rpc, served.record, pin=pin), build)
+        return await renderer.batch(chat, sources)
+    return await build(chat, chat.input_ids)
+
+
+async def _build_batch(
+    served: ServedVariant, rpc: WorkerRpc, pin: str, chat: ChatRequest, ids: list[int] | None
+) -> RequestBatch:
+    """`ids` is the prompt, if it is known already. Raises ClientError."""
+    record = served.record
+    if served.has_chat_layer and _ONLY_TOKENIZE.isdisjoint(chat.rendering):
+        body = msgspec.structs.asdict(render_request(chat, record))
+        rendered = await _post(rpc, record, RENDER_PATH, body, pin, Rendered)
+        if ids is not None:
+            rendered.input_ids = ids
+        return engine_batch(chat, rendered, record)
     if ids is None:
-        ids = await render(rpc, served.record, chat.rendering, pin)
-    return chat.batch(ids, served.record, served.tokenizer)
+        ids = await render(rpc, record, chat.rendering, pin)
+    return fallback_batch(chat, ids, served)
 
 
 async def shows_later_system(served: ServedVariant, rpc: WorkerRpc, pin: str) -> bool:
@@ -58,20 +78,22 @@ async def shows_later_system(served: ServedVariant, rpc: WorkerRpc, pin: str) ->
 
 async def render(rpc: WorkerRpc, like: EndpointRecord, rendering: dict[str, Any], pin: str = "") -> list[int]:
     """Return the ids of a chat's prompt, from a worker of the same variant as `like`. Raises ClientError."""
+    return (await _post(rpc, like, "/tokenize", rendering, pin, _Tokenized)).tokens
+
+
+async def _post(
+    rpc: WorkerRpc, like: EndpointRecord, path: str, body: dict[str, Any], pin: str, reply_type: type[Reply]
+) -> Reply:
     try:
-        reply = await rpc.post(like, "/tokenize", rendering, pin, refusals=(400, 422))
+        reply = await rpc.post(like, path, body, pin, refusals=(400, 422))
     except NoWorkerResponse as error:
         kind = ErrorType.DEADLINE if isinstance(error, WorkerTimeout) else ErrorType.UNAVAILABLE
         raise ClientError(kind, f"no worker of {like.model} could render the chat: {error}") from None
-    if reply.status == 200:
-        return _ids(reply.body, reply.group)
-    message = engine_message(reply.body)
-    field = "tools" if message.startswith("Tool ") else "messages"
-    raise invalid(f"the model's chat template rejected the request: {message}", field, code="template_refused")
-
-
-def _ids(body: bytes, group: str) -> list[int]:
+    if reply.status != 200:
+        message = engine_message(reply.body)
+        field = "tools" if message.startswith("Tool ") else "messages"
+        raise invalid(f"the model's chat template rejected the request: {message}", field, code="template_refused")
     try:
-        return _rendered.decode(body).tokens
+        return msgspec.json.decode(reply.body, type=reply_type)
     except (msgspec.MsgspecError, ValueError):
-        raise ClientError(ErrorType.INTERNAL, f"{group} returned an invalid /tokenize response") from None
+        raise ClientError(ErrorType.INTERNAL, f"{reply.group} returned an invalid {path} response") from None

@@ -44,12 +44,13 @@ class _Refused(Exception):
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ImageRenderer:
-    """`render` turns a chat into ids on a worker of `served`."""
+    """`render` turns a chat into ids on a worker of `served`. `build` makes its batch, with these ids if given."""
 
     served: ServedVariant
     rpc: WorkerRpc
     pin: str
     render: Render
+    build: Callable[[ChatRequest, list[int] | None], Awaitable[RequestBatch]]
 
     async def batch(self, chat: ChatRequest, sources: list[str]) -> RequestBatch:
         """Build the batch of a chat whose images have these `sources`. Raises ClientError."""
@@ -58,14 +59,14 @@ class ImageRenderer:
             served.vision = await self._probe() or False
         if not (vision := served.vision):
             messages = parts.without_images(chat.rendering["messages"], served.record.model)
-            ids = chat.input_ids or await self.render({**chat.rendering, "messages": messages})
-            batch = chat.batch(ids, served.record, served.tokenizer)
+            chat = dataclasses.replace(chat, rendering={**chat.rendering, "messages": messages})
+            batch = await self.build(chat, chat.input_ids)
             return replace(batch, ignored=[*batch.ignored, "images"])
         assert chat.images is not None
         images = await chat.images.load(sources)
         data = [image.url for image in images]
         check_at_most(chat.n * sum(map(len, data)), MAX_MEDIA_BYTES, "bytes of images across all choices", "n")
-        ids = await self._ids(chat, vision, len(images))
+        ids, rendering = await self._prompt(chat, vision, len(images))
         starts = [at for at, token in enumerate(ids) if token == vision.first_id]
         starts = starts if len(starts) == len(images) else [0] * len(images)
         placed = [
@@ -80,10 +81,13 @@ class ImageRenderer:
             extra={**chat.generation.extra, "image_data": data},
             images=placed,
         )
-        return dataclasses.replace(chat, generation=generation).batch(ids, served.record, served.tokenizer)
+        return await self.build(dataclasses.replace(chat, generation=generation, rendering=rendering), ids)
 
-    async def _ids(self, chat: ChatRequest, vision: Vision, images: int) -> list[int]:
-        """Return a prompt with exactly one placeholder for each image. SGLang 0.5.23 may never answer any other."""
+    async def _prompt(self, chat: ChatRequest, vision: Vision, images: int) -> tuple[list[int], dict[str, Any]]:
+        """Return a prompt with exactly one placeholder for each image, and the chat that gave it.
+
+        SGLang 0.5.23 may never answer any other prompt.
+        """
 
         async def complete(ids: list[int]) -> bool:
             (text,) = await asyncio.to_thread(self.served.tokenizer.decode_batch, [ids], skip_special_tokens=False)
@@ -91,15 +95,15 @@ class ImageRenderer:
 
         if (ids := chat.input_ids) is not None:
             if max(ids, default=0) < self.served.record.vocab_size and await complete(ids):
-                return ids
+                return ids, chat.rendering
             raise invalid("input_ids must be in the vocabulary and have one placeholder for each image", "input_ids")
         rendering = await asyncio.to_thread(parts.escaped, chat.rendering, vision.markers)
         if parts.has_result_images(messages := rendering["messages"]):
             if (ids := await self._accepted(rendering)) and await complete(ids):
-                return ids
+                return ids, rendering
             rendering["messages"] = parts.with_images_after_results(messages)  # many templates show only a user's
         if await complete(ids := await self.render(rendering)):
-            return ids
+            return ids, rendering
         message = "the model's chat template does not show each image once; send images in user messages"
         raise invalid(message, "messages", code="template_refused")
 

@@ -36,8 +36,6 @@ class CompletionResponseEncoder(OpenAiResponseEncoder):
 class CompletionChoiceEncoder:
     """Encodes one choice. `lead` is the prompt's text if `echo` is set, `prompt_ids` its ids if ids are wanted."""
 
-    repeats = False
-
     def __init__(
         self,
         base: dict[str, Any],

@@ -1,4 +1,4 @@
-"""Encodes `/generate` responses: cumulative frames in SGLang's format, whose id is the stream's or the client's rid."""
+"""Encodes `/generate` responses: frames in SGLang's format, whose id is the stream's or the client's rid."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from infctl_daemon.gateway.protocols.meta_info import finish_reason, meta_info
 from infctl_daemon.gateway.protocols.sse import DONE, ResponseEncoder, data, encode, tail
 from infctl_daemon.gateway.protocols.usage import Usage
 from infctl_daemon.gateway.request.generation import GenerationJob, RequestBatch
-from infctl_daemon.gateway.upstream.frames import LONG, Frame
 
 read_ids: Final = msgspec.json.Decoder(list[int]).decode
 read_text: Final = msgspec.json.Decoder(str).decode
@@ -34,7 +33,8 @@ class GenerateResponseEncoder(ResponseEncoder):
         outer: dict[str, Any] = {"index": number} if batch.listed else {}
         if "prompt_token_ids" in batch.returns:
             outer["prompt_token_ids"] = job.prompt_ids
-        return GenerateChoiceEncoder(name, job, self._revision, outer)
+        kind = IncrementalChoiceEncoder if batch.incremental else GenerateChoiceEncoder
+        return kind(name, job, self._revision, outer)
 
     def final_frames(self, usage: Usage) -> bytes:
         return DONE
@@ -73,7 +73,7 @@ class GenerateChoiceEncoder:
             listed += b","
         listed += b"%d" % ids[0] if len(ids) == 1 else encode(ids)[1:-1]
         self._count += len(ids)
-        if not self.repeats:
+        if self._outer or self._engine_meta or self._job.logprobs is not None:
             return (
                 b"data: "
                 + encode(self._body(self._all_ids(), self._all_text(), None))
@@ -82,24 +82,6 @@ class GenerateChoiceEncoder:
             )
         count = b"%d" % self._count
         return b"".join((_TEXT, encoded, _IDS, listed, self._head, count, _END, tail(event_id, comment)))
-
-    @property
-    def repeats(self) -> bool:
-        return not (self._outer or self._engine_meta) and self._job.logprobs is None
-
-    @property
-    def ending(self) -> bytes:
-        """The bytes that `repeat` puts between the ids and the event id, as a format string for the count."""
-        return self._head.replace(b"%", b"%%") + b"%d" + _END
-
-    def repeat(self, frame: Frame, count: int, event_id: bytes, comment: str) -> Sequence[bytes | memoryview]:
-        """Return a frame with all `count` ids in pieces, reusing the engine's encoded text and ids.
-
-        The caller must pass the same tokens to `tokens` before any later ones.
-        """
-        begin, end = frame.begin, frame.end
-        encoded = frame.raw[begin:end] if end - begin < LONG else memoryview(frame.raw)[begin:end]
-        return encoded, self._head, b"%d%b%b" % (count, _END, tail(event_id, comment))
 
     def _all_ids(self) -> list[int]:
         return read_ids(b"[%s]" % self._listed)
@@ -116,7 +98,24 @@ class GenerateChoiceEncoder:
     def on_meta(self, meta: dict[str, Any]) -> None:
         self._engine_meta = meta
 
-    def _body(self, ids: Sequence[int], text: str, finish: dict[str, Any] | None) -> dict[str, Any]:
+    def _body(self, ids: Sequence[int], text: str, finish: dict[str, Any] | None, start: int = 0) -> dict[str, Any]:
+        """`ids` begin at token `start` of the output."""
         engine = (finish and self._job.meta) or self._engine_meta
-        meta = meta_info(self._job, engine, self._name, self._revision, len(ids), finish)
+        meta = meta_info(self._job, engine, self._name, self._revision, start + len(ids), finish, start)
         return {"text": text, "output_ids": ids, "meta_info": meta, **self._outer}
+
+
+class IncrementalChoiceEncoder(GenerateChoiceEncoder):
+    """Each frame has only the new text, ids and log probabilities, as with `--incremental-streaming-output`."""
+
+    def __init__(self, name: str, job: GenerationJob, revision: str, outer: dict[str, Any]) -> None:
+        super().__init__(name, job, revision, outer)
+        self._ids: list[int] = []
+
+    def tokens(self, ids: Sequence[int], text: str, event_id: bytes, comment: str) -> bytes:
+        body = self._body(ids, text, None, len(self._ids))
+        self._ids += ids
+        return b"data: %b\n%b" % (encode(body), tail(event_id, comment))
+
+    def finish(self, reason: str, matched: str | int | None, text: str) -> bytes:
+        return data(self._body([], text, finish_reason(self._job, self._ids, reason, matched), len(self._ids)))

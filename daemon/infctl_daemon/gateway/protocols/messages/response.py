@@ -53,9 +53,12 @@ class MessagesResponseEncoder(ResponseEncoder):
     _blocks: BlockEncoder
     _job: GenerationJob
 
-    def __init__(self, batch: RequestBatch, request_id: str, parser: Callable[[str], ChoiceParser | None]) -> None:
+    def __init__(
+        self, batch: RequestBatch, request_id: str, parser: Callable[[str, GenerationJob], ChoiceParser | None]
+    ) -> None:
         self._base = {"id": f"msg_{request_id}", "type": "message", "role": "assistant", "model": batch.response_model}
         self._parser = parser
+        self._model_stops = batch.model_stops
 
     def choice_encoder(self, number: int, stream: str, job: GenerationJob) -> BlockEncoder:
         base = self._base
@@ -64,7 +67,7 @@ class MessagesResponseEncoder(ResponseEncoder):
             usage = _usage(Usage.of(job.prompt_tokens, 0, job.cached))  # known only with the first token
             return {**base, "content": [], "stop_reason": None, "stop_sequence": None, "usage": usage}
 
-        self._blocks, self._job = BlockEncoder(self._parser(stream), start), job
+        self._blocks, self._job = BlockEncoder(self._parser(stream, job), start), job
         return self._blocks
 
     def final_frames(self, usage: Usage) -> bytes:
@@ -74,7 +77,8 @@ class MessagesResponseEncoder(ResponseEncoder):
         return event("error", error=anthropic_error(error)["error"])
 
     def body(self, choices: list[dict[str, Any]], usage: Usage) -> dict[str, Any]:
-        content = [_block(part, part.text, SIGNATURE) for part in self._blocks.parts]
+        parts = self._blocks.parts[:-1] if self._blocks.in_call else self._blocks.parts  # `input` cannot show a cut
+        content = [_block(part, part.text, SIGNATURE) for part in parts]
         return {**self._base, "content": content, **self._stop(), "usage": _usage(usage)}
 
     def _stop(self) -> dict[str, str | None]:
@@ -82,10 +86,11 @@ class MessagesResponseEncoder(ResponseEncoder):
         finish, matched = self._blocks.finished
         if finish == "length":
             reason = "max_tokens" if self._job.request.max_new else "model_context_window_exceeded"
-        elif matched in self._job.stops:
+        elif matched in self._job.stops and matched not in self._model_stops:
             return {"stop_reason": "stop_sequence", "stop_sequence": str(matched)}
         else:
-            reason = "tool_use" if any(part.kind == "call" for part in self._blocks.parts) else "end_turn"
+            has_call = any(part.kind == "call" for part in self._blocks.parts)
+            reason = "tool_use" if has_call and not self._blocks.in_call else "end_turn"
         return {"stop_reason": reason, "stop_sequence": None}
 
 
@@ -126,7 +131,7 @@ def _block(part: Part, text: str, signature: str) -> dict[str, Any]:
     try:
         arguments = _object.decode(text)
     except (msgspec.MsgspecError, RecursionError):
-        arguments = {}  # the call was cut off, or the model did not write an object
+        arguments = {}  # the call has just begun, or the model did not write an object
     return {"type": "tool_use", "id": part.call_id, **part.key_field, "name": part.name, "input": arguments}
 
 

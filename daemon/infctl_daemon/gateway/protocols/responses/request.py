@@ -7,9 +7,8 @@ from functools import partial
 from typing import Any, Literal
 
 import msgspec
-from tokenizers import Tokenizer
 
-from infctl.store.records import EndpointRecord
+from infctl.domain.parsing.output import ParserOptions
 from infctl_daemon.gateway.errors import ClientError, error_body, invalid
 from infctl_daemon.gateway.protocols.chat.request import ChatBody, ChatRequest, chat_request
 from infctl_daemon.gateway.protocols.chat.template import render_batch, shows_later_system
@@ -18,7 +17,7 @@ from infctl_daemon.gateway.protocols.responses.items import chat_messages, inlin
 from infctl_daemon.gateway.protocols.responses.tools import chat_choice, chat_tools
 from infctl_daemon.gateway.protocols.responses.truncation import render_truncated
 from infctl_daemon.gateway.protocols.sampling import SamplingBody
-from infctl_daemon.gateway.request.generation import RequestBatch
+from infctl_daemon.gateway.request.generation import GenerationRequest, RequestBatch
 from infctl_daemon.gateway.request.images import is_remote
 from infctl_daemon.gateway.request.prepared import ServedVariant
 from infctl_daemon.gateway.request.response_options import Item, ResponseOptions
@@ -98,9 +97,11 @@ class ResponsesRequest(ChatRequest):
     options: ResponseOptions
     ignored: list[str]
 
-    def batch(self, prompt_ids: list[int], record: EndpointRecord, tokenizer: Tokenizer) -> RequestBatch:
-        batch = ChatRequest.batch(self, prompt_ids, record, tokenizer)
-        batch.response, (generation,) = self.options, batch.answers
+    def batch(
+        self, generation: GenerationRequest, parsing: ParserOptions | None, *, enforces_tools: bool
+    ) -> RequestBatch:
+        batch = ChatRequest.batch(self, generation, parsing, enforces_tools=enforces_tools)
+        batch.response = self.options
         batch.ignored += self.ignored
         generation.sampling.setdefault("temperature", TEMPERATURE)
         loaded = self.images.loaded if self.images else {}

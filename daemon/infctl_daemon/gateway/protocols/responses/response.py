@@ -43,7 +43,7 @@ class ResponsesEncoder(ResponseEncoder):
         created: int,
         served: ServedVariant,
         request: str,
-        parser: Callable[[str], ChoiceParser | None],
+        parser: Callable[[str, GenerationJob], ChoiceParser | None],
     ) -> None:
         assert batch.response is not None
         self._options = batch.response
@@ -77,7 +77,7 @@ class ResponsesEncoder(ResponseEncoder):
 
     def choice_encoder(self, number: int, stream: str, job: GenerationJob) -> ItemsEncoder:
         self._job = job
-        given = (self._parser(stream), self._options, stream, self.running, self._after)
+        given = (self._parser(stream, job), self._options, stream, self.running, self._after)
         self._items = (
             TokenItemsEncoder(detokenizer_of(job, self._served), *given)
             if self._batch.numbered
@@ -149,8 +149,12 @@ class ItemsEncoder(PartsEncoder):
     def cut_short(self) -> bool:
         return self.finished is None or self.finished[0] != "stop"
 
+    @property
+    def _last_status(self) -> str:
+        return "incomplete" if self.cut_short or self.in_call else "completed"
+
     def output(self) -> list[Item]:
-        last = "incomplete" if self.cut_short else "completed"
+        last = self._last_status
         return [self._item(part, last if part is self.parts[-1] else "completed") for part in self.parts]
 
     def event(self, name: str, /, **fields: Any) -> bytes:
@@ -201,7 +205,7 @@ class ItemsEncoder(PartsEncoder):
         return self._delta % (encode(text), number) if number > self._after else b""
 
     def on_close(self, part: Part) -> bytes:
-        item = self._item(part, "incomplete" if self.finished and self.cut_short else "completed")
+        item = self._item(part, self._last_status if self.finished else "completed")
         place: dict[str, Any] = {"item_id": item["id"], "output_index": part.index}
         if (content := self._content(item)) is not None:
             of_part, of_text, index = _PART_EVENTS[content["type"]]
@@ -254,8 +258,8 @@ class TokenItemsEncoder(ItemsEncoder):
         one, feed = super().tokens, self._detokenizer.feed
         return self.start() + b"".join([one((token,), feed((token,)), b"", "") for token in ids])
 
-    def close(self, text: str) -> Awaitable[None] | None:
-        return super().close(self._trailing_text(text))
+    def close(self, ids: Sequence[int], text: str, *, is_cut: bool) -> Awaitable[None] | None:
+        return super().close(ids, self._trailing_text(text), is_cut=is_cut)
 
     def finish(self, reason: str, matched: str | int | None, text: str) -> bytes:
         return super().finish(reason, matched, self._trailing_text(text) if self._parser is None else text)

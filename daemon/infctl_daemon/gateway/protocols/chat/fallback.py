@@ -1,4 +1,4 @@
-"""Selects a chat's output parsers: those that the group was started with, unless the request turns them off.
+"""Sets up a chat for groups that lack the engine plugin's chat layer, from the names of their parsers.
 
 Parsers, ours or the client's, need their delimiters in the text, even when these are special tokens. A grammar must not
 apply until a reasoning model has finished reasoning.
@@ -9,50 +9,58 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from tokenizers import Tokenizer
+import msgspec
 
 from infctl.domain.parsing.output import ParserOptions
-from infctl.domain.parsing.reasoning import FORMATS, opened_by, reasons_first
-from infctl.store.records import EndpointRecord
-from infctl_daemon.gateway.request.generation import GenerationRequest
+from infctl.domain.parsing.reasoning import FORMATS, opened_by, reasoning_format, reasons_first
+from infctl.domain.parsing.tool_choice import schema_of_calls
+from infctl_daemon.gateway.errors import invalid
+from infctl_daemon.gateway.protocols.chat.request import ChatRequest, has_grammar
+from infctl_daemon.gateway.request.generation import GenerationRequest, RequestBatch
+from infctl_daemon.gateway.request.prepared import ServedVariant
+from infctl_daemon.gateway.request.size_limits import check_settings
 
 PROMPT_END = 32  # trailing prompt tokens that show whether the template opened a reasoning block
-_GRAMMARS = ("json_schema", "regex", "ebnf", "structural_tag")
 
 
-def parse_as(
-    options: ParserOptions,
-    rendering: dict[str, Any],
-    generation: GenerationRequest,
-    ids: list[int],
-    record: EndpointRecord,
-    tokenizer: Tokenizer,
-    *,
-    separate_reasoning: bool,
+def fallback_batch(chat: ChatRequest, ids: list[int], served: ServedVariant) -> RequestBatch:
+    """Build the batch for a prompt from `/tokenize`. Raises ClientError."""
+    generation = chat.generation_for(ids, served.record)
+    options = chat.parsing
+    if options.forced:
+        try:
+            schema = schema_of_calls(options.tools, several=not options.single)
+        except ValueError as error:
+            raise invalid(str(error), "tools") from None
+        generation.sampling["json_schema"] = msgspec.json.encode(schema).decode()
+        check_settings([generation], chat.n)
+    return chat.batch(generation, _parser_options(chat, generation, ids, served), enforces_tools=options.forced)
+
+
+def _parser_options(
+    chat: ChatRequest, generation: GenerationRequest, ids: list[int], served: ServedVariant
 ) -> ParserOptions | None:
     """Return the parser options, or None for plain text. Adjusts `generation` to what the parsers need."""
-    reasoning = record.reasoning_parser
-    calls = record.tool_call_parser if options.tools else ""
+    options = chat.parsing
+    reasoning = served.record.reasoning_parser
+    calls = served.record.tool_call_parser if options.tools else ""
     opened = False
     form = FORMATS.get(reasoning)
     if reasoning:
-        prompt = str(tokenizer.decode(ids[-PROMPT_END:], skip_special_tokens=False))
-        continued = _continued(rendering)
-        opened = form is not None and opened_by(form, prompt, continued)
-        if has_grammar(generation) and reasons_first(reasoning, prompt, continued, _switches(rendering)):
+        prompt = str(served.tokenizer.decode(ids[-PROMPT_END:], skip_special_tokens=False))
+        continued = _continued(chat.rendering)
+        opened = opened_by(reasoning_format(reasoning), prompt, continued)
+        if has_grammar(generation.sampling) and reasons_first(reasoning, prompt, continued, _switches(chat.rendering)):
             generation.extra = {**generation.extra, "require_reasoning": True}
     if options.tools or (reasoning and (form is None or form.special)):
         generation.sampling["skip_special_tokens"] = False
     inline = ""
-    if not separate_reasoning:
-        reasoning, inline = "", reasoning if form else ""
+    if not chat.separate_reasoning:
+        inline = reasoning if form else ""
+        reasoning = ""
     if not (reasoning or inline or calls or options.forced):
         return None
     return replace(options, reasoning=reasoning, calls=calls, opened=opened, inline=inline)
-
-
-def has_grammar(generation: GenerationRequest) -> bool:
-    return any(generation.sampling.get(name) for name in _GRAMMARS)
 
 
 def _switches(rendering: dict[str, Any]) -> dict[str, Any]:

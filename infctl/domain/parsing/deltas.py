@@ -1,0 +1,91 @@
+"""The pieces of a chat's answer, and the rules that hold for them whichever parser found them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import groupby
+from typing import Literal
+
+from infctl.domain.parsing.partial_json import JsonValue
+
+Delta = tuple[Literal["reasoning", "text", "call", "arguments"], str]
+"""`call` has the name of a new tool call, and `arguments` continues the last call."""
+
+
+def merged(deltas: list[Delta]) -> list[Delta]:
+    """Join neighbours of the same kind."""
+    if len(deltas) < 2:
+        return deltas
+    joined: list[Delta] = []
+    for kind, run in groupby(deltas, key=lambda delta: delta[0]):
+        neighbours = list(run)
+        joined += neighbours if kind == "call" else [(kind, "".join([text for _, text in neighbours]))]
+    return joined
+
+
+class CallTracker:
+    """Counts an answer's tool calls, and tells complete ones from cut ones.
+
+    No text interrupts a call, and whitespace alone makes no text next to one. With `single`, the answer ends with its
+    first call.
+    """
+
+    __slots__ = ("_arguments", "_held", "_in_text", "_is_discarding", "_single", "count", "in_call")
+
+    def __init__(self, *, single: bool) -> None:
+        self.count = 0
+        self.in_call = False  # the last call's arguments have not ended
+        self._single = single
+        self._is_discarding = False
+        self._arguments: JsonValue | None = None  # from their first character
+        self._in_text = False
+        self._held: list[Delta] = []
+
+    def take(self, deltas: Iterable[Delta]) -> list[Delta]:
+        """Return what the client may get now."""
+        passed: list[Delta] = []
+        for delta in deltas:
+            kind, text = delta
+            if not text or self._is_discarding:
+                continue
+            if kind == "arguments":
+                passed += self._continue_call(text)
+            elif self._single and self.count:
+                self._is_discarding = kind == "call"
+            elif kind == "call":
+                passed += [*self._release_held(), delta]
+                self.count += 1
+                self.in_call = True
+                self._arguments = None
+                self._in_text = False
+            elif self.in_call or (kind == "text" and not self._in_text and text.isspace()):
+                self._held.append(delta)
+            else:
+                passed += [*self._held, delta]
+                self._held = []
+                self._in_text = kind == "text"
+        return passed
+
+    def finish(self, *, is_cut: bool) -> list[Delta]:
+        """Return the rest. `is_cut`: the model did not end the answer itself."""
+        if not self.count:
+            return self._held
+        # Clients take empty arguments for a complete call that has none.
+        closing = self._continue_call("{" if is_cut else "{}") if self._arguments is None else []
+        # What follows a cut call is the markup that its parser gave up on.
+        return closing if self.in_call else closing + self._release_held()
+
+    def _continue_call(self, text: str) -> list[Delta]:
+        if self._arguments is None:
+            text = text.lstrip()
+        if not text or not self.in_call:
+            return []
+        self._arguments = self._arguments or JsonValue()
+        self._arguments.take(text, 0)
+        self.in_call = not self._arguments.is_closed
+        return [("arguments", text)]
+
+    def _release_held(self) -> list[Delta]:
+        held = self._held
+        self._held = []
+        return [] if all(text.isspace() for _, text in held) else held
