@@ -1,52 +1,72 @@
-"""Measures the gateway's CPU microseconds per frame in process, from engine bytes to client bytes, without sockets.
+"""Measures what a token costs the gateway in process, from engine bytes to client bytes, without sockets.
 
-Results are per API and output length. Engine frames are cumulative, but the cost of a token must not grow with the
-output; `ratios` compares token 4,000 with token 100, and the Messages and Responses APIs with chat. `_tools` marks
-requests whose output is parsed for tool calls. The minimum over several rounds is reported, because noise only adds
-time.
+Results are CPU microseconds and engine bytes, by API and position. `ratios` compares token 30,000 with token 300 (the
+target is 1.2), and the Messages and Responses APIs with chat. `_parsed` marks output that the engine has parsed, and
+`_tools` output in which the gateway looks for tool calls. Plain `generate` must grow: its clients get cumulative
+frames. The minimum over several rounds is reported, because noise only adds time.
 """
 
 from __future__ import annotations
 
 import os
+import tempfile
 import time
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
+import msgspec
 from tokenizers import Tokenizer
 
 from bench.report import make_report
-from infctl.domain.ids import Epoch, stream_id
+from infctl.domain.ids import Epoch, engine_rid, stream_id
 from infctl.domain.model import Contract
 from infctl.domain.parsing.output import ParserOptions
 from infctl.domain.request import machine
 from infctl.domain.request.replay import Sampling
-from infctl_daemon.engine.sim.frames import Answer as Said
+from infctl_daemon.engine.sim.frames import as_chunk
 from infctl_daemon.engine.sim.model import write_model
 from infctl_daemon.gateway.app import Gateway
 from infctl_daemon.gateway.delivery.response_writer import ResponseWriter
 from infctl_daemon.gateway.protocols.registry import APIS, ResponseInfo
 from infctl_daemon.gateway.request.context import RequestContext
 from infctl_daemon.gateway.request.generation import GenerationJob, GenerationRequest, RequestBatch
+from infctl_daemon.gateway.request.logprobs import Logprobs
 from infctl_daemon.gateway.request.prepared import ServedVariant
 from infctl_daemon.gateway.request.response_options import ResponseOptions
 from infctl_daemon.gateway.streams.attempt import Attempt
 from infctl_daemon.gateway.streams.ports import Placement
 from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.tokenizer.detokenizer import Detokenizer
-from infctl_daemon.gateway.upstream.poller import CACHE_BYTES, _send
+from infctl_daemon.gateway.upstream.frames import IncrementalReader
+from infctl_daemon.gateway.upstream.poller import _send
+from infctl_engine.frames import frames_of
+from infctl_engine.protocol import Options
 from tests.support.in_process import in_process
 
-LENGTHS = (100, 1000, 4000)
+POSITIONS = (300, 30_000)
 LIKE_CHAT = ("messages", "responses")
-CASES = ("completion", "generate", *(api + tools for tools in ("", "_tools") for api in ("chat", *LIKE_CHAT)))
-TOOLS = ParserOptions(calls="qwen25", tools=[{"function": {"name": "look"}}])
+CASES = (
+    "completion",
+    "completion_logprobs",
+    "generate",
+    "generate_incremental",
+    "chat_logprobs",
+    *(api + feature for feature in ("", "_parsed", "_tools") for api in ("chat", *LIKE_CHAT)),
+)
+TOOLS = [{"function": {"name": "look"}}]
+PARSING = {"tools": ParserOptions(calls="qwen", tools=TOOLS), "parsed": ParserOptions(tools=TOOLS, engine_calls=True)}
 RESPONSE = ResponseOptions(
     store=False, background=False, echo={}, history=[], calls={}, summary=False, encrypted=False, size=0
 )
+ALTERNATIVES = 5
 AT_ONCE = 20  # frames per measurement
+ROUNDS = 15
 HEAD = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n"
-EPOCH, LAUNCH = Epoch(1, 1), "a-22222222"
+EPOCH = Epoch(1, 1)
+LAUNCH = "a-22222222"
+STREAM = stream_id(1, bytes(11))
+RID = engine_rid(STREAM, EPOCH, 7)
 
 
 class _Socket:
@@ -63,83 +83,100 @@ class _Socket:
 
     def write(self, data: bytes) -> None: ...
 
+    def writelines(self, data: Any) -> None: ...
 
-def _chunks(rid: str, tokenizer: Tokenizer, count: int) -> tuple[list[int], list[bytes]]:
-    """Return the token ids and the engine's frames for an output of `count` tokens."""
-    said = Said(rid, "f" * 64)
-    ids = [300 + n * 7 % 900 for n in range(count)]
+
+async def _chunks(tokenizer: Tokenizer, feature: str, count: int) -> list[bytes]:
+    """Return the plugin's frames for an output of `count` tokens."""
+
+    async def outputs() -> Any:
+        ids: list[int] = []
+        lists: dict[str, list[Any]] = {"output_token_logprobs": [], "output_top_logprobs": []}
+        for position in range(count):
+            token = 300 + position * 7 % 900
+            ids.append(token)
+            lists["output_token_logprobs"].append((-0.25, token, None))
+            lists["output_top_logprobs"].append([(-1.25, token + rank, None) for rank in range(ALTERNATIVES)])
+            meta = {"id": RID, "finish_reason": None, "prompt_tokens": 32, "completion_tokens": len(ids)}
+            yield {"output_ids": ids, "meta_info": meta | lists if feature == "logprobs" else meta}
+
     chunks = []
-    for token in ids:
-        said.take([token], tokenizer.decode([token]), None, (32, 0, 0))
-        chunks.append(said.chunk())
-    return ids, chunks
+    async for frame in frames_of(outputs(), RID, Options(always_meta=feature == "logprobs"), None):
+        if feature == "parsed":
+            frame.deltas = [(("text", tokenizer.decode(frame.ids)),)]
+        chunks.append(as_chunk(b"data: %b\n\n" % msgspec.json.encode(frame)))
+    return chunks
 
 
-def _one(gateway: Gateway, tokenizer: Tokenizer, case: str, chunks: list[bytes], nowhere: int) -> list[float]:
-    """Return the mean seconds per frame over `AT_ONCE` frames around each of `LENGTHS`."""
-    sid = stream_id(1, bytes(11))
+def _start(gateway: Gateway, tokenizer: Tokenizer, case: str, chunks: list[bytes], nowhere: int) -> Attempt:
+    """Return an attempt that has received `chunks`."""
+    api, _, feature = case.partition("_")
     prompt = list(range(300, 332))
-    asked = GenerationRequest(model="tiny", prompt=prompt, sampling={}, max_new=len(chunks))
-    api, _, tools = case.partition("_")
-    batch = RequestBatch([asked], stream=True, parsing=TOOLS if tools else None, response=RESPONSE)
+    request = GenerationRequest("tiny", prompt, {}, None, parser_state="{}" if feature == "parsed" else "")
+    batch = RequestBatch([request], stream=True, parsing=PARSING.get(feature), response=RESPONSE)
+    batch.incremental = feature == "incremental"
+    job = GenerationJob(request, prompt, Sampling(2 * POSITIONS[-1]), ())
+    if feature == "logprobs":
+        batch.top_logprobs = ALTERNATIVES
+        job.logprobs = Logprobs()
     served = ServedVariant(cast("Any", SimpleNamespace(revision="f" * 64)), tokenizer)
-    encoder = APIS[api].encoder(ResponseInfo(sid, 1, batch, served, gateway.rpc))
-    job = GenerationJob(asked, prompt, Sampling(len(chunks)), ())
-    state = machine.Request(sid, 1e9, phase=machine.Phase.PREFILLING, epoch=EPOCH, launch=LAUNCH)
+    encoder = APIS[api].encoder(ResponseInfo(STREAM, 1, batch, served, gateway.rpc))
+    state = machine.Request(STREAM, 1e9, phase=machine.Phase.PREFILLING, epoch=EPOCH, launch=LAUNCH)
     parts = gateway.context, gateway.dispatcher, gateway.registry
     stream = Stream(*parts, state, job, Detokenizer(tokenizer, prompt), (Contract.EXACT, ""), RequestContext())
-    answer = ResponseWriter(encoder, batch)
-    answer.expect(cast("Any", SimpleNamespace(transport=_Socket(nowhere), begin=bytes)))
-    stream.show(answer.join(sid, job))
-    attempt = Attempt(
-        stream, EPOCH, Placement(launch=LAUNCH), b"", 32000, gateway.registry, gateway.detector, gateway.last_seen
-    )
-    done = 2
-    for chunk in (HEAD, *chunks[:done]):
+    writer = ResponseWriter(encoder, batch)
+    writer.expect(cast("Any", SimpleNamespace(transport=_Socket(nowhere), begin=bytes)))
+    stream.show(writer.join(STREAM, job))
+    frames = IncrementalReader(32000, RID, parsed=feature == "parsed")
+    placement = Placement(launch=LAUNCH)
+    attempt = Attempt(stream, EPOCH, placement, b"", frames, gateway.registry, gateway.detector, gateway.last_seen)
+    stream.attempt = attempt
+    for chunk in (HEAD, *chunks):
         attempt.upstream.data_received(chunk)
     attempt.on_drained({}, 0)
-    fast_path: Any = stream.fast_path
+    assert writer.error is None and (stream.fast_path is None) == (feature == "logprobs")
+    return attempt
 
-    def hear(chunk: bytes) -> None:
-        _send([fast_path.take(chunk, 0.0)])
 
-    took: list[float] = []
-    for length in LENGTHS:
-        for chunk in chunks[done : length - AT_ONCE // 2]:
-            hear(chunk)
-        done = length - AT_ONCE // 2
-        near, spent = chunks[done : done + AT_ONCE], 0.0
-        together = CACHE_BYTES // len(near[0]) + 1  # fresh copies, as many as one poll batch reads
-        for first in range(0, AT_ONCE, together):
-            fresh = [bytes(memoryview(chunk)) for chunk in near[first : first + together]]
-            began = time.perf_counter()
-            for chunk in fresh:
-                hear(chunk)
-            spent += time.perf_counter() - began
-        took.append(spent / AT_ONCE)
-        done += AT_ONCE
-    assert len(stream.tokens) == done and stream.fast_path is fast_path
-    return took
+def _microseconds(attempt: Attempt, chunks: list[bytes]) -> float:
+    """Return the mean time of the attempt's next frames."""
+    stream: Any = attempt.stream
+    position = len(stream.tokens)
+    began = time.perf_counter()
+    for chunk in chunks[position : position + AT_ONCE]:
+        if stream.fast_path is None:
+            attempt.upstream.data_received(chunk)
+        else:
+            _send([stream.fast_path.take(chunk, 0.0)])
+    seconds = time.perf_counter() - began
+    assert len(stream.tokens) == position + AT_ONCE
+    return seconds / AT_ONCE * 1e6
+
+
+async def _measure(gateway: Gateway, tokenizer: Tokenizer, case: str, positions: tuple[int, int]) -> dict[str, Any]:
+    """Two streams, one around each position, take turns."""
+    half = ROUNDS * AT_ONCE // 2
+    chunks = await _chunks(tokenizer, case.partition("_")[2], positions[-1] + half)
+    with open(os.devnull, "wb") as null:
+        attempts = [_start(gateway, tokenizer, case, chunks[: at - half], null.fileno()) for at in positions]
+        rounds = [[_microseconds(attempt, chunks) for attempt in attempts] for _ in range(ROUNDS)]
+    return {
+        "positions": positions,
+        "us": [round(min(times), 1) for times in zip(*rounds, strict=True)],
+        "bytes": [round(sum(map(len, chunks[at - half : at + half])) / (2 * half)) for at in positions],
+    }
 
 
 async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
-    import tempfile
-    from pathlib import Path
-
     with tempfile.TemporaryDirectory() as folder:
         write_model(Path(folder))
         tokenizer = Tokenizer.from_file(f"{folder}/tokenizer.json")
-    _, chunks = _chunks(f"{stream_id(1, bytes(11))}-000100010007", tokenizer, LENGTHS[-1] + AT_ONCE)
     async with in_process() as gateway:
-        with open(os.devnull, "wb") as null:
-            rounds = [
-                {case: _one(gateway, tokenizer, case, chunks, null.fileno()) for case in CASES}
-                for _ in range(1 if quick else 25)
-            ]
-    least = {case: [min(took) * 1e6 for took in zip(*(one[case] for one in rounds), strict=True)] for case in CASES}
-    results = {case: {f"us_at_{n}": round(us, 1) for n, us in zip(LENGTHS, least[case], strict=True)} for case in CASES}
-    ratios = {f"{case}.at_4000_by_at_100": round(us[-1] / us[0], 2) for case, us in least.items()}
-    for case, us in least.items():
+        results = {case: await _measure(gateway, tokenizer, case, (300, 600) if quick else POSITIONS) for case in CASES}
+    ratios = {}
+    for case, result in results.items():
+        for unit in ("us", "bytes"):
+            ratios[f"{case}.{unit}.late_by_early"] = round(result[unit][1] / result[unit][0], 2)
         if (api := case.partition("_")[0]) in LIKE_CHAT:
-            ratios[f"{case}.by_chat"] = round(sum(us) / sum(least[case.replace(api, "chat")]), 2)
+            ratios[f"{case}.by_chat"] = round(sum(result["us"]) / sum(results[case.replace(api, "chat")]["us"]), 2)
     return make_report(results, ["infctl"], ratios)

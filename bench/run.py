@@ -23,6 +23,7 @@ usage: python -m bench.run NAME [--quick] [--json] [OPTIONS]
 NAMES = (
     "all",
     "bursts",
+    "chat_layer",
     "cli",
     "frames",
     "gateway",

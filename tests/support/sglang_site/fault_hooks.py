@@ -41,6 +41,22 @@ async def _held(frames, tokens):
         await asyncio.Future()
 
 
+def with_history(tokens, number):
+    """Return a request id for which the HTTP process acts as if the output had `tokens` tokens already."""
+    return f"history-{tokens}-{number}-"
+
+
+def _add_history(original, manager, batch):
+    for row, rid in enumerate(batch.rids):
+        if rid.startswith("history-") and (state := manager.rid_to_state.get(rid)):
+            tokens = int(rid.split("-")[1])
+            batch.completion_tokens[row] += tokens
+            if not state.output_ids:
+                state.output_ids += [700 + position % 200 for position in range(tokens)]
+                state.append_text(manager.tokenizer.decode(state.output_ids))
+    return original(manager, batch)
+
+
 def _mask_on_cpu(logits, vocab_mask):
     import xgrammar
 
@@ -97,6 +113,9 @@ def install():
 
     HookRegistry.register(
         "sglang.srt.managers.tokenizer_manager.TokenizerManager.generate_request", generate, HookType.AROUND
+    )
+    HookRegistry.register(
+        "sglang.srt.managers.tokenizer_manager.TokenizerManager._handle_batch_output", _add_history, HookType.AROUND
     )
     if "--enable-strict-thinking" in sys.argv:  # 0.5.23 has no CPU branch here
         target = "sglang.srt.constrained.xgrammar_backend.XGrammarGrammarBackend.apply_vocab_mask"
