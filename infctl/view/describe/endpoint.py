@@ -39,7 +39,7 @@ def describe(ctx: PageContext, name: str) -> Page:
               f"vocabulary {e.vocab_size}")  # fmt: skip
     page.fact("Contract", "exact: the engine is declared deterministic" if e.deterministic
               else "continuable: the engine is not declared deterministic")  # fmt: skip
-    page.fact("Restores", ", ".join(e.capabilities) or "tokens only", e.plugin_problem)
+    page.fact("Plugin", ", ".join(e.capabilities) or "no capabilities", e.plugin_problem)
     page.fact("Streams", f"{count(len(live), 'stream')} on this launch")
     suspicions = ctx.suspicions_of(e.launch)
     page.table("Suspected by", ("GATEWAY", "KIND", "WHEN", "REASON"),

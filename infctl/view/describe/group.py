@@ -93,7 +93,7 @@ def describe(ctx: PageContext, name: str) -> Page:
         page.fact("Caps", f"{spec.max_running} running + {spec.max_queued} queued",
                   f"context {context} tokens" if context else "")  # fmt: skip
     if endpoint:
-        page.fact("Restores", ", ".join(endpoint.capabilities) or "tokens only", endpoint.plugin_problem)
+        page.fact("Plugin", ", ".join(endpoint.capabilities) or "no capabilities", endpoint.plugin_problem)
     launch = generation.launch if generation else ""
     live = ctx.live_streams(launch=launch) if launch else []
     page.fact("Streams", count(len(live), "stream") + " on this launch")

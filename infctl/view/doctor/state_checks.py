@@ -8,10 +8,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
-from infctl.domain.model import Limits
+from infctl.domain.model import CHAT, FRAMES, Limits
 from infctl.domain.operations.drain import DrainSchedule
 from infctl.domain.operations.intents import FOR_DAEMONS
 from infctl.domain.request.phases import TERMINAL
+from infctl.store.records import EndpointRecord
 from infctl.store.stamp import ms_of
 from infctl.view.doctor.cluster_report import Check
 from infctl.view.humanize import MAX_NAMES, some_of
@@ -119,18 +120,30 @@ def check_versions(s: Snapshot, ours: str) -> Check:
 
 
 def check_plugin(s: Snapshot) -> Iterator[Check]:
-    """Report the serving groups that cannot continue every kind of request, by reason."""
+    """Report what serving groups lack without the engine plugin or a part of it, and why."""
     lacking: dict[str, list[str]] = {}
     for name, endpoint in sorted(s.endpoints.items()):
-        if endpoint.plugin_problem or not endpoint.capabilities:
-            lacking.setdefault(endpoint.plugin_problem or "launched by an older infctl-noded", []).append(name)
-    for why, groups in lacking.items():
+        if problem := _plugin_problem(endpoint):
+            lacking.setdefault(problem, []).append(name)
+    for problem, groups in lacking.items():
         chosen = all(name in s.groups and not s.groups[name].engine_plugin for name in groups)
-        message = f"{some_of([f'group/{name}' for name in groups])} cannot continue every request after a fault: {why}"
+        message = f"{some_of([f'group/{name}' for name in groups])} {problem}"
         hint = f"remove the cause and run infctl restart group/{groups[0]} (docs/operate/engine-plugin.md)"
         yield Check("plugin", "ok", message) if chosen else Check("plugin", "warn", message, hint)
     if s.endpoints and not lacking:
         yield Check("plugin", "ok", "every serving group has the engine plugin")
+
+
+def _plugin_problem(endpoint: EndpointRecord) -> str:
+    limits = []
+    if endpoint.plugin_problem or not endpoint.capabilities:
+        limits.append("continue every request after a fault")
+    if CHAT not in endpoint.capabilities:
+        limits.append("stream every model's reasoning and tool calls, or enforce strict tools")
+    if FRAMES not in endpoint.capabilities:
+        limits.append("send long answers at a constant cost per token")
+    why = endpoint.plugin_problem or "launched by an older infctl-noded"
+    return f"cannot {', or '.join(limits)}: {why}" if limits else ""
 
 
 def check_pools(s: Snapshot) -> Iterator[Check]:

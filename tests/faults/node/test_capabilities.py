@@ -11,12 +11,16 @@ from tests.support.stream_client import body, until, watch
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
 
-USUAL = ["grammar", "penalties", "seed", "stop_regex"]
+USUAL = ["chat", "frames", "grammar", "penalties", "seed", "stop_regex"]
 GROUPS = {  # engine arguments, capabilities, problem
     "usual": ((), USUAL, ""),
     "thinking": (("--enable-strict-thinking",), [*USUAL, "thinking_budget"], ""),
     "missing": (("--sim-plugin", "missing"), [], "the plugin did not load"),
-    "forgetful": (("--sim-plugin", "forgetful"), ["seed"], "penalties: not restored; grammar: not restored"),
+    "forgetful": (
+        ("--sim-plugin", "forgetful"),
+        ["chat", "frames", "seed"],
+        "penalties: not restored; grammar: not restored",
+    ),
     "crashing": (("--sim-poison-token", str(PROMPT[0])), [], "the previous launch failed"),
     "off": ((), [], "spec.enginePlugin is false"),
 }
@@ -47,6 +51,7 @@ async def test_doctor_and_describe_say_why(cluster):
     answers = {"group/missing": "warn", "group/forgetful": "warn", "group/crashing": "warn", "group/off": "ok"}
     assert {name: check["answer"] for name, check in found.items()} == answers
     assert "did not load" in found["group/missing"]["message"]
+    assert "strict tools" in found["group/off"]["message"] and "strict" not in found["group/forgetful"]["message"]
     _, out, _ = await cluster.cli("describe", "group/usual")
     assert ", ".join(USUAL) in out
 
