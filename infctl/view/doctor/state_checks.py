@@ -115,7 +115,7 @@ def check_versions(s: Snapshot, ours: str) -> Check:
         "versions",
         "warn",
         message,
-        "finish the upgrade: daemons first, then gateways (docs/operate/runbooks/upgrade.md)",
+        "finish the upgrade: gateways first, then node daemons (docs/operate/runbooks/upgrade.md)",
     )
 
 
