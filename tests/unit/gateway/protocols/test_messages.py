@@ -116,7 +116,6 @@ def test_tool_choice_selects_among_the_clients_own_tools(choice, names, forced):
         ({"messages": [user(PDF)]}, "messages[0].content"),
         ({"messages": [user(CALL)]}, "messages[0].content"),
         ({"messages": [user({"type": "container_upload"})]}, "messages[0].content[0].type"),
-        ({"tools": [SEARCH]}, "tools[0]"),
         ({"tools": [LOOK, {"name": "wait"}]}, "tools[1]"),
         ({"tools": [LOOK, SEARCH], "tool_choice": {"type": "tool", "name": "web_search"}}, "tool_choice"),
     ],

@@ -148,7 +148,7 @@ def test_tool_choice():
         ({"input": [{"type": ["message"]}]}, "input[0].type"),
         ({"input": [{"type": "function_call", "call_id": "c"}]}, "input[0].name"),
         ({"input": [{"type": "function_call_output", "output": "x"}]}, "input[0].call_id"),
-        ({"tools": [LOOK, {"type": "web_search"}]}, "tools[1].type"),
+        ({"tools": [LOOK, {"name": "wait"}]}, "tools[1].type"),
         ({"tools": [{"type": "namespace", "name": "n", "tools": 1}]}, "tools[0].tools"),
         ({"tool_choice": {"type": "web_search"}}, "tool_choice"),
         ({"tool_choice": "required"}, "tool_choice"),

@@ -88,6 +88,7 @@ class ChatRequest:
     rids: list[str] = field(default_factory=list)
     returns: list[str] = field(default_factory=list)
     images: RequestImages | None = None
+    ignored: list[str] = field(default_factory=list)  # what another API left out when it built this chat
 
     @property
     def model(self) -> str:
@@ -122,7 +123,7 @@ class ChatRequest:
             parsing=parsing,
             rids=self.rids,
             returns=self.returns,
-            ignored=ignored,
+            ignored=ignored + self.ignored,
         )
 
 

@@ -16,6 +16,7 @@ from infctl.domain.request.replay import ANSWER_RESERVE
 from infctl_daemon.gateway.errors import invalid
 from infctl_daemon.gateway.protocols.chat.request import ChatBody, ChatRequest, chat_request
 from infctl_daemon.gateway.protocols.chat.template import render_batch
+from infctl_daemon.gateway.protocols.hosted_tools import forced_tool_error, ignored_names
 from infctl_daemon.gateway.protocols.json_body import LaxDecoder
 from infctl_daemon.gateway.protocols.messages.content import Message, Text, chat_messages
 from infctl_daemon.gateway.request.generation import RequestBatch
@@ -31,6 +32,10 @@ class Tool(Struct):
     description: str | None = None
     input_schema: dict[str, Any] | None = None
     strict: bool | None = None
+
+    @property
+    def is_hosted(self) -> bool:
+        return self.type not in (None, "custom")
 
 
 class ToolChoice(Struct):
@@ -95,7 +100,9 @@ def read_messages(body: bytes) -> ChatRequest:
         cache_salt=parsed.cache_salt,
         recovery=parsed.recovery,
     )
-    return chat_request(chat)
+    request = chat_request(chat)
+    request.ignored = ignored_names(str(tool.type) for tool in parsed.tools or () if tool.is_hosted)
+    return request
 
 
 def read_count_tokens(body: bytes) -> ChatRequest:
@@ -123,6 +130,7 @@ def _chat_body(parsed: CountTokensBody) -> ChatBody:
             last["content"] = "".join(part["text"] for part in last["content"])
         chat.continue_final_message = True
     if (choice := parsed.tool_choice) is not None:
+        _check_choice(choice, parsed.tools or [])
         named = {"type": "function", "function": {"name": choice.name}}
         chat.tool_choice = named if choice.type == "tool" else "required" if choice.type == "any" else choice.type
         chat.parallel_tool_calls = not choice.disable_parallel_tool_use
@@ -136,11 +144,19 @@ def _chat_body(parsed: CountTokensBody) -> ChatBody:
     return chat
 
 
+def _check_choice(choice: ToolChoice, tools: list[Tool]) -> None:
+    """Raise ClientError if only a hosted tool can satisfy the choice."""
+    if choice.type == "tool":
+        tools = [tool for tool in tools if tool.name == choice.name]
+    if choice.type in ("tool", "any") and tools and all(tool.is_hosted for tool in tools):
+        raise forced_tool_error(str(tools[0].type))
+
+
 def _tools(tools: list[Tool]) -> list[dict[str, Any]] | None:
     """Return the client's own tools. As in SGLang, the model is not offered Anthropic's. Raises ClientError."""
     functions = []
     for number, tool in enumerate(tools):
-        if tool.type not in (None, "custom"):
+        if tool.is_hosted:
             continue
         if not tool.name or tool.input_schema is None:
             raise invalid(f"tools[{number}]: a tool needs a name and an input_schema", f"tools[{number}]")
@@ -148,7 +164,4 @@ def _tools(tools: list[Tool]) -> list[dict[str, Any]] | None:
         schema = {**tool.input_schema, "type": tool.input_schema.get("type", "object")}
         function = {"name": tool.name, **described, "parameters": schema, "strict": bool(tool.strict)}
         functions.append({"type": "function", "function": function})
-    if tools and not functions:
-        message = f"tools[0]: only Anthropic's service has {str(tools[0].type)[:40]!r}; define a tool with input_schema"
-        raise invalid(message, "tools[0]", code="unsupported_tool")
     return functions or None

@@ -12,9 +12,10 @@ from infctl.domain.parsing.output import ParserOptions
 from infctl_daemon.gateway.errors import ClientError, error_body, invalid
 from infctl_daemon.gateway.protocols.chat.request import ChatBody, ChatRequest, chat_request
 from infctl_daemon.gateway.protocols.chat.template import render_batch, shows_later_system
+from infctl_daemon.gateway.protocols.hosted_tools import ignored_names
 from infctl_daemon.gateway.protocols.json_body import LaxDecoder
 from infctl_daemon.gateway.protocols.responses.items import chat_messages, inline_images, tools_in, with_one_system
-from infctl_daemon.gateway.protocols.responses.tools import chat_choice, chat_tools
+from infctl_daemon.gateway.protocols.responses.tools import chat_choice, chat_tools, hosted_types
 from infctl_daemon.gateway.protocols.responses.truncation import render_truncated
 from infctl_daemon.gateway.protocols.sampling import SamplingBody
 from infctl_daemon.gateway.request.generation import GenerationRequest, RequestBatch
@@ -95,14 +96,12 @@ class ResponsesBody(SamplingBody, kw_only=True):
 @dataclass(slots=True, kw_only=True)
 class ResponsesRequest(ChatRequest):
     options: ResponseOptions
-    ignored: list[str]
 
     def batch(
         self, generation: GenerationRequest, parsing: ParserOptions | None, *, enforces_tools: bool
     ) -> RequestBatch:
         batch = ChatRequest.batch(self, generation, parsing, enforces_tools=enforces_tools)
         batch.response = self.options
-        batch.ignored += self.ignored
         generation.sampling.setdefault("temperature", TEMPERATURE)
         loaded = self.images.loaded if self.images else {}
         if fetched := {source: image.url for source, image in loaded.items() if is_remote(source)}:
@@ -141,8 +140,10 @@ def responses_request(body: ResponsesBody, earlier: list[Item], items: list[Item
     """
     history, include, reasoning = [*earlier, *items], body.include or (), body.reasoning or Reasoning()
     check_at_most(len(history), MAX_MESSAGES, "items", "input")
-    tools, calls = chat_tools([*(body.tools or ()), *tools_in(history)])
-    choice, tools = chat_choice(body.tool_choice or "auto", tools)
+    declared = [*(body.tools or ()), *tools_in(history)]
+    tools, calls = chat_tools(declared)
+    hosted = hosted_types(declared)
+    choice, tools = chat_choice(body.tool_choice or "auto", tools, hosted)
     if not (messages := chat_messages(body.instructions, history, len(earlier))):
         raise invalid("input has no message", "input")
     shared = {name: getattr(body, name) for name in SamplingBody.__struct_fields__}
@@ -174,9 +175,11 @@ def responses_request(body: ResponsesBody, earlier: list[Item], items: list[Item
         encrypted="reasoning.encrypted_content" in include,
         size=len(msgspec.json.encode((history, echo))),
     )
-    ignored = ["request_id"] if body.request_id else []  # gateways find a response by the id that they gave it
+    chat.ignored = ignored_names(hosted)
+    if body.request_id:
+        chat.ignored.append("request_id")  # gateways find a response by the id that they gave it
     inherited = {field.name: getattr(chat, field.name) for field in fields(chat)}
-    return ResponsesRequest(**inherited, options=options, ignored=ignored)
+    return ResponsesRequest(**inherited, options=options)
 
 
 def _response_format(form: dict[str, Any]) -> dict[str, Any]:

@@ -1,7 +1,7 @@
 """Translates the tools of a Responses request to chat functions.
 
 A custom tool becomes a function with one string argument, and a namespace one function per member. Built-in tools are
-refused: the gateway runs none, and the model does not know their schemas.
+left out: the gateway runs none, and the model does not know their schemas.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from infctl_daemon.gateway.errors import invalid
+from infctl_daemon.gateway.protocols.hosted_tools import forced_tool_error
 
 Tool = dict[str, Any]
 _CALL_TYPES = {"function": "function_call", "custom": "custom_tool_call"}
@@ -31,18 +32,25 @@ def chat_tools(tools: list[Tool]) -> tuple[list[Tool], dict[str, dict[str, str]]
     functions, calls = {}, {}
     for where, tool in _flattened(tools):
         kind = tool.get("type")
-        if kind not in ("function", "custom"):
-            message = (
-                f"{where}: the tool type {str(kind)[:40]!r} is not supported: this server has no hosted or built-in "
-                "tools. Remove it, or declare a function tool that the client runs"
-            )
-            raise invalid(message, f"{where}.type", code="unsupported_tool")
+        if not isinstance(kind, str) or kind in ("", "namespace"):
+            raise invalid(f"{where}: type must be function, custom or a hosted tool", f"{where}.type", code="unsupported_tool")
+        if _is_hosted(tool):
+            continue
         name = function_name(tool, where)
         functions[name] = {"type": "function", "function": {"name": name, **_definition(tool)}}
         if kind == "custom" or name != tool["name"]:
             names = {key: tool[key] for key in ("name", "namespace") if tool.get(key)}
             calls[name] = {"type": _CALL_TYPES[kind], **names}
     return list(functions.values()), calls
+
+
+def hosted_types(tools: list[Tool]) -> list[str]:
+    """Return the types of the tools that `chat_tools` leaves out."""
+    return [tool["type"] for _, tool in _flattened(tools) if _is_hosted(tool)]
+
+
+def _is_hosted(tool: Tool) -> bool:
+    return isinstance(tool.get("type"), str) and tool["type"] not in (*_CALL_TYPES, "namespace")
 
 
 def _flattened(tools: list[Tool]) -> Iterator[tuple[str, Tool]]:
@@ -66,18 +74,29 @@ def _definition(tool: Tool) -> dict[str, Any]:
     return {"description": description.strip(), "parameters": _CUSTOM_PARAMETERS}
 
 
-def chat_choice(choice: str | dict[str, Any], tools: list[Tool]) -> tuple[str | dict[str, Any], list[Tool]]:
-    """Return the chat's `tool_choice` and the tools that it leaves. Raises ClientError."""
+def chat_choice(
+    choice: str | dict[str, Any], tools: list[Tool], hosted: list[str]
+) -> tuple[str | dict[str, Any], list[Tool]]:
+    """Return the chat's `tool_choice` and the tools that it leaves. Raises ClientError.
+
+    `hosted` are the types of the tools that were left out.
+    """
+    if isinstance(choice, dict) and choice.get("type") == "allowed_tools":
+        where = "tool_choice.tools"
+        allowed = objects(choice.get("tools"), where)
+        names = {function_name(tool, where) for tool in allowed if not _is_hosted(tool)}
+        hosted = [tool["type"] for tool in allowed if _is_hosted(tool)]
+        tools = [tool for tool in tools if tool["function"]["name"] in names]
+        choice = "required" if choice.get("mode") == "required" else "auto"
+    if choice == "required" and hosted and not tools:
+        raise forced_tool_error(hosted[0])
     if choice in ("auto", "none", "required"):
         return choice, tools
     if isinstance(choice, dict) and choice.get("type") in ("function", "custom"):
         named = choice["function"] if isinstance(choice.get("function"), dict) else choice  # as in a chat
         return {"type": "function", "function": {"name": function_name(named, "tool_choice")}}, tools
-    if isinstance(choice, dict) and choice.get("type") == "allowed_tools":
-        where = "tool_choice.tools"
-        allowed = {function_name(tool, where) for tool in objects(choice.get("tools"), where)}
-        mode = "required" if choice.get("mode") == "required" else "auto"
-        return mode, [tool for tool in tools if tool["function"]["name"] in allowed]
+    if isinstance(choice, dict) and _is_hosted(choice):
+        raise forced_tool_error(choice["type"])
     raise invalid(
         "tool_choice must be auto, none, required, allowed_tools, or a function or custom tool", "tool_choice"
     )
