@@ -87,7 +87,7 @@ from infctl_daemon.gateway.tools.routes import ToolRoutes
 from infctl_daemon.gateway.tools.space import LedgerSpace
 from infctl_daemon.gateway.upstream.last_seen import LastSeen
 from infctl_daemon.gateway.upstream.poller import Poller
-from infctl_daemon.gateway.upstream.pool import ConnectionPool
+from infctl_daemon.gateway.upstream.pool import IDLE_TIMEOUT, ConnectionPool
 from infctl_daemon.runtime import log as logging
 from infctl_daemon.runtime.bearer import BearerTokens
 from infctl_daemon.runtime.client_tls import ClientTls
@@ -125,8 +125,13 @@ class Gateway:
     def _session(
         self, limit: int = 0, limit_per_host: int = 0, tls: ssl.SSLContext | None = None
     ) -> aiohttp.ClientSession:
-        """Return a separate connection pool, so that slow requests cannot starve heartbeats."""
-        connector = aiohttp.TCPConnector(limit=limit, limit_per_host=limit_per_host, ssl=tls or True)
+        """Return a separate connection pool, so that slow requests cannot starve heartbeats.
+
+        Its idle connections expire before an engine or a node daemon closes them.
+        """
+        connector = aiohttp.TCPConnector(
+            limit=limit, limit_per_host=limit_per_host, ssl=tls or True, keepalive_timeout=IDLE_TIMEOUT
+        )
         self._sessions.append(aiohttp.ClientSession(connector=connector, cookie_jar=aiohttp.DummyCookieJar()))
         return self._sessions[-1]
 

@@ -1,7 +1,8 @@
 """Requests that any worker of one variant can answer, such as rendering a chat.
 
 A slow worker is waited for. A request fails over if its worker fails or leaves routing, but only once after a worker
-may have started on it, because the request itself may be what blocks workers.
+may have started on it, because the request itself may be what blocks workers. If there is no other worker, one that
+closed the connection is asked again: it may have been closing it as idle.
 """
 
 from __future__ import annotations
@@ -81,11 +82,13 @@ class WorkerRpc:
         data = b"" if body is None else _encode(body)
         passed: set[str] = set()
         lost, why = 0, "none is ready"
+        disconnected: EndpointRecord | None = None
         for _ in range(TRIES):
             revision = self.table.revisions.resolve(like.revision, like.tokenizer)
             wanted = Requirements(like.model, revision, like.tokenizer_digest, exclude_launches=frozenset(passed))
-            if (record := self.pick(wanted, pin)) is None:
+            if (record := self.pick(wanted, pin) or disconnected) is None:
                 break
+            disconnected = None
             passed.add(record.launch)
             try:
                 status, content = await self._wait(record, path, data, pin, may_leave=not (once or lost))
@@ -97,6 +100,8 @@ class WorkerRpc:
                     self.on_failure(record.launch, Break.REFUSED, str(error))
                 elif once or (lost := lost + 1) > 1:
                     break
+                elif isinstance(error, aiohttp.ClientConnectionError):
+                    disconnected = record
                 continue
             if status == 200 or status in refusals:
                 return WorkerResponse(record.group, status, content)
