@@ -9,6 +9,8 @@ from infctl_daemon.gateway.request.generation import GenerationJob
 from infctl_daemon.gateway.request.prepared import ServedVariant
 from infctl_daemon.gateway.tokenizer.detokenizer import Detokenizer
 
+GPT_OSS_CALL_ID = 200012  # `<|call|>` is an end token, but the parser drops a call without it
+
 
 def detokenizer_of(job: GenerationJob, served: ServedVariant) -> Detokenizer:
     sampling = job.request.sampling
@@ -28,4 +30,7 @@ def _ends(job: GenerationJob, record: EndpointRecord) -> Container[int]:
     if sampling.ignore_eos or given.get("no_stop_trim"):
         return ()
     special = () if given.get("skip_special_tokens", True) else record.eos_ids
-    return sampling.stop_token_ids | set(special)
+    ends = sampling.stop_token_ids | set(special)
+    if record.tool_call_parser == "gpt-oss":
+        return ends - {GPT_OSS_CALL_ID}
+    return ends
