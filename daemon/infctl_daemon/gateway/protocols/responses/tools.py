@@ -33,7 +33,9 @@ def chat_tools(tools: list[Tool]) -> tuple[list[Tool], dict[str, dict[str, str]]
     for where, tool in _flattened(tools):
         kind = tool.get("type")
         if not isinstance(kind, str) or kind in ("", "namespace"):
-            raise invalid(f"{where}: type must be function, custom or a hosted tool", f"{where}.type", code="unsupported_tool")
+            raise invalid(
+                f"{where}: type must be function, custom or a hosted tool", f"{where}.type", code="unsupported_tool"
+            )
         if _is_hosted(tool):
             continue
         name = function_name(tool, where)
