@@ -11,6 +11,7 @@ HEADERS = re.compile("x-infctl-.*|retry-after|www-authenticate|cache-control|all
 CONSTANTS = ("object", "type", "code", "param", "retryable", "finish_reason", "role", "kind", "apiVersion", "reason")
 OPAQUE = ("counters",)  # has only the keys that were counted so far
 CHAT = {"model": "tiny", "messages": [{"role": "user", "content": "Hi"}], "max_tokens": 3, "temperature": 0}
+RESPONSE = {"model": "tiny", "input": "Hi", "max_output_tokens": 3, "temperature": 0}
 GENERATE = {"text": "Hi", "sampling_params": {"max_new_tokens": 3, "temperature": 0, "ignore_eos": True}}
 OPTIONS = {
     "x-infctl-recovery": "require",
@@ -52,7 +53,7 @@ def describe(response, text):
     yield from (f"metric {family}" for family in re.findall(r"^# TYPE (.*)", text, re.MULTILINE))
 
 
-async def exchanges(cluster):
+async def exchanges(cluster, release):
     """Return the facts by request. The cluster needs a ready group `a`."""
     facts = defaultdict(set)
     ids = {"launch": await cluster.launch("a")}
@@ -82,6 +83,28 @@ async def exchanges(cluster):
             key = {"idempotency-key": "k"}
             await call("gateway", "POST /v1/completions", f"{note} key", json=body(tokens=tokens), headers=key)
         for path in ("/v1/models", "/health", "/ready", "/v1/streams/unknown", "/unknown"):
+            await call("gateway", f"GET {path}")
+
+        if release.agent_apis:
+            for path, request in (("/v1/messages", CHAT), ("/v1/responses", RESPONSE)):
+                await call("gateway", f"POST {path}", "malformed", content=b"{")
+                await call("gateway", f"POST {path}", "streamed", json=request | {"stream": True})
+                response = await call("gateway", f"POST {path}", json=request)
+            ids["key"] = f"call_{response.headers['x-infctl-request-id']}_0"
+            ids["response"] = response.json()["id"]
+            await call("gateway", "GET /v1/responses/{response}")
+            await call("gateway", "POST /v1/responses/{response}/cancel")
+            await call("gateway", "DELETE /v1/responses/{response}")
+            await call("gateway", "POST /v1/messages/count_tokens", json=CHAT)
+            await call("gateway", "POST /tokenize", json={"model": "tiny", "prompt": "Hi"})
+            await call("gateway", "POST /detokenize", json={"model": "tiny", "tokens": [70]})
+            for path in ("/v1/models/tiny", "/model_info", "/server_info", "/health_generate"):
+                await call("gateway", f"GET {path}")
+            path = "/v1/tool-executions/{key}"
+            response = await call("gateway", f"POST {path}", json={"name": "pay", "arguments": "{}"})
+            claim = {"claim_id": response.json()["claim_id"]}
+            await call("gateway", f"POST {path}/renew", json=claim)
+            await call("gateway", f"POST {path}/result", json=claim | {"state": "succeeded", "result": "paid"})
             await call("gateway", f"GET {path}")
 
         # a stream that runs until it is cancelled

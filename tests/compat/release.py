@@ -1,4 +1,4 @@
-"""The release that later versions stay compatible with, and a small cluster that runs either it or the working tree."""
+"""The releases that later versions stay compatible with, and a small cluster that runs one or the working tree."""
 
 import asyncio
 import contextlib
@@ -9,6 +9,7 @@ import re
 import subprocess
 import sys
 import tarfile
+from dataclasses import dataclass
 from pathlib import Path
 
 import httpx
@@ -19,9 +20,7 @@ from tests.support.containers import remove_cgroups
 from tests.support.etcd import BINARIES, live_etcd
 from tests.support.stream_client import PATIENCE, Seen, body, until, watch
 
-COMMIT = "b571641"
 TODAY = Path(__file__).parents[2]
-FIXTURES = Path(__file__).parent / "0.1.0"
 PREFIX = "/infctl/v1/default/"
 ROOT = "/cluster"  # stands in fixtures for the cluster's folder
 BOOT = "00000000-0000-0000-0000-000000000000"
@@ -30,22 +29,36 @@ JOURNALLED = {"x-infctl-resume": "on", "x-infctl-journal": "sync", "idempotency-
 REQUEST = body(tokens=300)  # three seconds on the simulator
 
 
-def export(folder):
-    """Unpack the release into `folder`. Return False if there is no git history that has it."""
-    try:
-        argv = ["git", "archive", COMMIT, "infctl", "daemon", "docs/openapi.yaml"]
-        archive = subprocess.run(argv, cwd=TODAY, capture_output=True, timeout=60, check=True).stdout
-    except (FileNotFoundError, subprocess.CalledProcessError):
-        return False
-    with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
-        for member in filter(tarfile.TarInfo.isfile, tar):
-            (folder / member.name).parent.mkdir(parents=True, exist_ok=True)
-            (folder / member.name).write_bytes(tar.extractfile(member).read())
-    return True
+@dataclass(frozen=True)
+class Release:
+    """`agent_apis`: the fixtures also cover a parsed chat, Responses, Messages and the tool ledger."""
+
+    version: str
+    commit: str
+    agent_apis: bool = True
+
+    @property
+    def fixtures(self):
+        return Path(__file__).parent / self.version
+
+    def fixture(self, name):
+        return json.loads((self.fixtures / name).read_text())
+
+    def export(self, folder):
+        """Unpack the release into `folder`. Return False if there is no git history that has it."""
+        try:
+            argv = ["git", "archive", self.commit, "infctl", "daemon", "docs"]
+            archive = subprocess.run(argv, cwd=TODAY, capture_output=True, timeout=60, check=True).stdout
+        except (FileNotFoundError, subprocess.CalledProcessError):
+            return False
+        with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
+            for member in filter(tarfile.TarInfo.isfile, tar):
+                (folder / member.name).parent.mkdir(parents=True, exist_ok=True)
+                (folder / member.name).write_bytes(tar.extractfile(member).read())
+        return True
 
 
-def fixture(name):
-    return json.loads((FIXTURES / name).read_text())
+RELEASES = (Release("0.1.0", "b571641", agent_apis=False), Release("0.2.0", "3356d7b"))
 
 
 def environment(code, home):
@@ -128,10 +141,11 @@ class Cluster:
         done = await asyncio.to_thread(subprocess.run, argv, env=env, capture_output=True, text=True, timeout=180)
         return done.returncode, done.stdout or done.stderr
 
-    async def apply(self, *groups):
+    async def apply(self, *groups, engine_args=()):
         spec = {"pool": "tiny", "node": "n1", "engine": "sim", "modelPath": str(self.folder / "model")}
         spec |= {"maxRunning": 8, "maxQueued": 8}
-        spec |= {"engineArgs": ["--sim-decode-seconds", "0.01"], "env": {"PYTHONPATH": self.env["PYTHONPATH"]}}
+        spec |= {"engineArgs": ["--sim-decode-seconds", "0.01", *engine_args]}
+        spec |= {"env": {"PYTHONPATH": self.env["PYTHONPATH"]}}
         documents = [("Pool", "tiny", {"model": "tiny"}), *(("Group", name, spec) for name in groups)]
         texts = ({"apiVersion": "infctl/v1", "kind": k, "metadata": {"name": n}, "spec": s} for k, n, s in documents)
         (self.folder / "specs.yaml").write_text("\n---\n".join(map(json.dumps, texts)))

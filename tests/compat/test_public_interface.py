@@ -1,4 +1,4 @@
-"""Programs written against release 0.1.0 keep working: its interface may grow, but never shrinks or changes."""
+"""Programs written against a release keep working: its interface may grow, but never shrinks or changes."""
 
 import importlib.util
 import tomllib
@@ -6,17 +6,21 @@ import tomllib
 import pytest
 
 from tests.compat.interface import SECTIONS, breaks
-from tests.compat.release import TODAY, describe, fixture
+from tests.compat.release import TODAY, describe
 
-RELEASED = fixture("interface.json")
-# The default became "8 MiB, or more for long contexts", so every body that was accepted still is.
-RELEASED["configuration"]["GatewayConfig.maxBodyBytes"].remove("default 8388608")
-# By default, a response that makes progress is no longer cut. Explicit values work as before.
-for _config in ("GatewayConfig", "NodeConfig"):
-    RELEASED["configuration"][f"{_config}.limits.requestDeadlineSeconds"].remove("default 600.0")
-RELEASED["sdk"]["Settings.__init__"].remove("deadline=600.0")
-# Input of the rule that ADR 12 replaced. Recordings that have it open, and it is ignored.
-RELEASED["recorded_types"]["Polled"].remove("field busy")
+# The known differences of docs/reference/compatibility.md, as (section, subject, fact).
+WITHDRAWN = {
+    "0.1.0": [
+        # The default became "8 MiB, or more for long contexts", so every body that was accepted still is.
+        ("configuration", "GatewayConfig.maxBodyBytes", "default 8388608"),
+        # By default, a response that makes progress is no longer cut. Explicit values work as before.
+        ("configuration", "GatewayConfig.limits.requestDeadlineSeconds", "default 600.0"),
+        ("configuration", "NodeConfig.limits.requestDeadlineSeconds", "default 600.0"),
+        ("sdk", "Settings.__init__", "deadline=600.0"),
+        # Input of the rule that ADR 12 replaced. Recordings that have it open, and it is ignored.
+        ("recorded_types", "Polled", "field busy"),
+    ],
+}
 
 SCRIPTS = {
     "infctl": "infctl.cli.entry",
@@ -42,10 +46,18 @@ def current(tmp_path_factory):
     return describe(TODAY, tmp_path_factory.mktemp("home"))
 
 
+@pytest.fixture(scope="module")
+def released(release):
+    interface = release.fixture("interface.json")
+    for section, subject, fact in WITHDRAWN.get(release.version, ()):
+        interface[section][subject].remove(fact)
+    return interface
+
+
 @pytest.mark.parametrize("section", [section.__name__ for section in SECTIONS])
-def test_the_released_interface_is_intact(section, current):
-    assert RELEASED[section]
-    assert breaks(RELEASED[section], current[section]) == []
+def test_the_released_interface_is_intact(section, released, current):
+    assert released[section]
+    assert breaks(released[section], current[section]) == []
 
 
 def test_programs_can_still_be_started_by_name():

@@ -1,4 +1,4 @@
-"""Everything that release 0.1.0 wrote opens whole: no value is lost or changed by reading it."""
+"""Everything that a release wrote opens whole: no value is lost or changed by reading it."""
 
 import json
 import shutil
@@ -17,13 +17,13 @@ from infctl.domain.operations import drain
 from infctl.domain.operations.drain_events import DrainEvent
 from infctl.domain.request import machine as request
 from infctl.domain.request.events import RequestEvent
-from infctl.store import intent_records, records, stream_records
-from infctl.store.codec import decode
+from infctl.store import controller_records, intent_records, notifications, records, stream_records, tool_records
+from infctl.store.codec import Record, decode
 from infctl_daemon.gateway.routing.snapshot import SnapshotFile
 from infctl_daemon.proc import exit_records
 from infctl_daemon.proc.state_file import StateFile
 from infctl_daemon.runtime.recorder import from_wire, to_wire
-from tests.compat.release import FIXTURES, TODAY, fixture, lost, python
+from tests.compat.release import TODAY, lost, python
 
 RECORDS = {
     "disruptions/*": intent_records.Disruptions,
@@ -40,13 +40,20 @@ RECORDS = {
     "intents/*/status/*": intent_records.IntentStatus,
     "intents/*": intent_records.Intent,
     "nodes/*/lease": records.NodeLease,
+    "nodes/@controller/leader": controller_records.Leader,
+    "nodes/*/notification": notifications.Notification,
     "nodes/*/status": records.NodeStatus,
     "pools/*/answer": records.KnownAnswer,
     "pools/*/spec": records.PoolSpec,
     "prompts/*": stream_records.PromptRecord,
+    "responses/*/deleted": Record,
+    "responses/*": stream_records.ResponseRecord,
     "secrets/*": records.Secret,
     "streams/*": records.StreamRecord,
     "tokens/*": stream_records.SegmentRecord,
+    "tool-data/*": tool_records.ToolData,
+    "tools/calls/*/record": tool_records.ToolRecord,
+    "tools/counts/*": Record,
 }
 MACHINES = {
     "request": (request.Request, RequestEvent, request.step),
@@ -56,7 +63,7 @@ MACHINES = {
 }
 SENTENCES = {"[].message", "[].evidence", "[].why"}  # of effects: text for people may be reworded
 # Working values of the rule that ADR 12 replaced. Recordings that have them open, and they are ignored.
-RETIRED = {"health": {".answered", ".second", ".progress.busy", ".progress.longest", ".busy"}}
+RETIRED = {("0.1.0", "health"): {".answered", ".second", ".progress.busy", ".progress.longest", ".busy"}}
 
 
 def plain(value):
@@ -67,59 +74,62 @@ def infctl(home, *argv):
     return python(TODAY, home, "-m", "infctl.cli.entry", *argv)
 
 
-def test_etcd_records():
-    for key, written in fixture("etcd.json").items():
+def test_etcd_records(release):
+    for key, written in release.fixture("etcd.json").items():
         kind = next(kind for pattern, kind in RECORDS.items() if fnmatch(key, pattern))
         assert lost(written, plain(decode(kind, json.dumps(written).encode()))) == [], key
 
 
-def test_node_state_files():
-    state = StateFile(FIXTURES / "node")
+def test_node_state_files(release):
+    state = StateFile(release.fixtures / "node")
     assert state.groups() == ["a", "b"]
     for name in state.groups():
-        assert lost(fixture(f"node/groups/{name}.json"), plain(state.read(name))) == []
-    assert lost(fixture("node/node.json"), plain(state.node)) == []
-    exits = exit_records.read(FIXTURES / "node", "b")
+        assert lost(release.fixture(f"node/groups/{name}.json"), plain(state.read(name))) == []
+    assert lost(release.fixture("node/node.json"), plain(state.node)) == []
+    exits = exit_records.read(release.fixtures / "node", "b")
     assert [record.reason for record in exits] == ["drained", "process-exited"]
     for record in exits:
-        assert lost(fixture(f"node/ended/b/{record.launch}.json"), plain(record)) == []
+        assert lost(release.fixture(f"node/ended/b/{record.launch}.json"), plain(record)) == []
 
 
-def test_routing_snapshot(tmp_path):
-    written = fixture("gateway/gw1.snapshot.json") | {"taken_ms": time.time() * 1000}
+def test_routing_snapshot(release, tmp_path):
+    written = release.fixture("gateway/gw1.snapshot.json") | {"taken_ms": time.time() * 1000}
     file = tmp_path / "snapshot.json"
     file.touch(0o600)
     file.write_text(json.dumps(written))
     assert lost(written, plain(SnapshotFile(file, "default", 900).read())) == []
 
 
-def test_drill_report(tmp_path):
-    shutil.copytree(FIXTURES / "drills", tmp_path / ".local" / "state" / "infctl" / "drills")
-    (written,) = (FIXTURES / "drills").iterdir()
+def test_drill_report(release, tmp_path):
+    shutil.copytree(release.fixtures / "drills", tmp_path / ".local" / "state" / "infctl" / "drills")
+    (written,) = (release.fixtures / "drills").iterdir()
     (shown,) = json.loads(infctl(tmp_path, "drill", "report", "-o", "json"))["items"]
-    assert lost(fixture(written), shown) == []
+    assert lost(release.fixture(written), shown) == []
 
 
-def test_dashboard_recording(tmp_path):
-    screen = infctl(tmp_path, "dashboard", "--replay", FIXTURES / "dashboard.jsonl", "--once", "--view", "groups")
+def test_dashboard_recording(release, tmp_path):
+    screen = infctl(
+        tmp_path, "dashboard", "--replay", release.fixtures / "dashboard.jsonl", "--once", "--view", "groups"
+    )
     rows = {words[0]: words for line in screen.splitlines() if (words := line.lstrip("> ").split())}
     assert {"tiny", "n1", "Ready"} <= set(rows["a"]), screen
     assert {"tiny", "n1", "Drained"} <= set(rows["b"]), screen
 
 
 @pytest.mark.parametrize("machine", MACHINES)
-def test_decision_recording(machine):
+def test_decision_recording(release, machine):
     """Replay what INFCTL_RECORD wrote."""
     kind, events, step = MACHINES[machine]
-    lines = map(json.loads, (FIXTURES / "decisions.jsonl").read_text().splitlines())
+    lines = map(json.loads, (release.fixtures / "decisions.jsonl").read_text().splitlines())
+    retired = RETIRED.get((release.version, machine), set())
     steps = 0
     for line in (line for line in lines if line["machine"] == machine):
         if "initial" in line:
             state = from_wire((kind,), line["initial"])
-            assert set(lost(line["initial"], plain(to_wire(state)))) <= RETIRED.get(machine, set())
+            assert set(lost(line["initial"], plain(to_wire(state)))) <= retired
             continue
         event = from_wire(get_args(events), line["event"])
-        assert set(lost(line["event"], plain(to_wire(event)))) <= RETIRED.get(machine, set())
+        assert set(lost(line["event"], plain(to_wire(event)))) <= retired
         state, effects = step(state, event, line["now"])
         assert set(lost(line["effects"], plain([to_wire(effect) for effect in effects]))) <= SENTENCES, line
         steps += 1
