@@ -21,7 +21,7 @@ import msgspec
 
 from bench.big_cluster import node
 from bench.long_timeouts import tolerant_cluster
-from bench.report import make_report, spread
+from bench.report import make_report, quantile, spread
 from bench.side_by_side import SIM, compare, price, side_of
 from infctl.store.codec import decode, encode
 from infctl.store.records import EndpointRecord
@@ -50,6 +50,7 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
     results["scrapes"] = {"scrape_ms": spread(took), **{name: spread(each) for name, each in stops.items()}}
     quiet = price(results, "quiet")
     ratios = {f"{one}/quiet": round(price(results, one) / quiet, 3) for one in ("scraped", "traced")}
+    ratios["stop/still"] = round(quantile(stops["stop_ms"], 0.5) / quantile(stops["still_ms"], 0.5), 3)
     return make_report(results, list(sides), ratios)
 
 

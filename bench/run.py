@@ -31,6 +31,7 @@ NAMES = (
     "journal",
     "kv_store",
     "journal_roles",
+    "long_lines",
     "metrics",
     "noded",
     "overload",
