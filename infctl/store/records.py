@@ -326,6 +326,13 @@ class GroupStatus(Record, frozen=True, kw_only=True):
     updated_at: str = ""
 
 
+class PromptAffixes(msgspec.Struct, frozen=True):
+    """The token ids that an engine puts around a text prompt, such as BOS."""
+
+    prefix: tuple[int, ...] = ()
+    suffix: tuple[int, ...] = ()
+
+
 class EndpointRecord(Record, frozen=True, kw_only=True):
     """`endpoints/<g>`, leased and written by the owner only. `read_api` is the URL of its daemon's read-only API.
 
@@ -346,6 +353,7 @@ class EndpointRecord(Record, frozen=True, kw_only=True):
     context_length: int
     vocab_size: int
     eos_ids: list[int] = msgspec.field(default_factory=list)
+    prompt_affixes: PromptAffixes | None = None  # None: not known, so those of tokenizer.json apply
     sampling_defaults: dict[str, float] = msgspec.field(default_factory=dict)
     max_running: int
     max_queued: int

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from infctl.domain.errors import StartFailed
+from infctl.store.records import PromptAffixes
 from infctl_daemon.engine import digests
 
 # what SGLang takes from generation_config.json for chats, where a client says nothing
@@ -42,6 +43,7 @@ class ModelIdentity:
     `revision` is the weight version that the engine was started with and reports: the content revision, the
     operator's label, or the legacy revision if an older daemon has a part in the launch. `content` and `legacy` are
     empty for an adopted launch whose files may have changed. `context_length` is only what config.json suggests.
+    While the engine loads, its tokenizer adds to `eos_ids` and gives `prompt_affixes`. Neither enters a digest.
     """
 
     revision: str
@@ -55,6 +57,7 @@ class ModelIdentity:
     legacy: str = ""
     labelled: bool = False
     legacy_exact: bool = False  # the legacy revision covers the weights' bytes, so no fine-tune shares it
+    prompt_affixes: PromptAffixes | None = None
 
     @property
     def published(self) -> str:

@@ -1,6 +1,8 @@
-"""Prints a model's tokenizer as a tokenizer.json, after checking it against the one that SGLang loads.
+"""Loads a model's tokenizer as SGLang does, and prints JSON about it.
 
-Runs standalone in the engine's interpreter: `python -c SOURCE MODEL_PATH TOKENIZER_MODE [trust]`.
+Runs standalone in the engine's interpreter: `python -c SOURCE MODEL_PATH TOKENIZER_MODE [trust] [--special-tokens]`.
+It prints a tokenizer.json that was checked against SGLang's, or with `--special-tokens` the BOS and end tokens.
+After an upgrade in place a daemon of 0.2.0 runs this file too, so its arguments must keep their meaning.
 """
 
 import json
@@ -69,10 +71,27 @@ def check(engine: Any, ours: Any) -> None:
             sys.exit(f"the converted tokenizer differs from the engine's on special token {token}")
 
 
-def main(model: str, mode: str, trust: str = "") -> None:
+def special_tokens(engine: Any) -> dict[str, Any]:
+    """Return the ids that the engine puts around a text prompt, and those at which its tokenizer ends an answer."""
+    added = list(engine.encode(""))
+    sample = list(engine.encode("a"))
+    split = 0
+    while split < len(added) and added[split] == sample[split]:
+        split += 1
+    suffix = added[split:]
+    if suffix and sample[-len(suffix) :] != suffix:
+        sys.exit(f"the tokenizer adds {added} to an empty text, but not to others")
+    eos_ids = {engine.eos_token_id, *(getattr(engine, "additional_stop_token_ids", None) or ())} - {None}
+    return {"prompt_affixes": {"prefix": added[:split], "suffix": suffix}, "eos_ids": sorted(eos_ids)}
+
+
+def main(model: str, mode: str, *flags: str) -> None:
     with open(os.dup(1), "w") as out:
         os.dup2(2, 1)  # libraries print while they load
-        engine = load(model, mode, bool(trust))
+        engine = load(model, mode, "trust" in flags)
+        if "--special-tokens" in flags:
+            json.dump(special_tokens(engine), out)
+            return
         ours = convert(engine, Path(model))
         text = json.dumps(like_engine(engine, ours), sort_keys=True)
         check(engine, ours.from_str(text))

@@ -1,5 +1,6 @@
 """A model without a tokenizer.json gets one that tokenises as the engine does, or a clear refusal."""
 
+import asyncio
 import base64
 import json
 import os
@@ -63,7 +64,7 @@ def convert(model, python=SGLANG_PYTHON, **env):
         python=str(python), engine_args=["--trust-remote-code"],
     )  # fmt: skip
     env = {**os.environ, **fast_start(fork=False), "HF_HOME": str(model.parent / "hf"), **env}
-    return tokenizer_for(spec, model.parent / "converted", env, None)
+    return asyncio.run(tokenizer_for(spec, model.parent / "converted", env, None))
 
 
 def test_tekken_is_converted_once(model):

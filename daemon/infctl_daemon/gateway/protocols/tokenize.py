@@ -7,6 +7,7 @@ from typing import Any, cast
 
 import msgspec
 
+from infctl.store.records import PromptAffixes
 from infctl_daemon.gateway.errors import invalid
 from infctl_daemon.gateway.protocols.chat.request import ChatRequest, read_chat
 from infctl_daemon.gateway.protocols.chat.template import render_batch
@@ -68,8 +69,8 @@ async def tokenize(
         ids = (await render_batch(parsed, size, served, rpc, "")).answers[0].prompt
     else:
         texts = [parsed.prompt] if isinstance(parsed.prompt, str) else parsed.prompt or []
-        special = parsed.add_special_tokens is not False
-        found = await encode_within(served.tokenizer, texts, max(MAX_TOKENS, 2 * context), special=special)
+        affixes = PromptAffixes() if parsed.add_special_tokens is False else served.record.prompt_affixes
+        found = await encode_within(served.tokenizer, texts, max(MAX_TOKENS, 2 * context), affixes=affixes)
         if isinstance(parsed.prompt, list):
             return {"tokens": found, "count": [len(ids) for ids in found], "max_model_len": context}
         ids = found[0]

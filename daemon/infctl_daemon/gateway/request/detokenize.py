@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Container
 
-from infctl.store.records import EndpointRecord
 from infctl_daemon.gateway.request.generation import GenerationJob
 from infctl_daemon.gateway.request.prepared import ServedVariant
 from infctl_daemon.gateway.tokenizer.detokenizer import Detokenizer
@@ -20,17 +19,19 @@ def detokenizer_of(job: GenerationJob, served: ServedVariant) -> Detokenizer:
         stops=job.stops,
         skip_special_tokens=bool(sampling.get("skip_special_tokens", True)),
         no_stop_trim=bool(sampling.get("no_stop_trim", False)),
-        ends=_ends(job, served.record),
+        ends=_ends(job, served),
     )
 
 
-def _ends(job: GenerationJob, record: EndpointRecord) -> Container[int]:
+def _ends(job: GenerationJob, served: ServedVariant) -> Container[int]:
     """Return the stop ids to trim from the text. The model's EOS ids are special tokens, usually skipped anyway."""
     given, sampling = job.request.sampling, job.sampling
     if sampling.ignore_eos or given.get("no_stop_trim"):
         return ()
-    special = () if given.get("skip_special_tokens", True) else record.eos_ids
-    ends = sampling.stop_token_ids | set(special)
-    if record.tool_call_parser == "gpt-oss":
+    eos_ids = served.record.eos_ids
+    if given.get("skip_special_tokens", True):
+        eos_ids = [token for token in eos_ids if served.tokenizer.decode([token], skip_special_tokens=True)]
+    ends = sampling.stop_token_ids | set(eos_ids)
+    if served.record.tool_call_parser == "gpt-oss":
         return ends - {GPT_OSS_CALL_ID}
     return ends

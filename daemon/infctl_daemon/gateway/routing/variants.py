@@ -74,9 +74,14 @@ class Variants:
         lead = max(endpoints, key=lambda e: (e.role is not Role.PREFILL, e.context_length))
         record, tokenizer = self._table.record(lead.launch), self._table.tokenizer(lead.tokenizer_digest)
         assert record is not None and tokenizer is not None  # it is routable
+        # An older daemon's launch does not know the engine's special tokens. Its prompts must not differ for that.
+        records = (record, *(self._table.record(e.launch) for e in endpoints))
+        informed = next((other for other in records if other and other.prompt_affixes is not None), record)
         record = replace(
             record,
             revision=lead.revision,
+            eos_ids=informed.eos_ids,
+            prompt_affixes=informed.prompt_affixes,
             context_length=longest_context(endpoints) or lead.context_length,
             deterministic=any(e.deterministic for e in endpoints),
         )

@@ -73,7 +73,9 @@ async def _jobs(batch: RequestBatch, served: ServedVariant, *, seed_requests: bo
     prompts = [request.prompt for request in batch.answers[::each]]
     texts = [one for one in prompts if isinstance(one, str)]
     new = min((request.max_new or 0) * request.limit_given for request in batch.answers) if texts else 0
-    encoded = iter(await encode(tokenizer, texts, record.context_length, new) if texts else ())
+    encoded = iter(
+        await encode(tokenizer, texts, record.context_length, new, affixes=record.prompt_affixes) if texts else ()
+    )
     jobs: list[GenerationJob] = []
     tokens = 0
     for prompt in prompts:

@@ -26,6 +26,7 @@ from infctl_daemon.node.launch.adopt import AdoptionFailed, adopt
 from infctl_daemon.node.launch.engine_info import learn_settings
 from infctl_daemon.node.launch.exits import exit_of
 from infctl_daemon.node.launch.health import HealthWatch
+from infctl_daemon.node.launch.prepare import learn_special_tokens
 from infctl_daemon.node.launch.registrar import Registrar, fault_fields
 from infctl_daemon.node.launch.state import Launch, digest
 from infctl_daemon.proc.tree import WatchedProcess
@@ -35,6 +36,7 @@ from infctl_daemon.runtime.log import Logger
 STUCK = "stuck"
 READY_POLL = 0.2
 SETTINGS_TIMEOUT = 60.0
+SPECIAL_TOKENS_WAIT = 30.0  # seconds after the engine has loaded, which includes the same tokenizer
 WARMUP_MARGIN = 3.0  # warm-up and probes give up this many seconds before the load deadline would end the launch
 _STORE_EFFECTS = (ev.ClaimLaunch, ev.ClaimGeneration, ev.PublishEndpoint, ev.WriteFault)
 
@@ -220,11 +222,12 @@ class GroupExecutor:
         if (seen := exit_of(self._context, launch, one)) is not None:
             self._post(ev.ProcessExited(launch.name, seen.pid, seen.title, seen.status, seen.cause))
 
-    def _background(self, work: Coroutine[Any, Any, None]) -> None:
+    def _background(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         """Run a background task until the launch ends."""
         task = asyncio.get_running_loop().create_task(work)
         self._side.add(task)
         task.add_done_callback(self._side.discard)
+        return task
 
     def _end_watches(self) -> None:
         self._health = None
@@ -235,6 +238,7 @@ class GroupExecutor:
         """Wait until the engine serves the right weights with every rank, then warm it up. The load timer ends it."""
         launch = self._current(name)
         assert launch.engine is not None and launch.tree is not None and launch.model is not None
+        special_tokens = self._background(learn_special_tokens(self._context, launch))
         while not launch.ending:
             others = hosts.waiting(self._context, launch)
             self._wait(f"waiting for other hosts: {others}" if others else "")
@@ -255,6 +259,7 @@ class GroupExecutor:
                         if not launch.token_limit:
                             self._warn(launch, "launch.warning", "the engine reports no token limit; using config.json")
                         launch.tree.loading = False
+                        await self._await_special_tokens(launch, special_tokens)
                         await lifecycle.record(self._context, launch)
                         skipped = await self._warm_up(launch)
                         await self._prove_capabilities(launch, skipped)
@@ -262,6 +267,17 @@ class GroupExecutor:
                         self._post(ev.EngineLoaded(name, launch.spec.ranks))
                         return
             await asyncio.sleep(READY_POLL)
+
+    async def _await_special_tokens(self, launch: Launch, learning: asyncio.Task[str]) -> None:
+        """A launch serves without them rather than not at all."""
+        if not learning.done() and not launch.ending:
+            await asyncio.wait([learning], timeout=min(SPECIAL_TOKENS_WAIT, self._time_left()))
+        if learning.cancelled() or launch.ending:
+            return
+        problem = learning.result() if learning.done() else "it did not answer in time"
+        if problem:
+            message = f"cannot ask SGLang for BOS and end tokens: {problem}; using tokenizer.json and config.json"
+            self._warn(launch, "launch.warning", message)
 
     async def _warm_up(self, launch: Launch) -> list[str]:
         """Warm the engine up, and return the names of the steps that it skips as unsafe."""

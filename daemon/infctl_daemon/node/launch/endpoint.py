@@ -30,6 +30,7 @@ def record(context: NodeContext, launch: Launch, generation: int, state: str) ->
         context_length=launch.token_limit or model.context_length,
         vocab_size=model.vocab_size,
         eos_ids=list(model.eos_ids),
+        prompt_affixes=model.prompt_affixes,
         sampling_defaults={} if plain_defaults else model.sampling_defaults,
         max_running=spec.max_running,
         max_queued=spec.max_queued,

@@ -33,7 +33,7 @@ from infctl_daemon.node.launch import kv_store
 from infctl_daemon.node.launch.cores import core_binding
 from infctl_daemon.node.launch.kv_feed import KvFeed
 from infctl_daemon.node.launch.state import Launch
-from infctl_daemon.node.launch.tokenizer import tokenizer_for
+from infctl_daemon.node.launch.tokenizer import special_tokens, tokenizer_for
 from infctl_daemon.proc import ports, procfs, spawn
 from infctl_daemon.proc.engine_user import popen_as
 from infctl_daemon.proc.state_file import write_durably
@@ -141,7 +141,7 @@ async def _identify(context: NodeContext, launch: Launch, spec: GroupSpec) -> Mo
     plan = launch.plan
     older = {name for name, lease in context.world.nodes.items() if not lease.content_revisions}
     folder, user = context.state_dir / "tokenizers", context.containers.user
-    tokenizer = await asyncio.to_thread(tokenizer_for, spec, folder, _env(context, spec), user)
+    tokenizer = await tokenizer_for(spec, folder, _env(context, spec), user)
     model = await asyncio.to_thread(
         identity.identify,
         spec.model_path,
@@ -158,6 +158,26 @@ async def _identify(context: NodeContext, launch: Launch, spec: GroupSpec) -> Mo
     if ours != theirs:
         raise StartFailed(f"the model here has revision {ours}, but the owner's has {theirs}", reason="WrongRevision")
     return replace(model, revision=plan.revision)
+
+
+async def learn_special_tokens(context: NodeContext, launch: Launch) -> str:
+    """Add the engine's BOS and end tokens to the model's identity. Return why that failed, or ""."""
+    assert launch.model is not None
+    if launch.spec.engine != "sglang":
+        return ""
+    model_path = Path(launch.snapshot or launch.spec.model_path)
+    if not model_path.is_absolute():  # a hub id: an adopted launch does not know its snapshot
+        model_path = Path(launch.model.tokenizer).parent
+    spec = msgspec.structs.replace(launch.spec, model_path=str(model_path))
+    folder = context.state_dir / "special-tokens"
+    try:
+        version = await check_engine(context, spec, lambda message: None)  # `prepare` has warned already
+        tokens = await special_tokens(spec, version, folder, _env(context, spec), context.containers.user)
+    except StartFailed as error:
+        return error.message
+    eos_ids = tuple(sorted({*launch.model.eos_ids, *tokens.eos_ids}))
+    launch.model = replace(launch.model, eos_ids=eos_ids, prompt_affixes=tokens.prompt_affixes)
+    return ""
 
 
 async def _older_daemon_exists(context: NodeContext, spec: GroupSpec) -> bool:

@@ -1,61 +1,123 @@
-"""Gives gateways a tokenizer.json for a model that ships none, converted once by the engine's own interpreter."""
+"""Asks SGLang about a model's tokenizer: its BOS and end tokens, and a tokenizer.json if the model ships none.
+
+A question costs an import of SGLang in the engine's interpreter, so answers are cached by the content of the model's
+files. A model's own tokenizer.json is never rewritten: its digest decides which groups continue each other's streams.
+"""
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import hashlib
 import subprocess
 import sys
-import threading
+import tempfile
 from collections.abc import Mapping
 from pathlib import Path
+from weakref import WeakValueDictionary
+
+import msgspec
 
 from infctl.domain.engine.flags import spells, value_of
 from infctl.domain.engine.hub import needed_files, weight_files
 from infctl.domain.errors import StartFailed
-from infctl.store.records import GroupSpec
+from infctl.store.records import GroupSpec, PromptAffixes
 from infctl_daemon.engine import tokenizer_child
 from infctl_daemon.engine.digests import file_digest
+from infctl_daemon.engine.version import Version
 from infctl_daemon.proc.engine_user import EngineUser, popen_as
 from infctl_daemon.proc.state_file import write_durably
 
 DEADLINE = 300.0
-KEPT = 16
-_converting = threading.Lock()
+KILL_WAIT = 5.0
+MAX_CACHED_FILES = 16
+_SOURCE = Path(tokenizer_child.__file__).read_text(encoding="utf-8")  # the engines' user may be unable to read it
+_locks: WeakValueDictionary[Path, asyncio.Lock] = WeakValueDictionary()
 
 
-def tokenizer_for(spec: GroupSpec, folder: Path, env: Mapping[str, str], user: EngineUser | None) -> str:
-    """Return `spec.tokenizer`, or a converted file in `folder` if one is needed. Blocking. Raises StartFailed."""
-    model = Path(spec.model_path)
-    complete = (model / "tokenizer.json").exists() or not (model / "config.json").exists()
-    if spec.tokenizer or spec.engine != "sglang" or complete:
+class SpecialTokens(msgspec.Struct, frozen=True):
+    prompt_affixes: PromptAffixes
+    eos_ids: tuple[int, ...]
+
+
+async def tokenizer_for(spec: GroupSpec, folder: Path, env: Mapping[str, str], user: EngineUser | None) -> str:
+    """Return `spec.tokenizer`, or a converted file in `folder` if one is needed. Raises StartFailed."""
+    if spec.tokenizer or spec.engine != "sglang" or not await asyncio.to_thread(_lacks_file, Path(spec.model_path)):
         return spec.tokenizer
+    path = folder / await asyncio.to_thread(_cache_name, spec)
+    try:
+        await _fill_cache(path, _command(spec), env, user)
+    except StartFailed as error:
+        message = f"{spec.model_path} has no tokenizer.json, and converting its tokenizer failed: {error.message}"
+        raise StartFailed(f"{message}; set spec.tokenizer to a tokenizer.json") from None
+    return str(path)
+
+
+async def special_tokens(
+    spec: GroupSpec, version: Version, folder: Path, env: Mapping[str, str], user: EngineUser | None
+) -> SpecialTokens:
+    """Return the answer of this version of SGLang, cached in `folder`. Raises StartFailed."""
+    env = {**env, "CUDA_VISIBLE_DEVICES": ""}  # meanwhile, the engine measures the GPUs' free memory
+    try:
+        path = folder / await asyncio.to_thread(_cache_name, spec, spec.python, version)
+        await _fill_cache(path, _command(spec, "--special-tokens"), env, user)
+        return msgspec.json.decode(await asyncio.to_thread(path.read_bytes), type=SpecialTokens)
+    except (OSError, msgspec.MsgspecError) as error:
+        raise StartFailed(str(error)) from None
+
+
+def _lacks_file(model: Path) -> bool:
+    return (model / "config.json").exists() and not (model / "tokenizer.json").exists()
+
+
+def _options(spec: GroupSpec) -> list[str]:
     options = [value_of(spec.engine_args, "--tokenizer-mode") or "auto"]
-    options += ["trust"] * any(spells(word, "--trust-remote-code") for word in spec.engine_args)
+    if any(spells(word, "--trust-remote-code") for word in spec.engine_args):
+        options.append("trust")
+    return options
+
+
+def _command(spec: GroupSpec, *flags: str) -> list[str]:
+    return [spec.python or sys.executable, "-c", _SOURCE, spec.model_path, *_options(spec), *flags]
+
+
+def _cache_name(spec: GroupSpec, *other_inputs: object) -> str:
+    """Digest everything that an answer depends on. Blocking."""
+    model = Path(spec.model_path)
     names = [path.name for path in model.iterdir() if path.is_file()]
     sources = [
         (name, file_digest(model / name)) for name in sorted({*needed_files(names)} - {*weight_files(names, "")})
     ]
-    path = folder / f"{hashlib.sha256(repr((options, sources)).encode()).hexdigest()}.json"
-    with _converting:
+    return f"{hashlib.sha256(repr((_options(spec), sources, *other_inputs)).encode()).hexdigest()}.json"
+
+
+async def _fill_cache(path: Path, argv: list[str], env: Mapping[str, str], user: EngineUser | None) -> None:
+    """Write the command's output to `path`, unless it is there. Launches of the same model share one run."""
+    async with _locks.setdefault(path, asyncio.Lock()):
         if not path.exists():
-            write_durably(path, _convert(spec, options, env, user))
+            await asyncio.to_thread(write_durably, path, await _run_child(argv, env, user))
         path.touch()
-        for old in sorted(folder.glob("*.json"), key=lambda one: one.stat().st_mtime)[:-KEPT]:
+        for old in sorted(path.parent.glob("*.json"), key=lambda file: file.stat().st_mtime)[:-MAX_CACHED_FILES]:
             old.unlink()
-    return str(path)
 
 
-def _convert(spec: GroupSpec, options: list[str], env: Mapping[str, str], user: EngineUser | None) -> bytes:
-    source = Path(tokenizer_child.__file__).read_text()  # the engines' user may be unable to read our files
-    argv = [spec.python or sys.executable, "-c", source, spec.model_path, *options]
-    try:
-        done = subprocess.run(
-            argv, env=env, cwd="/", stdin=subprocess.DEVNULL, capture_output=True, timeout=DEADLINE, **popen_as(user)
+async def _run_child(argv: list[str], env: Mapping[str, str], user: EngineUser | None) -> bytes:
+    """Return the command's output. Cancelling kills it. Raises StartFailed."""
+    with tempfile.TemporaryFile() as stdout, tempfile.TemporaryFile() as stderr:
+        child = subprocess.Popen(  # noqa: ASYNC220 (uvloop's own subprocesses cannot change their user)
+            argv, env=env, cwd="/", stdin=subprocess.DEVNULL, stdout=stdout, stderr=stderr, **popen_as(user)
         )
-        if done.returncode == 0:
-            return bytes(done.stdout)
-        why = done.stderr.decode(errors="replace").strip().rpartition("\n")[2][:500]
-    except subprocess.TimeoutExpired:
-        why = f"it took more than {DEADLINE:g} s"
-    message = f"{spec.model_path} has no tokenizer.json, and converting its tokenizer failed: {why}"
-    raise StartFailed(f"{message}; set spec.tokenizer to a tokenizer.json")
+        try:
+            await asyncio.to_thread(child.wait, DEADLINE)
+        except subprocess.TimeoutExpired:
+            raise StartFailed(f"it took more than {DEADLINE:g} s") from None
+        finally:
+            child.kill()
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                await asyncio.to_thread(child.wait, KILL_WAIT)
+        if child.returncode:
+            stderr.seek(0)
+            last_line = stderr.read().decode(errors="replace").strip().rpartition("\n")[2]
+            raise StartFailed(last_line[:500] or f"exit status {child.returncode}")
+        stdout.seek(0)
+        return stdout.read()
