@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 from fastapi import Request, Response
 from fastapi.responses import StreamingResponse
+from pydantic import ValidationError
 from sglang.srt.entrypoints.api_contract import generate_contract_error
 from sglang.srt.managers.io_struct import GenerateReqInput
 from sglang.srt.utils.json_response import dumps_json
@@ -33,6 +34,9 @@ async def render(request: Request) -> Response:
     try:
         body = msgspec.json.decode(await request.body(), type=RenderRequest)
         rendered = await asyncio.to_thread(chat.render, request.app.state.openai_serving_chat, body)
+    except ValidationError as error:
+        problems = (f"{'.'.join(map(str, problem['loc']))}: {problem['msg']}" for problem in error.errors())
+        return _refusal("; ".join(problems))
     except Exception as error:  # templates and encoders refuse a chat with exceptions of their own
         if not isinstance(error, ValueError):
             log.exception("infctl: cannot render a chat")
@@ -45,6 +49,7 @@ async def generate(generation: GenerateReqInput, request: Request) -> Response:
     options = msgspec.convert(body.pop(protocol.OPTIONS_FIELD), Options)
     if (problem := generate_contract_error(body)) is not None:
         return _refusal(problem)
+    body.clear()  # the response holds the request, and with it a copy of the prompt
     if options.steps and generation.require_reasoning:
         # With --enable-strict-thinking, SGLang follows the reasoning in a grammar that the gateway does not know of.
         generation.sampling_params.setdefault("custom_params", {})[COUNT] = sum(options.steps)
