@@ -39,7 +39,7 @@ CHAT = {
     "messages": [{"role": "user", "content": "Think."}],
     "tools": [{"type": "function", "function": {"name": "look", "parameters": {"type": "object"}}}],
 }
-WORDS = range(700, 900)  # token ids that have text
+WORDS = range(300, 500)  # token ids that have text
 SAMPLING = {"temperature": 1.0, "ignore_eos": True, "logit_bias": {str(token): 50 for token in WORDS}}
 _numbers = itertools.count()
 

@@ -52,7 +52,7 @@ def _add_history(original, manager, batch):
             tokens = int(rid.split("-")[1])
             batch.completion_tokens[row] += tokens
             if not state.output_ids:
-                state.output_ids += [700 + position % 200 for position in range(tokens)]
+                state.output_ids += [300 + position % 200 for position in range(tokens)]
                 state.append_text(manager.tokenizer.decode(state.output_ids))
     return original(manager, batch)
 
