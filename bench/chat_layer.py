@@ -25,7 +25,7 @@ import httpx
 
 from bench import verdict
 from bench.report import make_report, plain
-from infctl_engine.protocol import GENERATE_PATH, OPTIONS_FIELD, PARSED_DIFFERENTLY, RENDER_PATH
+from infctl_engine.protocol import GENERATE_PATH, OPTIONS_FIELD, PARSED_DIFFERENTLY, RENDER_PATH, steps_of
 from tests.conformance import engines
 from tests.support.real_engine import SGLANG_MODEL
 from tests.support.sglang_site.fault_hooks import with_history
@@ -58,9 +58,10 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
                     results[f"us_at_{position}"] = {path: round(median(r[path] for r in rounds)) for path in rounds[0]}
                     ratios = [times[GENERATE_PATH] / times[OWN_PATH] for times in rounds]
                     verdicts.append(verdict.judge(f"CPU per token at {position}, over SGLang's route", ratios, 1.1))
-                for count in (1, 8):
-                    results[f"replays_{count}"] = replay = await routes.pause(count)
-                    verdicts.append(verdict.judge(f"pause beside {count} replays, s", [replay["pause_s"]], 0.25))
+                for count, joined in ((1, True), (8, True), (1, False)):
+                    name = f"{count} replay(s) in {'joined' if joined else 'single'} steps"
+                    results[name] = replay = await routes.pause(count, joined=joined)
+                    verdicts.append(verdict.judge(f"pause beside {name}, s", [replay["pause_s"]], 0.25))
         finally:
             engine.end()
     return make_report(results, [OWN_PATH, GENERATE_PATH]) | {"verdicts": verdicts}
@@ -115,8 +116,9 @@ class _Routes:
         await asyncio.gather(*(read() for _ in range(engines.MAX_RUNNING)))
         return (self._cpu_microseconds() - max(readings)) / (engines.MAX_RUNNING * (TOKENS - SKIPPED))
 
-    async def pause(self, count: int) -> dict[str, float]:
+    async def pause(self, count: int, *, joined: bool) -> dict[str, float]:
         """Return the longest gap in a stream while `count` replays are parsed, and how long that took."""
+        steps = steps_of([(("reasoning", "word"),)] * POSITIONS[-1], joined=joined)
         began = time.monotonic()
         replays = None
         gaps = []
@@ -126,13 +128,13 @@ class _Routes:
                 now = time.monotonic()
                 gaps.append(now - (previous or now))
                 previous = now
-                replays = replays or asyncio.gather(*(self._replay() for _ in range(count)))
+                replays = replays or asyncio.gather(*(self._replay(steps) for _ in range(count)))
         return {"pause_s": round(max(gaps), 3), "parsed_s": round(max(replays.result()) - began, 2)}
 
-    async def _replay(self) -> float:
+    async def _replay(self, steps: list[int]) -> float:
         body = self._body(GENERATE_PATH, 0, 1)
         body["input_ids"] = [*body["input_ids"], *itertools.islice(itertools.cycle(WORDS), POSITIONS[-1])]
-        body[OPTIONS_FIELD]["steps"] = [1] * POSITIONS[-1]
+        body[OPTIONS_FIELD]["steps"] = steps
         event, _ = [line async for line in self._events(GENERATE_PATH, body)]
         # It has no checksum, which is noticed only after the last token.
         assert json.loads(event.removeprefix("data:"))["error"]["type"] == PARSED_DIFFERENTLY

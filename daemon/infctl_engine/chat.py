@@ -134,9 +134,8 @@ class SglangParser:
         }
         self._stop_settings = _stop_settings(serving)
         self._no_stop_trim = sampling.get("no_stop_trim", False)
-        self._meta = {"id": generation.rid, "prompt_tokens": len(generation.input_ids)}
-        self._ids: list[int] = []
-        self._text = ""
+        meta = {"id": generation.rid, "prompt_tokens": len(generation.input_ids)}
+        self._frame: dict[str, Any] = {"text": "", "output_ids": [], "meta_info": meta}
         self._events: list[str] = []
         serving = copy.copy(serving)
         serving.tokenizer_manager = _FrameSource(serving.tokenizer_manager)
@@ -157,11 +156,14 @@ class SglangParser:
 
     def parse(self, ids: list[int], text: str, finish: Finish | None) -> list[Delta]:
         """Raises whatever SGLang's parsers raise."""
-        self._ids += ids
-        self._text += text
-        meta = {**self._meta, "finish_reason": finish, "completion_tokens": len(self._ids)}
+        frame = self._frame
+        whole_text = frame.pop("text")  # with only one reference, CPython extends it without a copy
+        whole_text += text
+        frame["text"] = whole_text
+        frame["output_ids"] += ids
+        frame["meta_info"].update(finish_reason=finish, completion_tokens=len(frame["output_ids"]))
         try:
-            self._route.send({"text": self._text, "output_ids": self._ids, "meta_info": meta})
+            self._route.send(frame)
         except StopIteration:  # only an error ends the route before its frames end
             raise ChatRouteError(*self._events[-2:-1]) from None
         deltas = [delta for event in self._events for delta in _deltas_in(event)]

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Sequence
+from itertools import chain, groupby, pairwise
+from operator import itemgetter
 from typing import Any, Literal
 
 import msgspec
@@ -28,6 +30,7 @@ OUTPUT_LISTS = (
     "output_token_sampling_logprobs",
 )
 PROMPT_PREFIX = "input_"  # of the fields of `meta_info` that only the first frame has
+MAX_JOINED_STEPS = 128
 
 Delta = tuple[Literal["reasoning", "text", "call", "arguments"], str]
 """A piece of a chat's answer. `call` has the name of a new tool call, and `arguments` continues the last call."""
@@ -58,7 +61,7 @@ class Rendered(msgspec.Struct):
 
 
 class Options(msgspec.Struct, omit_defaults=True):
-    """`steps` divides a replay's carried ids as the parser got them before, and `checksum` is that of their deltas.
+    """`steps` divides a replay's carried ids for the parser, and `checksum` is that of their deltas.
 
     `each_token`: never parse tokens together. `always_meta`: every frame has `meta`, not only the first and the last.
     """
@@ -85,10 +88,23 @@ class WireFrame(msgspec.Struct, omit_defaults=True, gc=False):
 
 
 def checksum(deltas: Sequence[TokenDeltas]) -> int:
-    return zlib.crc32(msgspec.json.encode(deltas))
+    """Return the CRC-32 of the answer so far, however it was divided."""
+    runs = groupby(chain.from_iterable(filter(None, deltas)), key=itemgetter(0))
+    return zlib.crc32(msgspec.json.encode([(kind, "".join(map(itemgetter(1), run))) for kind, run in runs]))
 
 
-def steps_of(deltas: Sequence[TokenDeltas]) -> list[int]:
-    """Return how many tokens the parser got at each step."""
+def steps_of(deltas: Sequence[TokenDeltas], *, joined: bool = False) -> list[int]:
+    """Return how many tokens the parser got at each step.
+
+    `joined` makes a replay far cheaper: where the parser only passed on reasoning or text, many steps become one.
+    """
     ends = [position for position, entry in enumerate(deltas, 1) if entry is not None]
-    return [end - start for start, end in zip([0, *ends], ends, strict=False)]
+    if joined:
+        runs = [(kind, list(run)) for kind, run in groupby(ends, key=lambda end: _plain_kind(deltas[end - 1]))]
+        # The first and last step of a run stay apart, because they may hold a marker.
+        ends = [end for kind, run in runs for end in (run[:-2:MAX_JOINED_STEPS] + run[-2:] if kind else run)]
+    return [end - start for start, end in pairwise([0, *ends])]
+
+
+def _plain_kind(entry: TokenDeltas) -> str:
+    return entry[0][0] if entry and len(entry) == 1 and entry[0][0] in ("reasoning", "text") else ""

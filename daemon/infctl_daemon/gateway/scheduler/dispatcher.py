@@ -228,7 +228,7 @@ def _plugin_options(stream: Stream) -> Options:
     if parser_state := stream.job.request.parser_state:
         deltas = stream.job.deltas[: len(stream.tokens)]
         options.parser_state = parser_state
-        options.steps = steps_of(deltas)
+        options.steps = steps_of(deltas, joined=not stream.job.parsed_differently)
         options.checksum = checksum(deltas)
         # After a takeover the client may be ahead of the journal, at a position that new frames would step over.
         options.each_token = stream.journal is JournalMode.INTERVAL

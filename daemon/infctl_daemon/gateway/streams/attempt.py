@@ -204,6 +204,7 @@ class Attempt:
                 self.stream.feed(ev.GatewayFailed(why))
                 return
             kind = Break.NOT_RESTORED  # another worker has parsed the carried tokens
+        self.stream.job.parsed_differently |= kind is Break.NOT_RESTORED
         self._broken(kind, why)
 
     def on_drained(self, fast_paths: dict[int, FastPath], fd: int) -> None:
