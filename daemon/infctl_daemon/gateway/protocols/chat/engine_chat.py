@@ -9,6 +9,7 @@ from infctl.domain.parsing.tool_formats import LINEAR
 from infctl.store.records import EndpointRecord
 from infctl_daemon.gateway.protocols.chat.request import GRAMMARS, ChatRequest, has_grammar
 from infctl_daemon.gateway.request.generation import RequestBatch
+from infctl_daemon.gateway.request.size_limits import MAX_SETTINGS_BYTES, check_at_most
 from infctl_daemon.gateway.request.validation import strings_of
 from infctl_engine.protocol import Rendered, RenderRequest
 
@@ -37,7 +38,7 @@ def _engine_parses_calls(record: EndpointRecord) -> bool:
 
 
 def engine_batch(chat: ChatRequest, rendered: Rendered, record: EndpointRecord) -> RequestBatch:
-    """Build the batch for a chat that the plugin has rendered."""
+    """Build the batch for a chat that the plugin has rendered. Raises ClientError."""
     generation = chat.generation_for(rendered.input_ids, record)
     decided = {name: value for name, value in rendered.sampling_params.items() if name not in _COPIED}
     has_own_grammar = has_grammar(generation.sampling)
@@ -45,6 +46,9 @@ def engine_batch(chat: ChatRequest, rendered: Rendered, record: EndpointRecord) 
         generation.sampling.pop("json_schema", None)  # the chat layer may have put it into another grammar
     elif has_own_grammar:  # as in SGLang, it wins over that of the tools
         decided = {name: value for name, value in decided.items() if not name.startswith(GRAMMARS)}
+    if chat.n > 1:  # each choice sends its own copy
+        size = len(rendered.parser_state) + sum(len(decided.get(name, "")) for name in GRAMMARS)
+        check_at_most(chat.n * size, MAX_SETTINGS_BYTES, "bytes of tools and grammars across all choices", "n")
     generation.sampling |= decided
     generation.parser_state = rendered.parser_state
     if rendered.require_reasoning:
