@@ -61,7 +61,7 @@ test-all: $(STAMP) ## Run the remaining tests that need no SGLang or root: fault
 	$(BIN)/pytest -o testpaths='$(SLOW_TESTS) $(OTHER_TESTS)' -m 'not sglang and not root and not long' $(BY_FILE) $(ARGS)
 
 .PHONY: test-long
-test-long: $(STAMP) sglang mooncake ## Run the tests that wait in real time or start many real engines, and the property tests with more examples
+test-long: $(STAMP) sglang mooncake agents ## Run the tests that wait in real time or start many real engines, and the property tests with more examples
 	$(BIN)/pytest -m 'long and not root' $(ARGS)
 	INFCTL_HYPOTHESIS=long $(BIN)/pytest tests/property
 
@@ -135,6 +135,10 @@ bench: $(STAMP) ## Benchmark the gateway against other routers (ARGS='NAME --qui
 .PHONY: clients
 clients: ## Install the client libraries that tests run against the gateway (about 550 MB, cached; needs npm)
 	@.ci/clients.sh
+
+.PHONY: agents
+agents: ## Install Codex CLI and opencode, which test-long runs against the gateway (about 800 MB, cached; needs npm)
+	@.ci/agents.sh
 
 .PHONY: peers
 peers: ## Install the routers that `make bench ARGS=gateway` compares with (about 600 MB, cached)

@@ -27,9 +27,10 @@ class Home:
         self.env = {name: value for name, value in os.environ.items() if not name.startswith("INFCTL_")}
         self.env |= {"XDG_STATE_HOME": str(folder / "state"), "XDG_CONFIG_HOME": str(folder / "config"), **env}
         self.url = self.model = ""
+        self.launcher: tuple[str, ...] = ()  # a command that runs every other, such as nsenter
 
     def run(self, *words: str, stdin: str = "", **env: str) -> subprocess.CompletedProcess[str]:
-        argv, env = [*INFCTL, *words], self.env | env
+        argv, env = [*self.launcher, *INFCTL, *words], self.env | env
         return subprocess.run(argv, capture_output=True, text=True, timeout=1200, env=env, input=stdin, cwd=self.folder)
 
     def infctl(self, *words: str, stdin: str = "", **env: str) -> str:
