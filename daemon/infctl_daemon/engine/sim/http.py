@@ -26,6 +26,7 @@ from infctl_daemon.engine.sim.generate import Generation
 from infctl_daemon.engine.sim.kv_transfer import KvTransfer
 from infctl_daemon.engine.sim.load_snapshot import LoadSnapshot
 from infctl_daemon.engine.sim.lora import Adapters
+from infctl_daemon.engine.sim.plain_chat import answer_chat
 from infctl_daemon.engine.sim.plugin_routes import PluginRoutes
 from infctl_daemon.engine.sim.replies import json_body, json_reply
 from infctl_daemon.engine.sim.scheduler import HEALTH_PREFIX
@@ -160,6 +161,8 @@ class HttpApi:
             route.add_get(path, self.model_info)
         for path in ("/server_info", "/get_server_info"):
             route.add_get(path, self.server_info)
+        if not (self._options.reasoning_parser or self._options.tool_call_parser):
+            route.add_post("/v1/chat/completions", partial(answer_chat, self._engine, self._limits))
         route.add_get("/v1/loads", self.loads)
         route.add_get("/v1/models", self.models)
         route.add_get("/v1/models/{name:.+}", self.one_model)
