@@ -77,6 +77,12 @@ class Check:
     seen: str
     detail: tuple[str, ...] = ()
     effect: bool = False  # it checks that a fault took effect
+    skipped: bool = False
+
+
+def skipped_check(name: str, reason: str) -> Check:
+    """Return a check that does not apply to this cluster, and so does not fail the drill."""
+    return Check(name, True, reason, skipped=True)
 
 
 _MOST = 5  # examples for one failed check

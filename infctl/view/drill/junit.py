@@ -1,11 +1,11 @@
-"""Drill reports as JUnit XML for CI systems, one test case per drill."""
+"""Drill reports as JUnit XML for CI systems, one test case per drill and one per skipped check."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from xml.sax.saxutils import escape, quoteattr
 
-from infctl.view.drill.report import DrillReportView
+from infctl.view.drill.report import DrillCheckView, DrillReportView
 from infctl.view.printable import flat
 
 
@@ -13,13 +13,20 @@ def junit(reports: Sequence[DrillReportView]) -> str:
     """Render the reports. A failed drill is a failure; a stopped one is an error."""
     verdicts = [report.status.verdict for report in reports]
     seconds = sum(report.status.seconds for report in reports)
-    head = f'tests="{len(reports)}" failures="{verdicts.count("failed")}" errors="{verdicts.count("stopped")}"'
-    cases = "".join(_case(report) for report in reports)
+    skips = [_skip(report, check) for report in reports for check in report.status.checks if check.skipped]
+    tests = len(reports) + len(skips)
+    head = f'tests="{tests}" failures="{verdicts.count("failed")}" errors="{verdicts.count("stopped")}"'
+    cases = "".join(_case(report) for report in reports) + "".join(skips)
     return (
         '<?xml version="1.0" encoding="UTF-8"?>\n'
         f'<testsuites {head} time="{seconds:.1f}">\n'
         f'<testsuite name="infctl drill" {head} time="{seconds:.1f}">\n{cases}</testsuite>\n</testsuites>\n'
     )
+
+
+def _skip(report: DrillReportView, check: DrillCheckView) -> str:
+    name = quoteattr(f"{report.spec.drill}: {check.name}")
+    return f'<testcase classname="drill" name={name}><skipped message={quoteattr(flat(check.seen))}/></testcase>\n'
 
 
 def _case(report: DrillReportView) -> str:

@@ -14,12 +14,16 @@ MAX_ANSWERS = 400
 
 
 class DrillCheckView(View, frozen=True, kw_only=True):
-    """One check: whether it passed (`holds`), what was observed (`seen`), and examples of failures (`detail`)."""
+    """One check: whether it passed (`holds`), what was observed (`seen`), and examples of failures (`detail`).
+
+    A check that was `skipped` holds, and `seen` is the reason.
+    """
 
     name: str
     holds: bool
     seen: str
     detail: list[str]
+    skipped: bool = False
 
 
 class DrillMarkView(View, frozen=True, kw_only=True):
@@ -119,7 +123,13 @@ def report(outcome: Outcome) -> DrillReportView:
             ready_seconds=None if facts.ready_after is None else round(facts.ready_after, 2),
             late_seconds=facts.late,
             checks=[
-                DrillCheckView(name=check.name, holds=check.holds, seen=check.seen, detail=list(check.detail))
+                DrillCheckView(
+                    name=check.name,
+                    holds=check.holds,
+                    seen=check.seen,
+                    detail=list(check.detail),
+                    skipped=check.skipped,
+                )
                 for check in outcome.checks
             ],
             marks=[DrillMarkView(at_seconds=round(mark.at, 3), what=mark.what) for mark in outcome.marks],

@@ -85,9 +85,9 @@ def _run(report: DrillReportView, runs: Sequence[DrillReportView], *, alone: boo
 
 
 def _checks(checks: Sequence[DrillCheckView], unfolded: bool) -> str:
-    """Render the checks. Failures are always visible; passes are collapsed unless `unfolded`."""
-    broken = "".join(_check(check) for check in checks if not check.holds)
-    held = [check for check in checks if check.holds]
+    """Render the checks. Failures and skips are always visible; passes are collapsed unless `unfolded`."""
+    broken = "".join(_check(check) for check in checks if check.skipped or not check.holds)
+    held = [check for check in checks if check.holds and not check.skipped]
     rows = "".join(_check(check) for check in held)
     head = f"<summary><b>✓</b>{len(held)} of {len(checks)} checks passed</summary>"
     opened = ' open=""' if unfolded else ""
@@ -96,6 +96,8 @@ def _checks(checks: Sequence[DrillCheckView], unfolded: bool) -> str:
 
 
 def _check(check: DrillCheckView) -> str:
+    if check.skipped:
+        return f"<li><b>{escape(check.name)}</b> <span>skipped: {escape(check.seen)}</span></li>"
     detail = "".join(f"<p>{escape(line)}</p>" for line in check.detail)
     return (
         f'<li class="{"ok" if check.holds else "no"}"><b>{escape(check.name)}</b> '

@@ -11,7 +11,7 @@ import pytest
 
 from infctl.domain.drill.model import Act, Drill, Fault, Limits, Part
 from infctl.domain.drill.outcome import Mark, Outcome
-from infctl.domain.drill.verdict import Check, Observations, RequestResult
+from infctl.domain.drill.verdict import Check, Observations, RequestResult, skipped_check
 from infctl.view.drill.html import page
 from infctl.view.drill.html.chart import Scale, rows
 from infctl.view.drill.junit import junit
@@ -118,3 +118,10 @@ def test_of_very_many_requests_a_report_keeps_what_matters() -> None:
     assert numbers == sorted(set(numbers))
     assert max(after - before for before, after in pairwise(numbers)) <= 10
     assert "400 of 3000 requests" in page([made(HOLDS, answers=many)], [])
+
+
+def test_a_skipped_check_is_not_shown_as_passed() -> None:
+    run = made(HOLDS, skipped_check("migration", "one <replica>"))
+    text = page([run], [])
+    assert "skipped: one &lt;replica&gt;" in text and "1 of 2 checks passed" in text
+    assert [skip.get("message") for skip in ElementTree.fromstring(junit([run])).iter("skipped")] == ["one <replica>"]
