@@ -14,6 +14,7 @@ from infctl.domain.errors import InfctlError, UsageError
 if TYPE_CHECKING:
     from infctl.client.drill.target import DrillTarget
     from infctl.domain.drill.model import Drill
+    from infctl.domain.drill.outcome import Outcome
     from infctl.view.drill.report import DrillReportView
 
 HELP = """Inject a fault and verify the recovery guarantees.
@@ -37,9 +38,13 @@ A live cluster's policy must allow drills. There, a drill runs on one pool along
 the daemons inject, and stops when an error budget of `infctl slo` is exhausted. Ctrl-C stops a drill and reverts its
 fault. Exit code 1: a guarantee was violated or the drill was stopped.
 
+The drill `parity` compares the gateway's answers with the engine's own. It affects no other request, so it runs on any
+cluster, whatever the policy, and without confirmation.
+
 \b
 Examples:
   infctl drill run kill-rank
+  infctl drill run parity
   infctl drill run --all --fresh
   infctl drill run two-at-once --seed 7
   infctl drill run --all --fresh --untimed
@@ -169,12 +174,15 @@ def run(
                 return code
             place = find_cluster(endpoints, context, cluster)
             live = not is_dev(place)
-            async with live_ground(place, pool) if live else dev_ground(place) as ground:
+            harmless = all(drill.parity for drill in drills)
+            async with live_ground(place, pool, harmless=harmless) if live else dev_ground(place) as ground:
                 if live or dry_run:
                     await _show_targets(drills, ground, seed or 0)
                 if dry_run:
                     return 0
-                if live:
+                if harmless:
+                    ground = replace(ground, reason=reason or ground.reason)
+                elif live:
                     question = f"Inject this fault in {ground.where}, alongside real traffic?"
                     why = confirm_change(question, Risk.MEDIUM, ground.pool, ConfirmFlags(reason, yes), place)
                     ground = replace(ground, reason=why or ground.reason)
@@ -210,21 +218,27 @@ async def _each(drills: list[Drill], ground: DrillTarget, seed: int | None, as_j
     from infctl.cli import io
     from infctl.cli.output.data import print_lines
     from infctl.client.drill.history import save
+    from infctl.client.drill.parity import ParityRun
     from infctl.client.drill.run import DrillRun
     from infctl.view.documents.build import as_document
     from infctl.view.drill.report import report as made
+
+    async def play(drill: Drill, seed: int) -> Outcome:
+        if drill.parity:
+            return await ParityRun(drill, ground, _note).play()
+        return await DrillRun(drill, ground, _note, seed).play()
 
     code = 0
     for drill in drills:
         chosen = secrets.randbelow(10_000) if seed is None else seed
         _note(f"drill {drill.name}: {drill.title}" + (f" (--seed {chosen})" if drill.draw else ""))
         try:
-            outcome = await DrillRun(drill, ground, _note, chosen).play()
+            outcome = await play(drill, chosen)
             for _ in range(AGAIN if not drill.promise.timed else 0):
                 if outcome.proves or outcome.interrupted:
                     break
                 _note("inconclusive; running it again")
-                outcome = await DrillRun(drill, ground, _note, chosen).play()
+                outcome = await play(drill, chosen)
         except InfctlError as error:
             if len(drills) == 1:
                 raise
@@ -251,11 +265,16 @@ def show(found: DrillReportView) -> None:
     status = found.status
     for check in status.checks:
         word = io.paint("ok  ", "green") if check.holds else io.paint("FAIL", "red")
+        if check.skipped:
+            word = io.paint("skip", "yellow")
         io.out(f"  {word} {io.printable(check.name)}: {io.printable(check.seen)}")
         for line in check.detail:
             io.out(f"         {io.printable(line)}")
     style = "green" if status.verdict == "passed" else "red"
-    io.out(io.paint(f"{status.verdict.upper()} {found.spec.drill} in {status.seconds:.0f} s", style))
+    verdict = f"{status.verdict.upper()} {found.spec.drill} in {status.seconds:.0f} s"
+    if skipped := [check.name for check in status.checks if check.skipped]:
+        verdict += f"; skipped: {io.printable(', '.join(skipped))}"
+    io.out(io.paint(verdict, style))
 
 
 def _note(line: str) -> None:

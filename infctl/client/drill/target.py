@@ -66,10 +66,13 @@ async def dev_ground(place: ClusterTarget) -> AsyncIterator[DrillTarget]:
 
 
 @asynccontextmanager
-async def live_ground(place: ClusterTarget, pool: str) -> AsyncIterator[DrillTarget]:
-    """Target one pool of a live cluster, by default its only pool. Raises Conflict or NotFound."""
+async def live_ground(place: ClusterTarget, pool: str, *, harmless: bool = False) -> AsyncIterator[DrillTarget]:
+    """Target one pool of a live cluster, by default its only pool. Raises Conflict or NotFound.
+
+    The policy must allow drills, unless they are `harmless`.
+    """
     async with open_cluster(place) as (store, keys):
-        if not (await read_policy(store, keys)).policy.drills.enabled:
+        if not harmless and not (await read_policy(store, keys)).policy.drills.enabled:
             raise Conflict(
                 f"{place.origin} is not the local dev cluster, and its policy does not allow drills",
                 reason="DrillsNotAllowed",

@@ -35,6 +35,7 @@ FITS: dict[Act, frozenset[Target]] = {
     Act.RESTART: frozenset({Target.GROUPS, Target.REPLICAS}),
     Act.FULL_DISK: frozenset({Target.DAEMON}),
     Act.XID_79: frozenset({Target.GPU}),
+    Act.MIGRATE: frozenset({Target.OWN_STREAM}),
 }
 _LASTING = (Act.FREEZE, Act.CUT, Act.FULL_DISK, Act.XID_79)
 Errors = Literal["overloaded", "unavailable", "deadline", "cancelled", "not_recoverable"]

@@ -17,6 +17,7 @@ class Act(StrEnum):
     FULL_DISK = "full-disk"
     CUT = "cut"  # silently drop all traffic
     XID_79 = "xid-79"  # tell the daemon that a GPU fell off the bus
+    MIGRATE = "migrate"  # like `infctl migrate`
 
 
 class Part(StrEnum):
@@ -42,6 +43,7 @@ class Part(StrEnum):
     GROUPS = "groups"
     REPLICAS = "replicas"  # the groups that the controller makes from a pool's template
     CONTROLLER = "controller"
+    OWN_STREAM = "own-stream"  # one chat of the parity drill
 
 
 class Which(StrEnum):
@@ -127,6 +129,11 @@ class Drill:
     traffic: Traffic = Traffic()
     limits: Limits = Limits()
     promise: Expectations = Expectations()
+
+    @property
+    def parity(self) -> bool:
+        """Whether the drill compares the gateway with the engine, and touches only its own requests."""
+        return all(fault.part is Part.OWN_STREAM for fault in self.faults)
 
     @property
     def wired(self) -> bool:

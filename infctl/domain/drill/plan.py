@@ -150,7 +150,7 @@ class PlanRefusal:
 
 # the faults allowed in a live cluster
 LIVE = frozenset({(Act.KILL, Part.RANK), (Act.KILL, Part.WORKER), (Act.XID_79, Part.GPU), (Act.LEAVE, Part.CLIENTS)})
-LIVE |= {(Act.RESTART, Part.REPLICAS), (Act.FREEZE, Part.CONTROLLER)}
+LIVE |= {(Act.RESTART, Part.REPLICAS), (Act.FREEZE, Part.CONTROLLER), (Act.MIGRATE, Part.OWN_STREAM)}
 NOT_ALLOWED = PlanRefusal("the cluster's policy does not allow drills", "infctl policy edit: spec.drills.enabled")
 NO_KV_STORE = PlanRefusal(
     "the groups use no KV store that a drill can take away",
@@ -201,6 +201,8 @@ def aim(fault: Fault, scene: ClusterLayout, most_groups: int) -> Hit | PlanRefus
             assert scene.daemon is not None
             undo = Undo.MAKE_ROOM if fault.act is Act.FULL_DISK else _undo(fault)
             return Hit(fault, "the node daemon", (scene.daemon,), undo=undo)
+        case Part.OWN_STREAM:
+            return Hit(fault, "one of the drill's own streams")
         case Part.CLIENTS:
             return Hit(fault, f"{fault.count} client{'s' if fault.count > 1 else ''}")
         case Part.GROUPS:
