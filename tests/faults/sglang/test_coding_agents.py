@@ -174,3 +174,18 @@ def test_tool_round_trip_survives_a_killed_scheduler(cluster, tmp_path, run_agen
     streams = [status for name, status in read_streams(cluster).items() if name not in earlier_streams]
     assert {status["phase"].lower() for status in streams} == {"completed"}, streams
     assert any(status["migrations"] for status in streams), streams
+
+
+def test_parity_drill_compares_reasoning_and_calls(cluster):
+    """It shares this cluster because no small model reasons and calls tools by itself."""
+    cluster.wait_ready()
+    turns = {
+        "<|tool|>": after_reasoning("It is sunny."),
+        "[tool get_weather]": after_reasoning(tool_call("get_weather", "city", "Zürich")),
+        "bread": after_reasoning("Knead the dough. " * 40),
+        TURN: after_reasoning("Zoë lives in 東京."),
+    }
+    Path(cluster.env[SCRIPT]).write_text(json.dumps(turns))
+    output = cluster.infctl("drill", "run", "parity")
+    print(output)
+    assert "(reasoning, tool calls)" in output and "skip" not in output
