@@ -385,6 +385,7 @@ class EndpointRecord(Record, frozen=True, kw_only=True):
     plugin_problem: str = ""  # why capabilities are missing
     template_hash: str = ""  # the launch's; prefill and decode groups pair only if theirs are equal
     kv_identity: str = ""  # launches with the same one share blocks in the pool's KV store; "": it uses none
+    silent_steps: int = 0  # decode steps between two frames of a stream, because of `--stream-interval`
 
 
 class Secret(Record, frozen=True, kw_only=True):

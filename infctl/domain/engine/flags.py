@@ -172,3 +172,11 @@ def value_of(arguments: Sequence[str], flag: str) -> str | None:
     if not any(spells(argument, flag) for argument in arguments):
         return None
     return next(iter(values_of(arguments, flag)), "")
+
+
+def count_of(arguments: Sequence[str], flag: str) -> int:
+    """Return the value of a flag whose default and minimum are 1. The engine reports one that is no number."""
+    try:
+        return max(1, int(value_of(arguments, flag) or ""))
+    except ValueError:
+        return 1

@@ -60,6 +60,22 @@ class WorkerActivity:
 
 
 @dataclass(frozen=True, slots=True)
+class FrameGap:
+    """Counts the decode steps since the last frame of a worker or a stream, for engines with a `--stream-interval`.
+
+    `frame` is any value that changes with each frame. The count starts at the first poll after it, so it errs low.
+    """
+
+    frame: float = -1.0
+    steps: float = 0.0
+
+    def after_poll(self, frame: float, new_steps: float) -> FrameGap:
+        if frame != self.frame:
+            return FrameGap(frame)
+        return FrameGap(frame, self.steps + new_steps)
+
+
+@dataclass(frozen=True, slots=True)
 class OutputStall:
     """Detects a worker whose scheduler decodes while its output path is frozen.
 

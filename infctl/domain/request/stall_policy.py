@@ -42,7 +42,7 @@ class Stall:
 
 @dataclass(frozen=True, slots=True)
 class Affected:
-    """A request on the stalled worker. `tokens`: how many this worker has sent it. `age`: seconds since its dispatch.
+    """A request on the stalled worker. `tokens`: how many this worker has decoded. `age`: seconds since its dispatch.
 
     `prefill`: estimated seconds to prefill its context. `compiles`: it uses a feature that engines compile on first
     use. `moved`: it has left a stall as a suspect before.

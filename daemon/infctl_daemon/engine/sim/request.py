@@ -241,4 +241,4 @@ class Request:
 
     def due(self) -> bool:
         """Whether the tokens said so far are shown after this step."""
-        return not self._hold and (len(self.out) == 1 or len(self.out) - self.sent >= self.every)
+        return not self._hold and (self.sent == 0 or len(self.out) - self.sent >= self.every)

@@ -59,7 +59,9 @@ class FailureDetector(StreamObserver):
         self.prefills = PendingPrefill(self.registry.pending_prefill)
         self.quarantine = Quarantine(context, table, self.breakers, self.records, self._heartbeat)
         self.stalls = StallDetector(context, self._heartbeat, self._stalled, self.last_seen.last)
-        self._handler = StallHandler(context, table, self.registry, self.router, self.replays, self.prefills)
+        self._handler = StallHandler(
+            context, table, self.registry, self.router, self.replays, self.prefills, self._unsent_tokens
+        )
         self._output = OutputStallDetector(context, table, self.last_seen, self._handler.handle)
         self._transfers = TransferStallDetector(context, table, self.registry, self.router)
 
@@ -105,6 +107,9 @@ class FailureDetector(StreamObserver):
             self._transfers.forget(launch)
             self.prefills.forget(launch)
         self.stalls.streams(launch, count)
+
+    def _unsent_tokens(self, attempt: Attempt) -> int:
+        return self._output.unsent_tokens(attempt)
 
     def _stalled(self, launch: str, why: str, seconds: float, unreachable: float) -> None:
         self.quarantine.frozen(launch, why)

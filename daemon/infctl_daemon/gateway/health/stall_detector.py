@@ -1,7 +1,7 @@
 """Watches every launch that carries streams for silence, and checks its heartbeat before it reports a stall.
 
-Frames only record the time (`last`). One task polls `/v1/loads` of the launches in use once a second, and once more
-when a silence begins, so that the age of the heartbeat is known when the stall time is over.
+Frames only record the time (`last`). One task polls `/v1/loads` of the launches in use once a second, and at each
+tick of a silence, so that the age of the heartbeat is known when the stall time is over.
 """
 
 from __future__ import annotations
@@ -58,12 +58,11 @@ class StallDetector:
                     activity = self._activity[launch] = replace(activity, last_token=seen, asked_at=None)
                 if launch in self._probes:
                     continue
+                is_poll_due = now - self._polled.get(launch, 0.0) >= self._context.limits.loads_poll
                 if activity.check(now, self._context.limits.stall) is StallVerdict.ASK:
                     self._activity[launch] = activity.asked(now)
                     self._start_probe(launch)
-                elif now - (polled := self._polled.get(launch, 0.0)) >= self._context.limits.loads_poll or (
-                    polled < activity.last_token <= now - TICK
-                ):
+                elif is_poll_due or now - activity.last_token >= TICK:
                     self._start_probe(launch)
 
     def _start_probe(self, launch: str) -> None:

@@ -7,6 +7,7 @@ fails no request, since the worker may only be slow.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 
 from infctl.domain.model import EndpointState
 from infctl.domain.request import events as ev
@@ -19,6 +20,7 @@ from infctl_daemon.gateway.metrics import BROKEN
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.scheduler.router import Router
+from infctl_daemon.gateway.streams.attempt import Attempt
 from infctl_daemon.gateway.streams.ports import LiveAttempt
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.streams.stream import Stream
@@ -35,6 +37,7 @@ class StallHandler:
         router: Router,
         replays: ReplayQueue,
         prefills: PendingPrefill,
+        unsent_tokens: Callable[[Attempt], int],
     ) -> None:
         self._context = context
         self._table = table
@@ -42,6 +45,7 @@ class StallHandler:
         self._router = router
         self._replays = replays
         self._prefills = prefills
+        self._unsent_tokens = unsent_tokens
         self._unusual_moved_at = -math.inf
 
     def handle(self, launch: str, why: str, seconds: float, unreachable: float = 0.0) -> None:
@@ -51,10 +55,11 @@ class StallHandler:
         hang = record.hang_seconds if record else 0.0
         unfit = record is None or record.state == EndpointState.UNFIT or record.rank_stopped
         stall = Stall(seconds, self._context.limits.stall, hang, unreachable, self._prefills.step(launch), unfit)
-        for stream in self._replays.in_order(attempt.stream for attempt in self._registry.attempts_on(launch)):
+        unsent = {attempt.stream: self._unsent_tokens(attempt) for attempt in self._registry.attempts_on(launch)}
+        for stream in self._replays.in_order(unsent):
             if (attempt := stream.attempt) is None:
                 continue
-            action = decide(stall, _affected(stream, attempt, rate))
+            action = decide(stall, _affected(stream, attempt, rate, unsent[stream]))
             if action is Action.FAIL:
                 self._context.counters["poison"] += 1
                 self._context.metrics.count(BROKEN, Break.FROZEN)
@@ -80,12 +85,12 @@ class StallHandler:
         return True
 
 
-def _affected(stream: Stream, attempt: LiveAttempt, rate: float) -> Affected:
+def _affected(stream: Stream, attempt: LiveAttempt, rate: float, unsent_tokens: int) -> Affected:
     job, state = stream.job, stream.state
     sampling = job.sampling
     penalised = sampling.frequency_penalty or sampling.presence_penalty or sampling.repetition_penalty != 1.0
     return Affected(
-        tokens=state.committed - attempt.base,
+        tokens=state.committed - attempt.base + unsent_tokens,
         age=stream.waited(),
         prefill=(job.prompt_tokens + state.committed) / rate,
         compiles=bool(penalised or sampling.extras or sampling.seed is not None or job.logprobs is not None),

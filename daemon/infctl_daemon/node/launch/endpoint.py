@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from infctl.domain.engine.flags import INCREMENTAL_OUTPUT, value_of
+from infctl.domain.engine.flags import INCREMENTAL_OUTPUT, count_of, value_of
 from infctl.store.records import EndpointRecord
 from infctl.store.stamp import now_text
 from infctl_daemon.node.context import NodeContext
@@ -54,4 +54,6 @@ def record(context: NodeContext, launch: Launch, generation: int, state: str) ->
         rank_stopped=launch.rank_stopped,
         cache_salt=launch.engine.cache_salt if launch.engine else "",
         template_hash=spec.template_hash,
+        # a pipeline takes turns between as many batches as it has stages
+        silent_steps=(count_of(spec.engine_args, "--stream-interval") - 1) * spec.pp,
     )

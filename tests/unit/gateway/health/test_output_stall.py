@@ -25,11 +25,12 @@ class Attempt(SimpleNamespace):
 class World:
     """A worker `a-1` with three streams that are looked at each second."""
 
-    def __init__(self, state: str = "ready") -> None:
+    def __init__(self, state: str = "ready", silent_steps: int = 0) -> None:
         self.time, self.steps, self.left = 0.0, 0, list[str]()
+        self.schedulers = 1
         self.moved: list[int] = []
         self.table = SimpleNamespace(
-            record=lambda launch: SimpleNamespace(state=state),
+            record=lambda launch: SimpleNamespace(state=state, silent_steps=silent_steps),
             quarantine=lambda launch, why, silent: True,
             release=lambda launch: None,
         )
@@ -44,7 +45,7 @@ class World:
 
     def attempt(self, number: int) -> Any:
         stream = SimpleNamespace(decoding=True, tokens=[7], feed=lambda event: self.moved.append(number))
-        return Attempt(stream=stream, epoch=Epoch(1, 1))
+        return Attempt(stream=stream, epoch=Epoch(1, 1), launch="a-1")
 
     def second(self, *speak: int, waiting: int = 0, decodes: bool = True, prefilled: int = 0) -> None:
         self.time += 1.0
@@ -53,7 +54,8 @@ class World:
             self.attempts[number].stream.tokens += [7] * 30
             self.last["a-1"] = self.time
         load = EngineLoad(self.time, 3, waiting, [float(self.steps)], prefilled)
-        self.muted.observe_load("a-1", [load], [a for n, a in enumerate(self.attempts) if n not in self.moved])
+        attempts = [attempt for number, attempt in enumerate(self.attempts) if number not in self.moved]
+        self.muted.observe_load("a-1", [load] * self.schedulers, attempts)
 
 
 async def test_one_stream_that_stands_still_among_others_leaves_alone() -> None:
@@ -131,3 +133,52 @@ async def test_the_end_of_a_mute_workers_rest_does_not_let_it_in_where_something
     world.muted._output_lost("b-1", "no token for 3.0 s, and its scheduler goes on", 3.0)
     await until(lambda: "b-1" not in table.quarantined(), 20, "a rest ends by itself")
     assert table.quarantined() == {"a-1": "eof"}
+
+
+TEN_SECONDS = 299  # silent steps
+
+
+@pytest.mark.parametrize("schedulers", [1, 8])
+@pytest.mark.parametrize("streams", [1, 3, 10])
+async def test_stream_interval_is_no_stall(streams: int, schedulers: int) -> None:
+    worker = World(silent_steps=TEN_SECONDS)
+    worker.schedulers = schedulers
+    worker.attempts = [worker.attempt(number) for number in range(streams)]
+    for second in range(60):
+        worker.second(*(number for number in range(streams) if number == second % 10))
+    assert worker.moved == [] and worker.left == []
+
+
+async def test_stream_interval_does_not_hide_lost_output() -> None:
+    worker = World(silent_steps=TEN_SECONDS)
+    worker.second(0, 1, 2)
+    for _ in range(11):
+        worker.second()
+    assert worker.left == []
+    worker.second()
+    assert worker.left and worker.moved == []
+
+
+async def test_stream_interval_does_not_hide_one_stalled_stream() -> None:
+    worker = World(silent_steps=TEN_SECONDS)
+    for _ in range(2):
+        worker.second(0, 1)
+        for _ in range(9):
+            worker.second()
+    assert worker.moved == [2] and worker.left == []
+
+
+async def test_short_pause_between_frames_of_a_suspect_worker_is_no_stall() -> None:
+    worker = World("suspect", silent_steps=TEN_SECONDS)
+    for _ in range(5):
+        worker.second()
+    worker.second(decodes=False)
+    assert worker.left == []
+
+
+@pytest.mark.parametrize(("silent_steps", "unsent"), [(0, 0), (TEN_SECONDS, 30)])
+async def test_unsent_tokens_follow_the_decode_steps(silent_steps: int, unsent: int) -> None:
+    worker = World(silent_steps=silent_steps)
+    worker.second(0)
+    worker.second()
+    assert worker.muted.unsent_tokens(worker.attempts[0]) == unsent
