@@ -7,6 +7,8 @@ import shlex
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from infctl.client.local.interpreter import sglang_python
 from infctl.config.context import cache_home
 from tests.support.needs import need
@@ -21,6 +23,13 @@ def need_sglang() -> None:
     """Skip the test if SGLang is not installed. In CI, fail it."""
     installed = SGLANG_PYTHON.exists() and (SGLANG_MODEL / "config.json").exists()
     need("" if installed else "SGLang is not installed: run `make sglang`")
+
+
+def need_sglang_1() -> None:
+    """As `need_sglang`, and skip the test on SGLang 0.5."""
+    need_sglang()
+    if any(SGLANG_PYTHON.parents[1].glob("lib/python*/site-packages/sglang-0.*.dist-info")):
+        pytest.skip("needs SGLang 1.0")
 
 
 def need_mooncake() -> None:

@@ -19,7 +19,7 @@ from pathlib import Path
 import yaml
 
 from infctl.config.host_address import LOOPBACK, in_url
-from infctl.domain.engine.flags import INCREMENTAL_OUTPUT, refused, rewritten, spells, value_of
+from infctl.domain.engine.flags import INCREMENTAL_OUTPUT, count_of, refused, rewritten, spells, value_of
 from infctl.domain.errors import ConfigError
 from infctl.domain.model import Role
 from infctl.domain.parsing.tool_formats import current_name
@@ -107,6 +107,13 @@ def _pair_timeouts(spec: GroupSpec) -> dict[str, str]:
         # after one failed transfer, Mooncake refuses that decode worker until its next probe: 30 s by default
         "SGLANG_FAILED_SESSION_PROBE_INTERVAL_S": "2",
     }
+
+
+def _tokenizer_timeout(spec: GroupSpec) -> dict[str, str]:
+    """Return when SGLang kills a silent tokenizer worker. Its own 10 s also hit healthy ones on a busy host."""
+    if count_of(spec.engine_args, "--tokenizer-worker-num") == 1:
+        return {}
+    return {"SGLANG_UVICORN_WORKER_HEALTHCHECK_TIMEOUT": str(_timeout(spec))}
 
 
 def _parallel(spec: GroupSpec, rendezvous: int, host: int, leader: str) -> list[str]:
@@ -206,6 +213,7 @@ def build(
     argv += _engine_args(spec, warn)
     env = {
         **_pair_timeouts(spec),
+        **_tokenizer_timeout(spec),
         **group_env(spec),
         **visible_gpus(spec, host),
         # with either at its default a dying engine holds its sockets open for 5 to 100 s

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+from infctl.domain.engine.flags import count_of
 from infctl.domain.errors import StartFailed
 from infctl.store.records import GroupSpec
 
@@ -21,6 +22,7 @@ OLDEST = (0, 5, 20)  # older ones lack /ready or flags that we pass
 TESTED = ((0, 5, 23), (1, 0, 1))
 SUPPORTED = "infctl supports SGLang " + " to ".join(".".join(map(str, version)) for version in TESTED)
 
+_TOKENIZER_WORKERS_SINCE = (1, 0, 1)
 _DEADLINE = 20.0
 _MISSING = 44
 _QUERY = f"""
@@ -45,6 +47,13 @@ async def check(spec: GroupSpec, env: Mapping[str, str], warn: Callable[[str], N
     text = await asyncio.to_thread(_installed, python, env, popen)
     number = re.match(r"\d+(\.\d+){1,2}", text)
     version = tuple(map(int, number[0].split("."))) if number else ()
+    # also if the version is unknown, because the engine might be open to anyone
+    if version < _TOKENIZER_WORKERS_SINCE and count_of(spec.engine_args, "--tokenizer-worker-num") > 1:
+        raise StartFailed(
+            f"--tokenizer-worker-num above 1 needs SGLang 1.0.1, and {python} has {text or 'an unknown version'}: "
+            "older ones check no API key and lose aborts; upgrade SGLang or remove the flag",
+            reason="EngineTooOld",
+        )
     if not any(version):  # a build from a checkout without tags calls itself 0.0.0
         warn(f"cannot tell the version of SGLang in {python}; {SUPPORTED}")
         return ()

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from infctl.config.validation.yaml_source import fail, parse, read_file
-from infctl.domain.engine.flags import BREAKS, meanings, refusal
+from infctl.domain.engine.flags import meanings, refusal
 from infctl.domain.errors import ConfigError, UsageError
 
 _ALIASES = {
@@ -38,7 +38,6 @@ _ONLY_DEFAULT = {
     "--nnodes": ("1", f"serve runs on one machine; for a group on several hosts, {_FLEET}"),
     "--node-rank": ("0", f"serve runs on one machine; for a group on several hosts, {_FLEET}"),
     "--disaggregation-mode": ("null", f"a prefill/decode pair needs a group of each role; {_FLEET}"),
-    "--tokenizer-worker-num": ("1", f"{BREAKS['--tokenizer-worker-num']}; use more --replicas instead"),
     "--ssl-keyfile-password": ("", "the gateway reads only plain keys; decrypt it with openssl pkey"),
 }
 _TAKEN = {

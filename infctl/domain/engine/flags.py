@@ -71,7 +71,6 @@ BREAKS = {
     "--enable-session-radix-cache": "its state lives in one worker and cannot be replayed",
     "--enable-response-store": "stored responses live in one worker and are lost with it",
     # access to the engine
-    "--tokenizer-worker-num": "with more than one, keys are not checked and aborts get lost",
     "--smg-grpc-mode": _GRPC,
     "--grpc-mode": _GRPC,
     "--grpc-port": _GRPC,

@@ -154,12 +154,13 @@ def test_defaults_give_way_to_the_groups_own_arguments() -> None:
 
 @pytest.mark.parametrize("hang", [5, 300, 3000])
 def test_no_timer_of_the_engine_fires_before_the_hang_deadline(hang: float) -> None:
-    command = build(spec(role="decode", health=Health(hang=hang)))
+    command = build(spec(role="decode", health=Health(hang=hang), engine_args=["--tokenizer-worker-num", "2"]))
     torch_default = 600
     assert float(value(command, "--watchdog-timeout")) > hang
     assert (float(value(command, "--dist-timeout")) if "--dist-timeout" in command.argv else torch_default) > hang
     assert int(command.env["SGLANG_DISAGGREGATION_WAITING_TIMEOUT"]) > hang
     assert int(command.env["SGLANG_DISAGGREGATION_BOOTSTRAP_TIMEOUT"]) > hang
+    assert int(command.env["SGLANG_UVICORN_WORKER_HEALTHCHECK_TIMEOUT"]) > hang
 
 
 def test_a_timeout_below_the_hang_deadline_is_raised_with_a_warning() -> None:
@@ -197,7 +198,6 @@ def test_a_removed_name_of_a_tool_call_parser_is_replaced() -> None:
         ("--skip-tokenizer-init", "stop strings"),
         ("--api-key=abc", "each launch"),
         ("--admin-api", "each launch"),
-        ("--tokenizer-worker-num", "aborts get lost"),
         ("--port", "use spec.port"),
         ("--model", "use spec.modelPath"),
         ("--tp", "use spec.tensorParallel"),

@@ -23,9 +23,10 @@ def install(folder: Path, number: str) -> None:
         (info / "METADATA").write_text(f"Name: sglang\nVersion: {number}\n")
 
 
-def check(folder: Path) -> tuple[version.Version, str]:
+def check(folder: Path, *engine_args: str) -> tuple[version.Version, str]:
     warnings: list[str] = []
-    return asyncio.run(version.check(spec(), {"PYTHONPATH": str(folder)}, warnings.append)), "".join(warnings)
+    group = spec(engine_args=list(engine_args))
+    return asyncio.run(version.check(group, {"PYTHONPATH": str(folder)}, warnings.append)), "".join(warnings)
 
 
 @pytest.mark.parametrize(
@@ -58,3 +59,18 @@ def test_a_version_that_is_too_old_is_refused_for_good_until_it_is_upgraded(tmp_
 def test_an_interpreter_without_sglang_is_named(tmp_path: Path) -> None:
     with pytest.raises(StartFailed, match="SGLang is not installed in /"):
         check(tmp_path)
+
+
+@pytest.mark.parametrize(("number", "workers"), [("1.0.1", "4"), ("0.5.23", "1")])
+def test_tokenizer_workers_are_allowed(tmp_path: Path, number: str, workers: str) -> None:
+    install(tmp_path, number)
+    assert check(tmp_path, "--tokenizer-worker-num", workers)[1] == ""
+
+
+@pytest.mark.parametrize("number", ["0.5.23", "0.0.0.dev1", ""])
+@pytest.mark.parametrize("arguments", ["--tokenizer-worker-num 2", "--tokenizer-w=+2"])
+def test_tokenizer_workers_are_refused_before_1_0_1(tmp_path: Path, number: str, arguments: str) -> None:
+    install(tmp_path, number)
+    with pytest.raises(StartFailed, match=r"needs SGLang 1\.0\.1.* remove the flag") as caught:
+        check(tmp_path, *arguments.split())
+    assert caught.value.reason == "EngineTooOld"

@@ -92,8 +92,13 @@ def test_dp_attention_becomes_attn_dp_size(plan):
     assert group["engineArgs"] == ["--attn-dp-size", "4"]
 
 
+def test_tokenizer_workers_reach_the_engine(plan):
+    _, group, _ = plan(f"{SIM} --tokenizer-worker-num 4")
+    assert group["engineArgs"] == ["--tokenizer-worker-num", "4"]
+
+
 def test_defaults_of_unsupported_flags_are_accepted(plan):
-    line = "--nnodes 1 --node-rank 0 --tokenizer-path org/model --tokenizer-worker-num 1 --nccl-port 5000"
+    line = "--nnodes 1 --node-rank 0 --tokenizer-path org/model --nccl-port 5000"
     _, group, notes = plan(f"{SIM} {line} --weight-version 20260101")
     assert (group["engineArgs"], group["revision"]) == ([], "v20260101")
     assert "--nccl-port is ignored" in notes and "streams cannot survive a crash" in notes
