@@ -64,6 +64,7 @@ class Options(msgspec.Struct, omit_defaults=True):
     """`steps` divides a replay's carried ids for the parser, and `checksum` is that of their deltas.
 
     `each_token`: never parse tokens together. `always_meta`: every frame has `meta`, not only the first and the last.
+    `rendered`: the chat layer chose the sampling parameters, some of which `/generate` refuses from clients.
     """
 
     parser_state: str = ""
@@ -71,6 +72,7 @@ class Options(msgspec.Struct, omit_defaults=True):
     checksum: int = 0
     each_token: bool = False
     always_meta: bool = False
+    rendered: bool = False
 
 
 class WireFrame(msgspec.Struct, omit_defaults=True, gc=False):

@@ -47,7 +47,7 @@ async def render(request: Request) -> Response:
 async def generate(generation: GenerateReqInput, request: Request) -> Response:
     body = await request.json()
     options = msgspec.convert(body.pop(protocol.OPTIONS_FIELD), Options)
-    if (problem := generate_contract_error(body)) is not None:
+    if not options.rendered and (problem := generate_contract_error(body)) is not None:
         return _refusal(problem)
     body.clear()  # the response holds the request, and with it a copy of the prompt
     if options.steps and generation.require_reasoning:

@@ -2,6 +2,7 @@
 
 import asyncio
 
+import openai
 import pytest
 import pytest_asyncio
 
@@ -23,6 +24,7 @@ pytestmark = [
 ]
 
 LONG_DRILLS = ("cut-kv-transfer", "kill-decode")
+PARSERS = ("--reasoning-parser", "deepseek-r1", "--tool-call-parser", "glm47")
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -36,7 +38,7 @@ def engine(tmp_path_factory):
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def cluster(tmp_path_factory):
-    async with windows.paired(tmp_path_factory.mktemp("pairs"), Engine.SGLANG, "--enable-metrics") as running:
+    async with windows.paired(tmp_path_factory.mktemp("pairs"), Engine.SGLANG, "--enable-metrics", *PARSERS) as running:
         yield running
 
 
@@ -68,6 +70,31 @@ async def test_the_engine_times_the_transfer(pairs):
     assert all(one.transfer.tokens == len(windows.PROMPT) and one.migrations == 0 for one in records)
     assert any(one.transfer.seconds for one in records)
     assert await pairs.counted("kv_transfers", "mismatched") == 0
+
+
+async def test_a_parsed_chat_survives_its_decode_worker(pairs):
+    """With tools, GLM's chats get a grammar that only SGLang's chat layer may ask for, on both halves."""
+    half = windows.TOKENS // 2
+    chat = {
+        "model": windows.MODEL,
+        "messages": [{"role": "user", "content": "Think."}],
+        "tools": [{"type": "function", "function": {"name": "look", "parameters": {"type": "object"}}}],
+        "temperature": 0,
+        "max_tokens": windows.TOKENS,
+        "extra_body": {"min_tokens": windows.TOKENS, "return_token_ids": True},
+    }
+    reasoning = ""
+    tokens = 0
+    async with openai.AsyncOpenAI(base_url=f"{pairs.url}/v1", api_key="none", max_retries=0) as client:
+        (expected,) = (await client.chat.completions.create(**chat)).choices
+        held = {"stream": True, "logit_bias": hold_at(half), "extra_headers": {"x-infctl-group": pairs.decodes[0]}}
+        async for chunk in await client.chat.completions.create(**chat, **held):
+            reasoning += chunk.choices[0].delta.reasoning_content or ""
+            tokens += len(getattr(chunk.choices[0], "token_ids", ()))
+            if tokens == half:
+                await pairs.kill(pairs.decodes[0])
+    assert tokens == windows.TOKENS
+    assert reasoning and reasoning == expected.message.reasoning_content
 
 
 @pytest.mark.parametrize("name", ["kill-prefill", *(pytest.param(one, marks=pytest.mark.long) for one in LONG_DRILLS)])

@@ -158,17 +158,22 @@ class Dispatcher(StreamObserver):
         job.tokenizer_path = record.tokenizer
         ids, trace = job.prompt_ids + stream.tokens, self.trace_of(stream, epoch)
 
-        def request(to: EndpointRecord, path: str = "/generate", **fields: Options) -> bytes:
-            body = request_body(rid, ids, job.request.sampling, plan, {**extra, **fields}, to.cache_salt)
-            return http_request(to.url, table.api_key(to.launch), body, trace, path)
+        def request(to: EndpointRecord, options: Options) -> tuple[bytes, FrameReader]:
+            """Return the HTTP request for one worker, and the reader of its response."""
+            frames: FrameReader
+            if FRAMES in to.capabilities:
+                path = GENERATE_PATH
+                fields = {**extra, OPTIONS_FIELD: options}
+                frames = IncrementalReader(to.vocab_size, rid, parsed=bool(options.parser_state))
+            else:
+                path = "/generate"
+                fields = extra
+                frames = CumulativeReader(to.vocab_size, keep_meta=options.always_meta)
+            body = request_body(rid, ids, job.request.sampling, plan, fields, to.cache_salt)
+            return http_request(to.url, table.api_key(to.launch), body, trace, path), frames
 
-        frames: FrameReader
-        if FRAMES in worker.capabilities:
-            payload = request(record, GENERATE_PATH, **{OPTIONS_FIELD: _plugin_options(stream)})
-            frames = IncrementalReader(record.vocab_size, rid, parsed=bool(job.request.parser_state))
-        else:
-            payload = request(record)
-            frames = CumulativeReader(record.vocab_size, keep_meta=wants_meta(stream))
+        options = _plugin_options(stream)
+        payload, frames = request(record, options)
         digest = stream.placement.tokenizer_digest
         where = worker.group, worker.launch, worker.node
         placement = Placement(worker.revision, digest, worker.engine_version, *where, rid, choice, transfer)
@@ -184,7 +189,8 @@ class Dispatcher(StreamObserver):
         if (booking := prompt.record_sent(route.prefill or worker)) is not None:
             self._bookings[attempt] = booking
         if partner is not None:
-            attempt.prefill = PrefillAttempt(attempt, partner.launch, request(partner), partner.vocab_size)
+            unparsed = Options(steps=options.steps, rendered=options.rendered)
+            attempt.prefill = PrefillAttempt(attempt, partner.launch, *request(partner, unparsed))
             self.registry.join(partner.launch, attempt)
             attempt.prefill.upstream.start(*address(partner.url), self._tls(partner))
         for launch in attempt.launches:
@@ -227,6 +233,7 @@ def _plugin_options(stream: Stream) -> Options:
     options = Options(always_meta=wants_meta(stream))
     if parser_state := stream.job.request.parser_state:
         deltas = stream.job.deltas[: len(stream.tokens)]
+        options.rendered = True
         options.parser_state = parser_state
         options.steps = steps_of(deltas, joined=not stream.job.parsed_differently)
         options.checksum = checksum(deltas)

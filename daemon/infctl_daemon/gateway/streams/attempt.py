@@ -18,7 +18,7 @@ from infctl_daemon.gateway.streams.ports import Placement
 from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.streams.transfer import mismatch
 from infctl_daemon.gateway.upstream.connection import ConnectionEnd, EngineConnection
-from infctl_daemon.gateway.upstream.frames import CumulativeReader, Frame, FrameReader, IncrementalReader
+from infctl_daemon.gateway.upstream.frames import Frame, FrameReader, IncrementalReader
 from infctl_daemon.gateway.upstream.last_seen import LastSeen
 from infctl_daemon.gateway.upstream.poller import FastPath
 from infctl_engine.protocol import PARSED_DIFFERENTLY, PARSER_FAILED
@@ -262,11 +262,11 @@ class PrefillAttempt:
 
     __slots__ = ("_attempt", "launch", "open", "upstream")
 
-    def __init__(self, attempt: Attempt, launch: str, request: bytes, vocab_size: int) -> None:
+    def __init__(self, attempt: Attempt, launch: str, request: bytes, frames: FrameReader) -> None:
         self._attempt = attempt
         self.launch = launch
         self.open = True
-        self.upstream = EngineConnection(self, request, CumulativeReader(vocab_size))
+        self.upstream = EngineConnection(self, request, frames)
 
     def on_frame(self, frame: Frame) -> None:
         attempt = self._attempt
