@@ -148,10 +148,12 @@ def _differences(expected: Answer, actual: Answer) -> tuple[str, ...]:
     expected_calls = [_normalize(call) for call in expected.calls]
     actual_calls = [_normalize(call) for call in actual.calls]
     if actual.finish_reason == "length" and actual.calls and _canonical_json(actual.calls[-1].arguments) is None:
-        # The gateway delivers a cut call as far as it got. SGLang may close it, hold some back or leave it out.
+        # The gateway streams a cut call as far as it got. SGLang may close it, hold some back or leave it out.
         actual_calls.pop()
         if len(expected_calls) == len(actual.calls):
             expected_calls.pop()
+    elif actual.finish_reason == "length" and len(expected.calls) == len(actual.calls) + 1:
+        expected_calls.pop()  # a whole answer leaves the cut call out
     parts = (
         ("reasoning", expected.reasoning.strip(), actual.reasoning.strip()),
         ("content", expected.content.strip(), actual.content.strip()),

@@ -70,6 +70,7 @@ def test_rounding_before_a_migration_proves_nothing(migrated_at, skipped):
     ("engine_calls", "gateway_calls", "holds"),
     [
         ([CALL], [CALL, CUT_CALL], True),
+        ([CALL, CUT_CALL], [CALL], True),
         ([ToolCall("look", "{}")], [CUT_CALL], True),
         ([CUT_CALL], [ToolCall("look", '{"city": "Zü"}')], False),
         ([CALL, CUT_CALL], [CUT_CALL], False),
