@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import json
 from dataclasses import dataclass, field
-from pathlib import Path
 
 import aiohttp
 
@@ -14,9 +13,8 @@ from tests.support.sglang_site.fault_hooks import HELD, hold_at
 from tests.support.stream_client import until
 
 TOKENS = 36
-_TEMPLATE = Path(__file__).with_name("without_reasoning.jinja")  # or a tool's grammar would wait for its end
 ENGINE_ARGS = ("--dtype", "float32", "--tool-call-parser", "qwen", "--constrained-json-disable-any-whitespace")
-THINKING_ARGS = ("--reasoning-parser", "qwen3", "--enable-strict-thinking", "--chat-template", str(_TEMPLATE))
+THINKING_ARGS = ("--reasoning-parser", "qwen3", "--enable-strict-thinking")
 
 _WORD = {"type": "string", "pattern": "^[a-z]{6}$"}
 _SCHEMA = {
@@ -38,6 +36,7 @@ def _completion(**fields):
 
 def _chat(**fields):
     messages = [{"role": "user", "content": "Call f."}]
+    fields["chat_template_kwargs"] = {"enable_thinking": False}  # or a tool's grammar would wait for its end
     return "/v1/chat/completions", {"messages": messages, "max_tokens": 2 * TOKENS, **fields}
 
 
