@@ -15,6 +15,7 @@ import msgspec
 from infctl_engine.protocol import OUTPUT_LISTS, PROMPT_PREFIX, TokenDeltas, WireFrame
 
 CHUNK_END: Final = b"\n\n\r\n"
+_NEWLINE: Final = ord("\n")
 
 
 class BadFrame(Exception):
@@ -148,7 +149,7 @@ class IncrementalReader(FrameReader):
                 return None
             is_next = wire.rid == self._rid and wire.at == self.count + len(ids)
             is_steady = wire.ids and wire.meta is None and wire.error is None
-            is_whole = size == b"%x" % (len(body) + len(b"data: \n\n"))
+            is_whole = size == b"%x" % (len(body) + len(b"data: \n\n")) and _NEWLINE not in body
             if not (is_next and is_steady and is_whole and self._has_its_deltas(wire)):
                 return None
             ids += wire.ids
