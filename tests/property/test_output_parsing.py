@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import json
-from itertools import pairwise
+from itertools import chain, pairwise
 from typing import Any
 
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from infctl.domain.parsing.deltas import Delta
 from infctl.domain.parsing.output import OutputParser, ParserOptions
-from infctl.domain.parsing.tool_calls import Delta
 
 TOOLS = [{"type": "function", "function": {"name": name}} for name in ("look", "get_weather")]
 V3, SEP, END = "<｜tool▁call▁begin｜>", "<｜tool▁sep｜>", "<｜tool▁call▁end｜>"
@@ -62,31 +62,35 @@ parsings = st.builds(
     calls=st.sampled_from(["", "glm45", *WRITTEN]),
     tools=st.just(TOOLS),
     opened=st.booleans(),
+    single=st.booleans(),
     forced=st.booleans(),
     stream_reasoning=st.booleans(),
 )
 
 
-def joined(deltas: list[Delta]) -> dict[str, Any]:
+def joined(batches: list[list[Delta]]) -> dict[str, Any]:
     """What a client has after these."""
-    told: dict[int, list[str]] = {}
-    for delta in deltas:
-        assert len({call.index for call in delta.calls}) == len(delta.calls)
-        for call in delta.calls:
-            assert bool(call.name) == (call.index not in told), "a name comes once, and first"
-            before = told.setdefault(call.index, ["", ""])
-            told[call.index] = [before[0] + call.name, before[1] + call.arguments]
-    return {
-        "reasoning": "".join(d.reasoning for d in deltas),
-        "content": "".join(d.content for d in deltas),
-        "calls": [tuple(told[i]) for i in range(len(told))],
-    }
+    answer: dict[str, Any] = {"reasoning": "", "content": "", "calls": []}
+    for kind, text in chain.from_iterable(batches):
+        assert text
+        if kind == "call":
+            answer["calls"].append((text, ""))
+        elif kind == "arguments":
+            name, earlier = answer["calls"].pop()
+            answer["calls"].append((name, earlier + text))
+        else:
+            answer["content" if kind == "text" else kind] += text
+    return answer
+
+
+def finish(parser: OutputParser) -> list[Delta]:
+    return parser.flush() + parser.finish(is_cut=False)
 
 
 def read(parsing: ParserOptions, pieces: list[str]) -> dict[str, Any]:
     reader = OutputParser(parsing)
     deltas = [reader.feed(piece) for piece in pieces]
-    return {**joined([*deltas, reader.finish()]), "unread": reader.unread}
+    return {**joined([*deltas, finish(reader)]), "unread": reader.unread}
 
 
 def cut(text: str, places: list[int]) -> list[str]:
@@ -102,12 +106,13 @@ def test_any_cut_of_any_text_says_the_same(parsing: ParserOptions, text: str, pl
     pieces = cut(text, places)
     # not only at the end: whoever reads a stream again from its beginning must have told the same at every place
     at_once = [whole.feed(piece) for piece in pieces]
-    slowly: list[Delta] = []
+    slowly: list[list[Delta]] = []
     for number, piece in enumerate(pieces):
         slowly += [one_by_one.feed(char) for char in piece]
         assert joined(slowly) == joined(at_once[: number + 1])
-    assert joined([*slowly, one_by_one.finish()]) == joined([*at_once, whole.finish()])
-    assert (one_by_one.unread, one_by_one.calls) == (whole.unread, whole.calls)
+    assert joined([*slowly, finish(one_by_one)]) == joined([*at_once, finish(whole)])
+    assert one_by_one.unread == whole.unread
+    assert (one_by_one.complete_calls, one_by_one.in_call) == (whole.complete_calls, whole.in_call)
 
 
 @pytest.mark.parametrize("parser", WRITTEN)

@@ -191,9 +191,8 @@ def test_a_removed_name_of_a_tool_call_parser_is_replaced() -> None:
 @pytest.mark.parametrize(
     ("argument", "why"),
     [
-        ("--incremental-streaming-output", "breaks recovery"),
-        ("--incremental_streaming_output", "breaks recovery"),
-        ("--incremental", "breaks recovery"),
+        ("--allow_auto_truncate", "breaks recovery"),
+        ("--allow-auto", "breaks recovery"),
         ("--enable-custom-logit-processor", "client sends"),
         ("--skip-tokenizer-init", "stop strings"),
         ("--api-key=abc", "each launch"),
@@ -247,3 +246,8 @@ def test_each_launch_gets_another_rendezvous_port_inside_the_groups_range() -> N
 )
 def test_what_uses_no_gpu_waits_for_none(more: dict[str, Any], uses: bool) -> None:
     assert argv.uses_gpus(spec(**more)) is uses
+
+
+@pytest.mark.parametrize("flag", ["--incremental-streaming-output", "--incremental_streaming_output", "--incremental"])
+def test_incremental_output_flag_never_reaches_the_engine(flag: str) -> None:
+    assert build(spec(engine_args=[flag])).argv == build(spec(engine_args=[])).argv

@@ -3,9 +3,9 @@
 import pytest
 
 from infctl.domain.parsing.output import OutputParser, ParserOptions
-from infctl.domain.parsing.tool_calls import Delta
 from infctl.domain.parsing.tool_choice import schema_of_calls
 from infctl.domain.parsing.tool_formats import call_id
+from tests.property.test_output_parsing import finish, joined
 
 TOOLS = [{"type": "function", "function": {"name": "look"}}]
 GOOD = '{"name": "look", "arguments": {"a": 1}}'
@@ -14,9 +14,8 @@ GOOD = '{"name": "look", "arguments": {"a": 1}}'
 def read(text: str, **parsing: object) -> tuple[str, str, list[tuple[str, str]]]:
     """Thinking, content, calls."""
     reader = OutputParser(ParserOptions(tools=TOOLS, **parsing))  # type: ignore[arg-type]
-    out: Delta = reader.feed(text)
-    out.add(reader.finish())
-    return out.reasoning, out.content, [(call.name, call.arguments) for call in out.calls]
+    answer = joined([reader.feed(text), finish(reader)])
+    return answer["reasoning"], answer["content"], answer["calls"]
 
 
 @pytest.mark.parametrize(
@@ -61,7 +60,8 @@ def test_a_single_call_ends_the_output(parser, text):
 
 def test_a_single_call_is_kept_of_those_that_a_worker_parsed():
     reader = OutputParser(ParserOptions(calls="pythonic", tools=TOOLS, single=True))
-    assert [call.arguments for call in reader.read("", [("look", "1"), ("look", "2")]).calls] == ["1"]
+    deltas = [("call", "look"), ("arguments", "[1]"), ("call", "look"), ("arguments", "[2]")]
+    assert reader.track(deltas) == deltas[:2]
 
 
 def test_a_call_breaks_thinking_off_that_was_never_closed():
@@ -77,13 +77,14 @@ def test_thinking_stands_before_the_answer_and_nowhere_else():
 
 def test_thinking_can_come_in_one_piece():
     reader = OutputParser(ParserOptions(reasoning="qwen3", stream_reasoning=False))
-    assert [reader.feed(piece).reasoning for piece in ("<think>a", "b", "</think>c", "d")] == ["", "", "ab", ""]
+    deltas = [reader.feed(piece) for piece in ("<think>a", "b", "</think>c", "d")]
+    assert deltas == [[], [], [("reasoning", "ab"), ("text", "c")], [("text", "d")]]
 
 
 def test_what_only_the_engine_can_read_waits_from_its_mark_on():
     reader = OutputParser(ParserOptions(calls="qwen3_coder", tools=TOOLS))
-    assert reader.feed("Let me see.\n<tool_call>\n<function=look>").content == "Let me see."
-    assert reader.feed("</function>\n</tool_call>") == Delta() == reader.finish()
+    assert reader.feed("Let me see.\n<tool_call>\n<function=look>") == [("text", "Let me see.")]
+    assert reader.feed("</function>\n</tool_call>") == [] == finish(reader)
     assert reader.unread == "<tool_call>\n<function=look></function>\n</tool_call>"
 
 

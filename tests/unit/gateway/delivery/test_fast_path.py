@@ -2,43 +2,54 @@
 
 import asyncio
 import fcntl
-import json
 import socket
 import time
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 import uvloop
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from infctl_daemon.gateway.upstream.frame_schema import IdParseCache
-from msgspec import MsgspecError
+from msgspec.structs import replace
 
 from infctl.domain.ids import Epoch
+from infctl.domain.parsing.output import ParserOptions
 from infctl.domain.request import events as ev
 from infctl_daemon.gateway.delivery.position_waiter import PositionWaiter
 from infctl_daemon.gateway.delivery.response_writer import ResponseWriter
+from infctl_daemon.gateway.protocols.chat.parsed_response import ParsedChatResponseEncoder
 from infctl_daemon.gateway.streams.attempt import Attempt
 from infctl_daemon.gateway.streams.ports import Placement
-from infctl_daemon.gateway.streams.stream import UNREAD
 from infctl_daemon.gateway.tokenizer.checksum import crc_of
-from infctl_daemon.gateway.upstream.frames import LONG
+from infctl_daemon.gateway.upstream.frames import IncrementalReader
 from infctl_daemon.gateway.upstream.last_seen import LastSeen
-from infctl_daemon.gateway.upstream.poller import Poller
+from infctl_daemon.gateway.upstream.poller import LONG, Poller
+from infctl_engine.protocol import WireFrame
 from tests.unit.gateway.delivery.test_readers import BUNDLE, FORMS, Reader, stream_of
 from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER, ids_of
 from tests.unit.gateway.upstream.test_connection import HEAD
+
+PARSED = replace(BUNDLE, parsing=ParserOptions(engine_calls=True))
+ENCODERS = {**FORMS, "parsed": partial(ParsedChatResponseEncoder, PARSED, 1, TOKENIZER, None, "r1")}
 
 
 def chunk(body: bytes) -> bytes:
     return b"%x\r\n%b\r\n" % (len(body), body)
 
 
-def event(ids: list[int]) -> bytes:
-    text = TOKENIZER.decode(ids).rstrip("\ufffd")
-    said = {"text": text, "output_ids": ids, "meta_info": {"id": "r1", "finish_reason": None, "n": len(ids)}}
-    return b"data: %b\n\n" % json.dumps(said, separators=(",", ":"), ensure_ascii=False).encode()
+def deltas_of(token: int):
+    """Return what a made-up parser finds in a token."""
+    letter = TOKENIZER.decode([token])
+    markers = {
+        "S": (("call", "look"), ("arguments", "{")),
+        "T": (("arguments", "}"),),
+        "a": (("reasoning", "a"),),
+        "%": (),
+    }
+    return markers.get(letter, (("text", letter),))
 
 
 class Watched(Attempt):
@@ -61,6 +72,10 @@ class Road:
         loop = asyncio.get_running_loop()
         self.ids, self.got = [], b""
         stream = self.stream = stream_of(stops)
+        self.is_parsed = kind == "parsed"
+        if self.is_parsed:
+            stream.job.request = replace(stream.job.request, parser_state="state")
+        frames = IncrementalReader(256, "r1", parsed=self.is_parsed)
         stream.placement = Placement(launch="a-1")
         self.heard = LastSeen(time.monotonic)
         self.poller = Poller(self.heard)
@@ -69,11 +84,11 @@ class Road:
         self.client.setblocking(False)
         outward.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
         self.transport, _ = await loop.create_connection(asyncio.Protocol, sock=outward)
-        self.answer = ResponseWriter(FORMS[kind](), BUNDLE, poller=self.poller)
+        self.answer = ResponseWriter(ENCODERS[kind](), PARSED if self.is_parsed else BUNDLE, poller=self.poller)
         stream.show(self.answer.join("r1", stream.job))
         self.answer.expect(SimpleNamespace(transport=self.transport, begin=bytes))
         attempt = self.attempt = stream.attempt = Watched(
-            stream, Epoch(1, 1), stream.placement, b"", 256, SimpleNamespace(attempt_ended=id), None, self.heard
+            stream, Epoch(1, 1), stream.placement, b"", frames, SimpleNamespace(attempt_ended=id), None, self.heard
         )
         attempt.fast_paths, attempt.upstream._poller = fast_paths, self.poller
         await loop.create_connection(lambda: attempt.upstream, sock=inward)
@@ -95,9 +110,16 @@ class Road:
                 return
             self.got += more
 
+    def event(self, ids):
+        frame = WireFrame("r1", len(self.ids), ids)
+        if self.is_parsed:
+            frame.deltas = [deltas_of(token) for token in ids]
+        return b"data: %b\n\n" % msgspec.json.encode(frame)
+
     def next(self, ids):
+        data = chunk(self.event(ids))
         self.ids += ids
-        return chunk(event(self.ids))
+        return data
 
     async def say(self, ids, **how):
         await self.send(self.next(ids), **how)
@@ -105,7 +127,8 @@ class Road:
     def outcome(self):
         stream = self.stream
         counts = self.attempt.received, stream.state.committed, self.answer.usage()
-        return self.got, self.answer._last, stream.tokens, counts, stream.crc, stream.text, self.attempt.why
+        output = stream.tokens, stream.job.deltas, stream.crc, stream.text
+        return self.got, self.answer._last, output, counts, self.attempt.why
 
 
 @asynccontextmanager
@@ -136,7 +159,7 @@ WAYS = ["each", "each", "together", "two", "split", "again", "look", "join", "lo
 
 @settings(max_examples=150, deadline=None)
 @given(
-    kind=st.sampled_from(sorted(FORMS)),
+    kind=st.sampled_from(sorted(ENCODERS)),
     stops=st.sampled_from([[], ["STOP"]]),
     steps=st.lists(st.tuples(st.sampled_from(WAYS), st.text('a %"\n😀ST', min_size=2, max_size=4)), max_size=8),
 )
@@ -187,33 +210,44 @@ def test_the_same_bytes_arrive_with_a_fast_path_and_without(kind, stops, steps):
     uvloop.run(alike(kind, play, stops))
 
 
-@pytest.mark.parametrize("kind", ["generate", "chat"])
+@pytest.mark.parametrize("kind", ["generate", "chat", "parsed"])
 @pytest.mark.parametrize(
     ("good", "bad"),
     [
-        *(
-            (b",77]", ids)
-            for ids in (b",256]", b",-1]", b",077]", b",7.5]", b",]", b"77]", b',"7"]', b",\xff]", b",\n7]")
-        ),
-        (b'"id":"r1"', b'"id":"r2"'),
-        (b'"text":"', b'"text":"\n\nid: 9'),
-        (b'"text":"', b'"text":"\rid: 9'),
+        *((b"[77]", b"[%b]" % ids) for ids in (b"256", b"-1", b"077", b"7.5", b",", b'"7"', b"\xff", b"\n\n7")),
+        (b'"r1"', b'"r2"'),
+        (b'"at":3', b'"at":2'),
+        (b'"at":3', b'"at":4'),
         (b"data: ", b"event:"),
-        (b'ids":[', b'ids":[1,'),
-        (b'ids":[%d' % ids_of("o")[0], b'ids":[%d' % ids_of("p")[0]),
         (b"}\n\n", b"}\n"),
+        (b"}\n\n", b',"deltas":[null]}\n\n'),
+        (b"}\n\n", b',"deltas":[[["text","\rid: 9"]]]}\n\n'),
     ],
 )
-async def test_a_fast_path_lets_nothing_pass_that_the_long_way_would_not(kind, good, bad):
+async def test_both_paths_refuse_a_bad_frame(kind, good, bad):
     async def play(road):
-        said = event([*road.ids, 77])
-        assert good in said
-        await road.send(chunk(said.replace(good, bad)))
+        event = road.event([77])
+        assert good in event
+        await road.send(chunk(event.replace(good, bad)))
+        assert road.stream.tokens == road.ids
 
     await alike(kind, play)
 
 
-@pytest.mark.parametrize("before", [b'data: {"error":{"message":"no"}}\n\n', b"data: {}\n\n", b""])
+async def test_deltas_of_several_chunks_stay_on_the_fast_path():
+    async def play(road):
+        fast_path = road.stream.fast_path
+        await road.send(b"".join(road.next([token]) for token in ids_of("a%ST")))
+        assert road.stream.fast_path is fast_path
+        assert road.stream.job.deltas == [deltas_of(token) for token in road.ids]
+        assert b'{"name":"look","arguments":"{}"}' in road.got
+
+    await alike("parsed", play)
+
+
+@pytest.mark.parametrize(
+    "before", [b'data: {"rid":"r1","at":0,"ids":[],"error":{"message":"no"}}\n\n', b"data: {}\n\n", b""]
+)
 async def test_of_frames_that_come_together_none_is_skipped_that_says_more_than_the_last(before):
     async def play(road):
         road.attempt._broken = lambda kind, why: setattr(road.attempt, "why", why)
@@ -224,7 +258,7 @@ async def test_of_frames_that_come_together_none_is_skipped_that_says_more_than_
     await alike("generate", play)
 
 
-@pytest.mark.parametrize("kind", ["generate", "chat"])
+@pytest.mark.parametrize("kind", ["generate", "chat", "parsed"])
 async def test_the_long_way_goes_on_wherever_a_fast_path_has_come_to_in_a_run_of_one_token(kind):
     async def play(road):
         for count in range(1, 200):
@@ -237,7 +271,7 @@ async def test_the_long_way_goes_on_wherever_a_fast_path_has_come_to_in_a_run_of
     await alike(kind, play)
 
 
-@pytest.mark.parametrize("length", [UNREAD, LONG])
+@pytest.mark.parametrize("length", [256, LONG])
 async def test_what_a_full_socket_does_not_take_follows_in_order_and_the_fast_path_opens_again(length):
     async def play(road):
         await road.say(ids_of("a") * length)
@@ -251,27 +285,6 @@ async def test_what_a_full_socket_does_not_take_follows_in_order_and_the_fast_pa
         assert length == LONG or (road.stream.fast_path is not None) == road.attempt.fast_paths
 
     await alike("generate", play)
-
-
-async def test_ids_that_begin_with_a_comma_are_not_taken_for_new_ones():
-    async def play(road):
-        known = ",".join(map(str, road.ids)).encode()
-        await road.send(chunk(event([*road.ids, 77]).replace(known, b"")))
-        assert road.stream.tokens == road.ids and road.attempt.why.startswith("bad frame")
-
-    await alike("generate", play)
-
-
-@pytest.mark.parametrize("said", [b"", b",", b"77", b",256", b",-1", b",077", b",7.5", b",7,"])
-def test_what_is_no_new_id_is_refused_by_the_table_that_both_ways_share(said):
-    with pytest.raises((ValueError, MsgspecError)):
-        IdParseCache(256)[said]
-
-
-def test_an_engine_cannot_fill_the_memory_with_ways_to_spell_ids():
-    spellings = IdParseCache(256)
-    assert [spellings[said][0] for said in (b",7", b", 7", b",7 ", b",7,8")] == [(7,), (7,), (7,), (7, 8)]
-    assert list(spellings) == [b",7"]
 
 
 async def test_a_fast_path_stays_open_at_the_time_for_a_keep_alive_unless_one_is_sent():
@@ -315,6 +328,6 @@ async def test_frames_in_a_fast_path_are_signs_of_life_and_their_text_is_not_lef
     async with road_of() as road:
         fast_path, began = road.stream.fast_path, time.monotonic()
         for _ in range(10):
-            await road.say([70] * (UNREAD // 4))
+            await road.say([70] * 64)
         assert road.stream.fast_path is fast_path and road.heard.last["a-1"] > began
-        assert len(road.stream.detok.text) >= len(road.ids) - UNREAD
+        assert len(road.stream.detok.text) == len(road.ids)

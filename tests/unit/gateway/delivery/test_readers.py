@@ -28,7 +28,6 @@ from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.tokenizer.checksum import crc_of
 from infctl_daemon.gateway.tokenizer.detokenizer import Detokenizer
-from infctl_daemon.gateway.upstream.frames import UNFINISHED_META, Frame
 from infctl_daemon.runtime.metrics import MetricStore
 from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER, ids_of
 
@@ -83,19 +82,9 @@ def stream_of(stops=()) -> Stream:
     )
 
 
-def frame_of(stream: Stream, ids: list[int], *, odd: bool = False) -> Frame:
-    """The engine's next one; an odd one had to be taken apart."""
-    frame = Frame(len(stream.tokens), ids, UNFINISHED_META)
-    if not odd:
-        said = json.dumps(TOKENIZER.decode(stream.tokens + ids).rstrip("\ufffd"))
-        frame.raw = f'data: {{"text":{said},"output_ids":{json.dumps(stream.tokens + ids)}'.encode()
-        frame.end = len(frame.raw) - 1
-    return frame
-
-
-def say(stream: Stream, ids: list[int], *, odd: bool = False) -> None:
+def say(stream: Stream, ids: list[int]) -> None:
     """As an attempt does: the first tokens by an event, the next ones the short way."""
-    if not stream.grow(Epoch(1, 1), "a-1", len(stream.tokens), frame_of(stream, ids, odd=odd)):
+    if not stream.grow(Epoch(1, 1), "a-1", len(stream.tokens), ids):
         stream.feed(ev.TokensArrived(Epoch(1, 1), "a-1", len(stream.tokens), len(ids)), ids)
 
 
@@ -141,11 +130,10 @@ class Reader:
     back=st.integers(0, 60),
     whole=st.booleans(),
     stops=st.sampled_from([[], ["STOP"]]),
-    odd=st.sets(st.integers(0, 60)),
     slow=st.sets(st.integers(0, 60)),
 )
 def test_a_client_that_comes_back_anywhere_misses_nothing_and_sees_nothing_twice(
-    kind, text, cut, back, whole, stops, odd, slow
+    kind, text, cut, back, whole, stops, slow
 ):
     ids = ids_of(text)
     cut, back = min(cut, len(ids)), min(max(cut, back), len(ids))
@@ -157,7 +145,7 @@ def test_a_client_that_comes_back_anywhere_misses_nothing_and_sees_nothing_twice
         first.read()
     stream.subscribers.remove(first.part)
     for number, token in enumerate(ids[cut:back]):
-        say(stream, [token], odd=number in odd)
+        say(stream, [token])
         if number not in slow:
             unbroken.read()
             assert (unbroken.ids, unbroken.marks[-1]) == (stream.tokens, f"{len(stream.tokens)}-{stream.crc:08x}")
@@ -182,22 +170,20 @@ def test_a_client_that_comes_back_anywhere_misses_nothing_and_sees_nothing_twice
         assert second.marks[-1] == f"{len(ids)}-{crc_of(ids):08x}"
 
 
-@pytest.mark.parametrize("odd", [set(), {4}, {2, 3, 7}])
 @pytest.mark.parametrize("joins", [0, 5, 9])
 @pytest.mark.parametrize("slow", [False, True])
-def test_what_an_engine_said_is_handed_on_and_read_only_once_somebody_needs_it(odd, joins, slow):
+def test_late_reader_gets_the_same_output(joins, slow):
     ids = ids_of("a 😀 for all of them")
     stream, reader, late = stream_of(), Reader("generate"), Reader("completion")
     stream.show(reader.part)
     for number, token in enumerate(ids):
-        say(stream, [token], odd=number in odd)
+        say(stream, [token])
         if not slow:
             reader.read()
             assert reader.ids == ids[: number + 1]
             assert reader.text == TOKENIZER.decode(reader.ids).rstrip("\ufffd")
         if number == joins:
             stream.show(late.part)
-            assert not stream._unread
     stream.feed(ev.AttemptFinished(Epoch(1, 1), "a-1", "length", len(ids)))
     reader.read()
     late.read()
@@ -208,8 +194,8 @@ def test_many_tokens_at_once_do_not_overtake_those_that_wait_for_a_slow_client()
     many = ids_of("many ") * 60
     stream, reader = stream_of(), Reader("generate")
     stream.show(reader.part)
-    for ids, odd in (([65], False), ([66], True), (many, False), ([67], True)):
-        say(stream, ids, odd=odd)
+    for ids in ([65], [66], many, [67]):
+        say(stream, ids)
     reader.read()
     assert reader.ids == [65, 66, *many, 67] and reader.text == TOKENIZER.decode(reader.ids)
 

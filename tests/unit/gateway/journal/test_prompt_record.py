@@ -17,13 +17,14 @@ from infctl_daemon.gateway.journal.prompt_record import (
     prompt_record_of,
     restore_jobs,
 )
+from infctl_daemon.gateway.protocols.chat.fallback import fallback_batch
 from infctl_daemon.gateway.protocols.chat.request import read_chat
 from infctl_daemon.gateway.protocols.completions.request import read_completion
 from infctl_daemon.gateway.protocols.generate.request import read_generate
 from infctl_daemon.gateway.request.context import RequestContext
 from infctl_daemon.gateway.request.generation import RequestBatch
 from infctl_daemon.gateway.request.options import JournalMode, RequestOptions
-from infctl_daemon.gateway.request.prepared import PreparedRequest
+from infctl_daemon.gateway.request.prepared import PreparedRequest, ServedVariant
 from infctl_daemon.gateway.request.validation import validate
 from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER
 
@@ -43,7 +44,7 @@ def stored(api, batch, jobs=None):
 
 def chat(extra: bytes = b"") -> RequestBatch:
     asked = read_chat(b'{"model":"m","messages":[{"role":"user","content":"hi"}],"stream":true%s}' % extra)
-    return asked.batch([1, 2, 3], ENDPOINT, TOKENIZER)
+    return fallback_batch(asked, [1, 2, 3], ServedVariant(ENDPOINT, TOKENIZER))
 
 
 def jobs_of(batch: RequestBatch):

@@ -72,7 +72,7 @@ async def test_a_write_that_was_applied_without_a_word_fences_nobody() -> None:
 
 def stream_of(lost: list[int]) -> SimpleNamespace:
     state = SimpleNamespace(epoch=SimpleNamespace(term=1), owned=True)
-    job = SimpleNamespace(logprobs=None)
+    job = SimpleNamespace(logprobs=None, deltas=[])
     return SimpleNamespace(
         id="r1", tokens=[], buffer=None, fence=fence_of(lost), state=state, job=job, needs_prompt_write=True
     )

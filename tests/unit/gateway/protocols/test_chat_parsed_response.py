@@ -8,12 +8,12 @@ import pytest
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
 from infctl.domain.parsing.output import ParserOptions
+from infctl.domain.request.events import ErrorType
 from infctl.domain.request.replay import Sampling
 from infctl_daemon.gateway.delivery.response_writer import ResponseWriter
-from infctl_daemon.gateway.protocols.chat import remote_parse
 from infctl_daemon.gateway.protocols.chat.parsed_response import ParsedChatResponseEncoder
 from infctl_daemon.gateway.request.generation import GenerationJob, GenerationRequest, RequestBatch
-from infctl_daemon.gateway.routing.worker_rpc import NoWorkerResponse, WorkerResponse
+from infctl_daemon.gateway.routing.worker_rpc import NoWorkerResponse, WorkerResponse, WorkerTimeout
 
 TOKENIZER = Tokenizer(models.BPE({c: i for i, c in enumerate(sorted(pre_tokenizers.ByteLevel.alphabet()))}, []))
 TOKENIZER.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
@@ -94,8 +94,7 @@ async def test_a_worker_parses_formats_that_the_gateway_cannot() -> None:
 
 
 async def times_out(path: str, body: dict[str, Any]) -> WorkerResponse:
-    await asyncio.sleep(60)
-    raise AssertionError
+    raise WorkerTimeout("no answer in time")
 
 
 async def no_worker(path: str, body: dict[str, Any]) -> WorkerResponse:
@@ -108,14 +107,11 @@ async def malformed(path: str, body: dict[str, Any]) -> WorkerResponse:
 
 @pytest.mark.parametrize("ask", [times_out, no_worker, malformed])
 @pytest.mark.parametrize("stream", [False, True])
-async def test_without_a_worker_the_text_is_content(ask: Any, stream: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(remote_parse, "TIMEOUT", 0.05)
+async def test_failed_remote_parse_is_an_error(ask: Any, stream: bool) -> None:
     answer = answered(ParserOptions("gpt-oss", "pythonic", TOOLS), "[look(a=1)]", stream=stream, ask=ask)
     await asyncio.wait_for(answer.done.wait(), 15)
-    if stream:
-        assert b'"content":"[look(a=1)]"' in b"".join(answer._last)
-    else:
-        assert answer.body()["choices"][0]["message"]["content"] == "[look(a=1)]"
+    assert answer.error[0] is ErrorType.UNAVAILABLE
+    assert b"look" not in b"".join(answer._last)
 
 
 async def test_text_that_would_stall_a_worker_is_not_sent() -> None:
@@ -127,7 +123,8 @@ async def test_text_that_would_stall_a_worker_is_not_sent() -> None:
     text = "[look(" + ",".join(f"a{n}={n}" for n in range(40)) + ")]"
     answer = answered(ParserOptions("", "pythonic", TOOLS), text, ask=ask)
     await asyncio.wait_for(answer.done.wait(), 15)
-    assert answer.body()["choices"][0]["message"]["content"] == text
+    assert answer.error[0] is ErrorType.INTERNAL
+    assert "engine plugin" in answer.error[1]
 
 
 def test_a_deeply_nested_tool_name_does_not_cut_the_response_short() -> None:

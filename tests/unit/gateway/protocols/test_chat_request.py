@@ -9,7 +9,9 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from infctl.domain.parsing.output import ParserOptions
 from infctl.store.records import EndpointRecord
 from infctl_daemon.gateway.errors import ClientError
+from infctl_daemon.gateway.protocols.chat.fallback import fallback_batch
 from infctl_daemon.gateway.protocols.chat.request import read_chat
+from infctl_daemon.gateway.request.prepared import ServedVariant
 
 USER = {"role": "user", "content": "x"}
 TOOL = {"type": "function", "function": {"name": "f", "parameters": {}}}
@@ -44,7 +46,7 @@ def test_tool_choice_none_is_passed_to_the_template():
 
 def test_unset_sampling_parameters_take_the_models_defaults():
     record = msgspec.structs.replace(ENDPOINT, sampling_defaults={"temperature": 0.7, "top_p": 0.8})
-    batch = chat(temperature=0).batch([1, 2], record, TOKENIZER)
+    batch = fallback_batch(chat(temperature=0), [1, 2], ServedVariant(record, TOKENIZER))
     (generation,) = batch.answers
     assert (generation.sampling["temperature"], generation.sampling["top_p"]) == (0, 0.8)
     assert generation.prompt == [1, 2] and batch.parsing is None
@@ -102,19 +104,24 @@ def test_an_impossible_tool_choice_is_rejected(fields, param):
     assert caught.value.param == param
 
 
+def forced_schema(request):
+    batch = fallback_batch(request, [1], ServedVariant(ENDPOINT, TOKENIZER))
+    return json.loads(batch.answers[0].sampling["json_schema"])
+
+
 def test_a_forced_call_is_a_grammar_over_the_tools_it_may_call():
     asked = chat(tools=[TOOL, OTHER], tool_choice=NAMED, parallel_tool_calls=False)
-    schema = json.loads(asked.generation.sampling["json_schema"])
+    schema = forced_schema(asked)
     assert schema["maxItems"] == 1 and asked.rendering["tool_choice"] == NAMED
     assert [one["properties"]["name"]["enum"] for one in schema["items"]["anyOf"]] == [["f"]]
-    several = json.loads(chat(tools=[TOOL, OTHER], tool_choice="required").generation.sampling["json_schema"])
+    several = forced_schema(chat(tools=[TOOL, OTHER], tool_choice="required"))
     assert "maxItems" not in several and len(several["items"]["anyOf"]) == 2
 
 
 def read(prompt: str, reasoning: str = "", calls: str = "", **fields) -> tuple[ParserOptions | None, dict, dict]:
     """Return the parser options for `prompt`, and the parameters sent to the engine."""
     record = msgspec.structs.replace(ENDPOINT, reasoning_parser=reasoning, tool_call_parser=calls)
-    batch = chat(**fields).batch(TOKENIZER.encode(prompt).ids, record, TOKENIZER)
+    batch = fallback_batch(chat(**fields), TOKENIZER.encode(prompt).ids, ServedVariant(record, TOKENIZER))
     (generation,) = batch.answers
     return batch.parsing, generation.sampling, generation.extra
 

@@ -7,6 +7,7 @@ import pytest
 
 from infctl.domain.request.replay import Sampling
 from infctl_daemon.gateway.errors import ClientError
+from infctl_daemon.gateway.protocols.chat.fallback import fallback_batch
 from infctl_daemon.gateway.protocols.chat.request import ChatBody, read_chat
 from infctl_daemon.gateway.protocols.chat.response import ChatResponseEncoder
 from infctl_daemon.gateway.protocols.completions.request import CompletionBody, read_completion
@@ -14,10 +15,11 @@ from infctl_daemon.gateway.protocols.generate.request import IGNORED, GenerateBo
 from infctl_daemon.gateway.protocols.refused_fields import REFUSED
 from infctl_daemon.gateway.protocols.usage import Usage
 from infctl_daemon.gateway.request.generation import GenerationJob
+from infctl_daemon.gateway.request.prepared import ServedVariant
 from infctl_daemon.gateway.request.validation import validate
 from infctl_daemon.gateway.tokenizer.byte_vocab import bytes_of
 from tests.support.field_table import documented_fields
-from tests.unit.gateway.protocols.test_chat_request import ENDPOINT, TOKENIZER, TOOL, USER, chat
+from tests.unit.gateway.protocols.test_chat_request import ENDPOINT, TOKENIZER, TOOL, USER, chat, forced_schema
 from tests.unit.gateway.tokenizer.test_detokenizer import FALLBACK
 
 READERS = {
@@ -90,7 +92,8 @@ def test_every_field_that_can_change_the_prompt_reaches_the_template():
 
 def test_tools_of_a_system_message_can_be_called():
     asked = chat(messages=[{"role": "System", "tools": [TOOL]}, USER], tool_choice="required")
-    assert asked.parsing.tools == [TOOL] and "json_schema" in asked.generation.sampling
+    assert asked.parsing.tools == [TOOL]
+    assert len(forced_schema(asked)["items"]["anyOf"]) == 1
 
 
 def test_a_byte_token_reports_its_own_byte():
@@ -100,7 +103,7 @@ def test_a_byte_token_reports_its_own_byte():
 @pytest.mark.parametrize(("states", "last"), [([[[1], [2]]], [2]), ([[[1], [2]], [3], [4]], [4])])
 def test_what_only_some_engines_return_is_passed_on(states, last):
     wanted = dict.fromkeys(("return_hidden_states", "return_routed_experts", "return_spec_tokens_details"), True)
-    batch = chat(**wanted).batch([1], ENDPOINT, TOKENIZER)
+    batch = fallback_batch(chat(**wanted), [1], ServedVariant(ENDPOINT, TOKENIZER))
     meta = {"hidden_states": states, "routed_experts": "AAAA", "spec_verify_ct": 3}
     encoder = ChatResponseEncoder(batch, 1, TOKENIZER, "r1")
     choice = encoder.choice_encoder(0, "r1", GenerationJob(batch.answers[0], [1], Sampling(9), (), meta=meta))

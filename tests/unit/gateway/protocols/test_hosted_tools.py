@@ -3,7 +3,9 @@
 import pytest
 
 from infctl_daemon.gateway.errors import ClientError
+from infctl_daemon.gateway.protocols.chat.fallback import fallback_batch
 from infctl_daemon.gateway.protocols.hosted_tools import MAX_NAMES, ignored_names
+from infctl_daemon.gateway.request.prepared import ServedVariant
 from tests.unit.gateway.admin.test_metrics_collector import endpoint
 from tests.unit.gateway.protocols import test_messages as messages
 from tests.unit.gateway.protocols.test_responses_request import LOOK, translated
@@ -31,7 +33,9 @@ def allowed(mode, *tools):
 def test_hosted_tools_are_left_out_and_named(read, tools, choice, offered):
     request = read(tools=tools, tool_choice=choice)
     assert [tool["function"]["name"] for tool in request.rendering.get("tools") or ()] == offered
-    assert request.batch([10], endpoint("a"), TOKENIZER).ignored == [f"tools.{tools[0]['type']}"]
+    assert fallback_batch(request, [10], ServedVariant(endpoint("a"), TOKENIZER)).ignored == [
+        f"tools.{tools[0]['type']}"
+    ]
 
 
 @pytest.mark.parametrize(

@@ -12,6 +12,7 @@ from infctl_daemon.gateway.protocols.chat.image_parts import ImagePart
 from infctl_daemon.gateway.protocols.messages.request import read_messages
 from infctl_daemon.gateway.protocols.messages.response import BlockEncoder, anthropic_error
 from tests.support.anthropic_events import content_of, events_of
+from tests.unit.gateway.delivery.test_readers import stream_of
 
 LOOK = {"name": "look", "input_schema": {"type": "object"}}
 SEARCH = {"type": "web_search_20250305", "name": "web_search"}
@@ -145,7 +146,7 @@ def test_a_resume_at_any_point_continues_the_same_blocks():
     options = ParserOptions("qwen3", "qwen25", [{"function": {"name": "look"}}])
 
     def encoder():
-        return BlockEncoder(ChoiceParser(options, NoTokenizer(), None, "r"), dict)
+        return BlockEncoder(ChoiceParser(options, NoTokenizer(), None, "r", stream_of().job), dict)
 
     calls = [{**CALL, "id": f"call_r_{number}"} for number in range(3)]
     first, then, done = ({"type": "text", "text": words} for words in ("First", " then", " done"))
@@ -155,6 +156,6 @@ def test_a_resume_at_any_point_continues_the_same_blocks():
         sent = b"".join(before.tokens([0], letter, b"\n", "") for letter in output[:cut])
         after.tokens([0] * cut, output[:cut], b"", "")
         sent += after.tokens([0], output[cut:], b"\n", "")
-        after.close("")
+        after.close([], "", is_cut=False)
         sent += after.finish("stop", None, "")
         assert content_of(events_of(sent)) == [thinking, first, calls[0], then, *calls[1:], done], cut

@@ -10,6 +10,7 @@ from tokenizers import Tokenizer
 from infctl.domain.request.events import ErrorType
 from infctl_daemon.engine.sim.model import write_model
 from infctl_daemon.gateway.errors import ClientError
+from infctl_daemon.gateway.protocols.chat.fallback import fallback_batch
 from infctl_daemon.gateway.protocols.responses.response import ResponsesEncoder
 from infctl_daemon.gateway.protocols.usage import Usage
 from infctl_daemon.gateway.request.detokenize import detokenizer_of
@@ -32,9 +33,9 @@ class Reader:
     """One response to the same background request."""
 
     def __init__(self, served, after=-1):
-        batch = translated(background=True, stream=True, stop="END").batch([10], served.record, served.tokenizer)
+        batch = fallback_batch(translated(background=True, stream=True, stop="END"), [10], served)
         self.job = validate(batch.answers[0], [10], context_length=999, vocab_size=9999, deterministic=False)
-        self.encoder = ResponsesEncoder(batch, 0, served, "r1", lambda stream: None)
+        self.encoder = ResponsesEncoder(batch, 0, served, "r1", lambda stream, job: None)
         self.encoder.start_after(after)
         self.choice = self.encoder.choice_encoder(0, "r1", self.job)
         self.detokenizer = detokenizer_of(self.job, served)

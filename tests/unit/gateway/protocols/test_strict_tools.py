@@ -6,7 +6,12 @@ import pytest
 from msgspec.structs import replace
 
 from infctl_daemon.gateway.errors import ClientError
+from infctl_daemon.gateway.protocols.chat.engine_chat import engine_batch, render_request
+from infctl_daemon.gateway.protocols.chat.fallback import fallback_batch
 from infctl_daemon.gateway.protocols.messages.request import read_messages
+from infctl_daemon.gateway.request.prepared import ServedVariant
+from infctl_daemon.gateway.request.size_limits import MAX_SETTINGS_BYTES
+from infctl_engine.protocol import Rendered
 from tests.unit.gateway.protocols.test_chat_request import ENDPOINT, TOKENIZER, USER, chat
 from tests.unit.gateway.protocols.test_responses_request import translated
 
@@ -16,7 +21,7 @@ TOOLS = [{"type": "function", "function": function} for function in FUNCTIONS]
 
 
 def batch_of(request, parser="qwen25", **known):
-    return request.batch([1], replace(ENDPOINT, tool_call_parser=parser, **known), TOKENIZER)
+    return fallback_batch(request, [1], ServedVariant(replace(ENDPOINT, tool_call_parser=parser, **known), TOKENIZER))
 
 
 def in_each_api():
@@ -30,18 +35,31 @@ def in_each_api():
 
 
 @pytest.mark.parametrize("request_", list(in_each_api()))
-def test_only_strict_tools_are_held_to_their_schemas_and_only_after_the_reasoning(request_):
-    batch = batch_of(request_, reasoning_parser="deepseek-r1")
+def test_plugin_enforces_strict_tools_after_the_reasoning(request_):
+    record = replace(ENDPOINT, tool_call_parser="qwen25")
+    body = render_request(request_, record).chat
+    assert [bool(tool["function"].get("strict")) for tool in body["tools"]] == [True, False]
+    assert body["parallel_tool_calls"] is False
+    batch = engine_batch(request_, Rendered([1], {"structural_tag": "tag"}, require_reasoning=True), record)
     (generation,) = batch.answers
-    tag = json.loads(generation.sampling["structural_tag"])
-    assert [one["schema"] for one in tag["structures"]] == [SCHEMA, {}] and tag["triggers"] == ["<tool_call>"]
-    assert generation.extra["require_reasoning"] and batch.parsing.single and batch.ignored == []
-    assert "structural_tag" not in batch_of(request_, "pythonic").answers[0].sampling  # another variant of the model
+    assert generation.sampling["structural_tag"] == "tag"
+    assert generation.extra["require_reasoning"]
+    assert batch.parsing.single
+    assert batch.ignored == []
+    assert "structural_tag" not in batch_of(request_).answers[0].sampling  # another variant of the model
+
+
+def test_client_grammar_wins_over_strict_tools():
+    batch = engine_batch(chat(tools=TOOLS, regex="a+"), Rendered([1], {"structural_tag": "tag"}), ENDPOINT)
+    assert batch.answers[0].sampling["regex"] == "a+"
+    assert "structural_tag" not in batch.answers[0].sampling
+    assert batch.ignored == ["strict"]
 
 
 @pytest.mark.parametrize(
     ("parser", "fields", "ignored"),
     [
+        ("qwen", {}, ["strict"]),
         ("pythonic", {}, ["strict"]),
         ("", {}, ["strict", "parallel_tool_calls"]),
         ("qwen", {"response_format": {"type": "json_object"}}, ["strict"]),
@@ -60,7 +78,17 @@ def test_the_responses_api_also_names_a_request_id():
     assert batch_of(request, "pythonic").ignored == ["strict", "request_id"]
 
 
-def test_the_tag_has_the_size_limit_of_any_grammar():
+def test_forced_call_has_the_size_limit_of_any_grammar():
     large = {"type": "function", "function": {**FUNCTIONS[0], "parameters": {"enum": ["x" * 2**20]}}}
-    with pytest.raises(ClientError, match="structural_tag has"):
-        batch_of(chat(tools=[large]))
+    with pytest.raises(ClientError, match="json_schema has"):
+        batch_of(chat(tools=[large], tool_choice="required"))
+
+
+@pytest.mark.parametrize("grammar", ["structural_tag", "json_schema", "ebnf"])
+def test_grammar_and_parser_state_are_bounded_across_choices(grammar):
+    filler = "x" * (MAX_SETTINGS_BYTES // 8)
+    rendered = Rendered([1], {grammar: filler}, parser_state=filler)
+    assert len(engine_batch(chat(tools=TOOLS, n=4), rendered, ENDPOINT).answers) == 4
+    with pytest.raises(ClientError, match="across all choices") as caught:
+        engine_batch(chat(tools=TOOLS, n=5), rendered, ENDPOINT)
+    assert caught.value.param == "n"

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.protocols.responses.request import render_responses
+from infctl_daemon.gateway.request.prepared import ServedVariant
 from tests.unit.gateway.protocols.test_chat_request import ENDPOINT, TOKENIZER
 from tests.unit.gateway.protocols.test_responses_request import translated
 
@@ -24,7 +25,7 @@ async def rendered(items, context=CONTEXT, **fields):
         lines = (f"{m['role']} {m.get('tool_call_id', '')}{m['content']}\n" for m in body["messages"])
         return SimpleNamespace(status=200, group="a", body=json.dumps({"tokens": list("".join(lines).encode())}))
 
-    served = SimpleNamespace(record=replace(ENDPOINT, context_length=context), tokenizer=TOKENIZER, later_system=True)
+    served = ServedVariant(record=replace(ENDPOINT, context_length=context), tokenizer=TOKENIZER, later_system=True)
     request = translated(input=items, **{"truncation": "auto", "max_output_tokens": 100, **fields})
     batch = await render_responses(request, 0, served, SimpleNamespace(post=post), "")
     return bytes(batch.answers[0].prompt).decode().splitlines(keepends=True), len(renderings)

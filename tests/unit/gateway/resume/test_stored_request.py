@@ -24,7 +24,7 @@ REQUEST = "r" + "a" * 26
 def stream_of(name: str, logprobs: Logprobs | None = None) -> SimpleNamespace:
     state = SimpleNamespace(epoch=SimpleNamespace(term=1), owned=True)
     fence = Fence(KEYS.stream(name), "a", 7, 1, lambda term: None)
-    job = SimpleNamespace(logprobs=logprobs)
+    job = SimpleNamespace(logprobs=logprobs, deltas=[])
     return SimpleNamespace(id=name, tokens=[], buffer=None, fence=fence, state=state, job=job)
 
 

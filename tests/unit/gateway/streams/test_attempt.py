@@ -16,6 +16,7 @@ from infctl_daemon.gateway.streams.attempt import Attempt
 from infctl_daemon.gateway.streams.ports import Placement
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.upstream.connection import ConnectionEnd
+from infctl_daemon.gateway.upstream.frames import CumulativeReader
 from tests.unit.gateway.delivery.test_readers import context
 
 EPOCH = Epoch(1, 2)
@@ -35,9 +36,10 @@ def attempt(told):
     gateway.quarantine.on_failure.return_value = False
     gateway.attempt_failed = partial(FailureDetector.attempt_failed, gateway)
     stream = Mock(contract=Contract.CONTINUABLE, job=Mock(logprobs=None), shows_meta=False, tokens=[1] * 10)
+    stream.job.parsed_differently = False
     stream.grow.return_value = False
     stream.feed.side_effect = stream.complete.side_effect = lambda event, more=None: told.append(event)
-    return Attempt(stream, EPOCH, Placement(launch="a-1"), b"", 4096, events, gateway, Mock())
+    return Attempt(stream, EPOCH, Placement(launch="a-1"), b"", CumulativeReader(4096), events, gateway, Mock())
 
 
 def suspected(attempt):

@@ -13,6 +13,7 @@ from infctl_daemon.gateway.streams.attempt import Attempt, PrefillAttempt
 from infctl_daemon.gateway.streams.ports import Placement
 from infctl_daemon.gateway.upstream import connection as upstream
 from infctl_daemon.gateway.upstream.connection import EngineConnection
+from infctl_daemon.gateway.upstream.frames import CumulativeReader
 from infctl_daemon.gateway.upstream.request import http_request
 from tests.unit.gateway.delivery.test_readers import say, stream_of
 from tests.unit.gateway.upstream.test_connection import HEAD, Listener
@@ -39,8 +40,10 @@ async def test_an_ended_stream():
 async def test_a_stream_on_a_pair():
     stream = stream_of()
     events = SimpleNamespace(attempt_ended=lambda attempt: None, leave=lambda launch, attempt: None)
-    stream.attempt = Attempt(stream, Epoch(1, 1), Placement(launch="a-1"), b"", 1000, events, None, None)
-    stream.attempt.prefill = PrefillAttempt(stream.attempt, "p-1", b"{}", 1000)
+    stream.attempt = Attempt(
+        stream, Epoch(1, 1), Placement(launch="a-1"), b"", CumulativeReader(1000), events, None, None
+    )
+    stream.attempt.prefill = PrefillAttempt(stream.attempt, "p-1", b"{}", CumulativeReader(1000))
     stream.feed(ev.AttemptFinished(Epoch(1, 1), "a-1", "length", 0))
     assert stream.ended.is_set()
     seen = weakref.ref(stream)
@@ -56,7 +59,7 @@ async def test_a_connection_that_was_refused(monkeypatch):
 
     monkeypatch.setattr(asyncio.get_running_loop(), "create_connection", refuse)
     listener = Listener()
-    one = EngineConnection(listener, b"", 1000)
+    one = EngineConnection(listener, b"", CumulativeReader(1000))
     one.start("127.0.0.1", 1)
     gone = asyncio.Event()
     weakref.finalize(one, gone.set)
@@ -76,7 +79,7 @@ async def test_a_connection_to_an_engine():
     async with server:
         port = server.sockets[0].getsockname()[1]
         listener = Listener()
-        one = EngineConnection(listener, http_request("http://h", "", b"{}"), 1000)
+        one = EngineConnection(listener, http_request("http://h", "", b"{}"), CumulativeReader(1000))
         one.start("127.0.0.1", port)
         async with asyncio.timeout(20):
             await listener.ended

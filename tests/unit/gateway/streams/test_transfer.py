@@ -13,6 +13,7 @@ from infctl.domain.request.events import Break
 from infctl_daemon.gateway.streams.attempt import Attempt, PrefillAttempt
 from infctl_daemon.gateway.streams.ports import Placement
 from infctl_daemon.gateway.streams.transfer import bind
+from infctl_daemon.gateway.upstream.frames import CumulativeReader
 
 EPOCH = Epoch(1, 1)
 
@@ -31,8 +32,8 @@ def attempt():
     stream = Mock(contract=Contract.CONTINUABLE, job=job, shows_meta=False, tokens=[], state=Mock(prefill="p-1"))
     stream.grow.return_value = False
     placement = Placement(launch="d-1", rid="r", transfer=bind("r", P, D, 10))
-    made = Attempt(stream, EPOCH, placement, b"", 4096, Mock(), Mock(), Mock())
-    made.prefill = PrefillAttempt(made, "p-1", b"", 4096)
+    made = Attempt(stream, EPOCH, placement, b"", CumulativeReader(4096), Mock(), Mock(), Mock())
+    made.prefill = PrefillAttempt(made, "p-1", b"", CumulativeReader(4096))
     return made
 
 

@@ -264,7 +264,7 @@ async def test_with_old_roles_claims_fail_and_restarts_work(scene, monkeypatch):
 def test_a_call_is_complete_only_with_its_arguments(parser, call):
     reader = OutputParser(ParserOptions(calls=parser, tools=[{"function": {"name": "pay"}}]))
     reader.feed(call[:-3])
-    assert (reader.calls, reader.complete_calls) == (1, 0)
+    assert (reader.in_call, reader.complete_calls) == (True, 0)
     reader.feed(call[-3:])
     assert reader.complete_calls == 1
 

@@ -9,6 +9,7 @@ import pytest
 
 from infctl_daemon.gateway.upstream import connection as module
 from infctl_daemon.gateway.upstream.connection import EngineConnection
+from infctl_daemon.gateway.upstream.frames import CumulativeReader
 from infctl_daemon.gateway.upstream.poller import Poller
 from infctl_daemon.gateway.upstream.request import http_request
 
@@ -54,7 +55,7 @@ async def heard(pieces, before=lambda: None, poller=None, reset=False):
     async with server:
         port = server.sockets[0].getsockname()[1]
         listener = Listener()
-        one = EngineConnection(listener, http_request("http://h", "", b"{}"), 1000)
+        one = EngineConnection(listener, http_request("http://h", "", b"{}"), CumulativeReader(1000))
         one.start("127.0.0.1", port, None, poller)
         before()
         async with asyncio.timeout(20):
@@ -88,7 +89,7 @@ async def test_a_connection_that_is_reset_is_told_as_such_after_all_that_came(to
 
 async def test_a_chunk_that_lies_about_its_length_is_no_frame():
     listener = Listener()
-    one = EngineConnection(listener, b"", 1000)
+    one = EngineConnection(listener, b"", CumulativeReader(1000))
     one.data_received(HEAD + b"%x\r\n%s\r\n" % (len(frame(1)), frame(1)))
     one.data_received(b"%x\r\n%s\r\n" % (len(frame(2)) - 1, frame(2)))
     assert listener.ids == [1]
@@ -109,7 +110,7 @@ async def test_a_worker_that_never_answers_is_given_up_in_time(monkeypatch):
 
     monkeypatch.setattr(asyncio.get_running_loop(), "create_connection", never)
     listener = Listener()
-    EngineConnection(listener, b"", 1000).start("127.0.0.1", 1)
+    EngineConnection(listener, b"", CumulativeReader(1000)).start("127.0.0.1", 1)
     async with asyncio.timeout(20):
         end = await listener.ended
     assert (end.connected, end.why) == (False, "connection timed out")
@@ -118,6 +119,8 @@ async def test_a_worker_that_never_answers_is_given_up_in_time(monkeypatch):
 async def test_a_bug_of_ours_is_told_as_one_with_its_traceback(capsys):
     listener = Listener()
     listener.on_frame = lambda frame: 1 // 0
-    EngineConnection(listener, b"", 1000).data_received(HEAD + b"%x\r\n%s\r\n" % (len(frame(1)), frame(1)))
+    EngineConnection(listener, b"", CumulativeReader(1000)).data_received(
+        HEAD + b"%x\r\n%s\r\n" % (len(frame(1)), frame(1))
+    )
     assert "invalid HTTP" not in (await listener.ended).why
     assert "ZeroDivisionError" in capsys.readouterr().out

@@ -24,6 +24,7 @@ from infctl_daemon.engine.tls import EngineTls
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
 from infctl_daemon.gateway.upstream.connection import ConnectionEnd, EngineConnection
+from infctl_daemon.gateway.upstream.frames import CumulativeReader
 from infctl_daemon.gateway.upstream.request import http_request
 from infctl_daemon.runtime import log
 from tests.support.certs import HAVE_OPENSSL, Authority
@@ -130,7 +131,7 @@ async def test_gateways_and_daemons_believe_an_engine_by_its_certificate(
         port = listening.sockets[0].getsockname()[1]
         heard = Heard()
         trusting = ssl.create_default_context(cafile=str(authority.folder / "ca.pem"))
-        EngineConnection(heard, http_request("http://h", "key", b""), 10).start(HERE, port, trusting)
+        EngineConnection(heard, http_request("http://h", "key", b""), CumulativeReader(10)).start(HERE, port, trusting)
         end = await heard.end
         assert end.connected is not bool(gateway) and gateway in end.why
 

@@ -4,8 +4,6 @@ import asyncio
 import socket
 from contextlib import asynccontextmanager
 
-import pytest
-
 from infctl_daemon.gateway.upstream.poller import BATCH_DIVISOR, CACHE_BYTES, MIN_BATCH, Poller
 from tests.support.stream_client import until
 
@@ -23,11 +21,6 @@ class Ear(asyncio.Protocol):
         if self.number is None:
             self.number = self.poller.register(self.transport, self)
         self.told(self, data)
-
-    def one_frame(self, data):
-        if data == b"odd":
-            raise RuntimeError("of this one")
-        return None
 
     def drained(self, fast_paths): ...
 
@@ -83,17 +76,16 @@ async def test_all_is_heard_before_any_client_is_told():
     assert happened == ["heard"] * 3 + ["told"] * 3
 
 
-@pytest.mark.parametrize("bad", [b"bad", b"odd"])
-async def test_what_fails_for_one_connection_ends_that_one_only(capsys, bad):
+async def test_what_fails_for_one_connection_ends_that_one_only(capsys):
     said = []
 
     def told(source, data):
-        if data == bad:
+        if data == b"bad":
             raise RuntimeError("of this one")
         said.append(data)
 
     async with connections(2, told, Poller()) as (sources, theirs):
-        theirs[0].sendall(bad)
+        theirs[0].sendall(b"bad")
         theirs[1].sendall(b"good")
         async with asyncio.timeout(20):
             await sources[0].lost.wait()

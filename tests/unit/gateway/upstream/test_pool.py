@@ -7,6 +7,7 @@ import pytest
 
 from infctl_daemon.gateway.upstream import pool as module
 from infctl_daemon.gateway.upstream.connection import EngineConnection
+from infctl_daemon.gateway.upstream.frames import CumulativeReader
 from infctl_daemon.gateway.upstream.poller import Poller
 from infctl_daemon.gateway.upstream.pool import ConnectionPool
 from infctl_daemon.gateway.upstream.request import http_request
@@ -48,7 +49,7 @@ class Engine:
 
 async def ask(port, pool):
     listener = Listener()
-    one = EngineConnection(listener, http_request("http://h", "", b"{}"), 1000)
+    one = EngineConnection(listener, http_request("http://h", "", b"{}"), CumulativeReader(1000))
     one.start("127.0.0.1", port, None, None, pool)
     async with asyncio.timeout(20):
         end = await listener.ended
@@ -121,7 +122,7 @@ class Keeper(Engine):
 
     async def ask(self, answer):
         listener = Listener()
-        one = EngineConnection(listener, b"POST", 1000)
+        one = EngineConnection(listener, b"POST", CumulativeReader(1000))
         one.start("127.0.0.1", self.port, None, self.poller, self.pool)
         writer = await asyncio.wait_for(self.asked_on.get(), 20)
         writer.write(answer)
