@@ -30,7 +30,7 @@ class CallTracker:
     first call.
     """
 
-    __slots__ = ("_arguments", "_held", "_in_text", "_is_discarding", "_single", "count", "in_call")
+    __slots__ = ("_arguments", "_held", "_in_text", "_is_bare", "_is_discarding", "_single", "count", "in_call")
 
     def __init__(self, *, single: bool) -> None:
         self.count = 0
@@ -38,6 +38,7 @@ class CallTracker:
         self._single = single
         self._is_discarding = False
         self._arguments: JsonValue | None = None  # from their first character
+        self._is_bare = False  # no bracket or quote will close them, as with `null`
         self._in_text = False
         self._held: list[Delta] = []
 
@@ -72,6 +73,8 @@ class CallTracker:
             return self._held
         # Clients take empty arguments for a complete call that has none.
         closing = self._continue_call("{" if is_cut else "{}") if self._arguments is None else []
+        if self._is_bare and not is_cut:
+            self.in_call = False
         # What follows a cut call is the markup that its parser gave up on.
         return closing if self.in_call else closing + self._release_held()
 
@@ -80,9 +83,14 @@ class CallTracker:
             text = text.lstrip()
         if not text or not self.in_call:
             return []
-        self._arguments = self._arguments or JsonValue()
-        self._arguments.take(text, 0)
-        self.in_call = not self._arguments.is_closed
+        if self._arguments is None:
+            self._arguments = JsonValue()
+            self._is_bare = text[0] not in '{["'
+        if not self._is_bare:
+            end = self._arguments.take(text, 0)
+            if self._arguments.is_closed:
+                self.in_call = False
+                text = text[:end]
         return [("arguments", text)]
 
     def _release_held(self) -> list[Delta]:
