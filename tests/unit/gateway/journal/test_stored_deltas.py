@@ -1,0 +1,46 @@
+"""A takeover finds the engine's deltas and its parser state in the journal."""
+
+from infctl.adapters.memory_store import MemoryStore
+from infctl.store.codec import decode, encode
+from infctl.store.stream_records import DELTAS, PromptRecord
+from infctl_daemon.gateway.journal.prompt_record import restore_jobs
+from infctl_daemon.gateway.journal.token_log import JournalSettings, TokenLog
+from infctl_daemon.gateway.protocols.chat.engine_chat import engine_batch
+from infctl_engine.protocol import Rendered
+from tests.support.stream_client import until
+from tests.unit.gateway.journal.test_prompt_record import ENDPOINT, stored
+from tests.unit.gateway.journal.test_writer import running
+from tests.unit.gateway.protocols.test_chat_request import chat
+from tests.unit.gateway.resume.test_stored_request import KEYS, REQUEST, kept_of, stream_of
+
+
+async def test_deltas_survive_two_takeovers():
+    store = MemoryStore()
+    lease = (await store.grant(60)).id
+    stream = stream_of(f"{REQUEST}00")
+    async with running(store) as journal:
+        token_log = TokenLog(store, journal, KEYS, lambda: lease, JournalSettings())
+        token_log.follow(stream, sync=False)
+        for number in range(200):
+            stream.tokens += [number] * 3
+            stream.job.deltas += [(), None, (("call", "look"), ("arguments", f"[{number}]"))]
+            token_log.flush()
+        await until(lambda: journal.lag == 0, 20, "written")
+    for term in (1, 2, 3):
+        parsed, plain = (await kept_of(store, term)).choices
+        assert parsed.tokens == stream.tokens
+        assert parsed.deltas == stream.job.deltas
+        assert plain.deltas == []
+        store = MemoryStore()  # the earlier owner's lease has expired
+        for put in parsed.segments(KEYS, 0):
+            await store.put(put.key, put.value)
+
+
+def test_parser_state_and_model_stops_are_restored():
+    rendered = Rendered([1, 2, 3], {"stop": ["mine", "EOT"]}, parser_state="state")
+    batch = engine_batch(chat(stop="mine", n=2), rendered, ENDPOINT)
+    record = decode(PromptRecord, encode(stored("chat", batch)))
+    assert record.surface == "chat" + DELTAS, "older gateways must not take it over"
+    restored, jobs = restore_jobs(record, ENDPOINT)
+    assert [job.request.parser_state for job in jobs] == ["state", "state"]
+    assert restored.model_stops == ["EOT"]
