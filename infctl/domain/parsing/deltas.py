@@ -54,7 +54,7 @@ class CallTracker:
             elif self._single and self.count:
                 self._is_discarding = kind == "call"
             elif kind == "call":
-                passed += [*self._release_held(), delta]
+                passed += [*self._end_call(), delta]
                 self.count += 1
                 self.in_call = True
                 self._arguments = None
@@ -71,12 +71,19 @@ class CallTracker:
         """Return the rest. `is_cut`: the model did not end the answer itself."""
         if not self.count:
             return self._held
-        # Clients take empty arguments for a complete call that has none.
-        closing = self._continue_call("{" if is_cut else "{}") if self._arguments is None else []
-        if self._is_bare and not is_cut:
-            self.in_call = False
-        # What follows a cut call is the markup that its parser gave up on.
-        return closing if self.in_call else closing + self._release_held()
+        if not (is_cut and self.in_call):
+            return self._end_call()
+        # Clients take empty arguments for a complete call. Any held text is markup that the parser gave up on.
+        return [("arguments", "{")] if self._arguments is None else []
+
+    def _end_call(self) -> list[Delta]:
+        """End the last call, if any, even with invalid arguments: the client can then tell the model so."""
+        deltas = self._continue_call("{}") if self._arguments is None else []
+        if not all(text.isspace() for _, text in self._held):
+            deltas += self._held
+        self._held = []
+        self.in_call = False
+        return deltas
 
     def _continue_call(self, text: str) -> list[Delta]:
         if self._arguments is None:
@@ -92,8 +99,3 @@ class CallTracker:
                 self.in_call = False
                 text = text[:end]
         return [("arguments", text)]
-
-    def _release_held(self) -> list[Delta]:
-        held = self._held
-        self._held = []
-        return [] if all(text.isspace() for _, text in held) else held

@@ -39,10 +39,14 @@ def test_call_without_arguments_is_complete_unless_cut(is_cut, arguments):
 
 
 @pytest.mark.parametrize("is_cut", [False, True])
-@pytest.mark.parametrize("arguments", ["null", "print(1)"])
-def test_bare_arguments_are_complete_unless_cut(arguments, is_cut):
+@pytest.mark.parametrize("arguments", ["null", "print(1)", "{'a': 1}"])
+def test_invalid_arguments_are_complete_unless_cut(arguments, is_cut):
     deltas = [CALL, ("arguments", arguments)]
     assert track([deltas], is_cut=is_cut) == (deltas, is_cut)
+
+
+def test_every_call_without_arguments_gets_an_empty_object():
+    assert track([[CALL, CALL]]) == ([CALL, ("arguments", "{}")] * 2, False)
 
 
 def test_text_waits_for_the_end_of_a_call():

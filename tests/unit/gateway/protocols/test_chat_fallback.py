@@ -42,7 +42,7 @@ async def test_glm_strings_stay_as_written():
 
 
 def test_whole_answer_leaves_out_a_cut_call():
-    answer = answered(ParserOptions(calls="qwen25", tools=TOOLS), CALL + CALL.partition("}")[0])
+    answer = answered(ParserOptions(calls="qwen25", tools=TOOLS), CALL + CALL.partition("}")[0], stop="}")
     (choice,) = answer.body()["choices"]
     assert [call["function"]["arguments"] for call in choice["message"]["tool_calls"]] == ['{"a": 1}']
     assert choice["finish_reason"] == "stop"

@@ -22,7 +22,9 @@ TOOLS = [{"type": "function", "function": {"name": "look"}}]
 CALL = '<tool_call>{"name": "look", "arguments": {"a": 1}}</tool_call>'
 
 
-def answered(parsing: ParserOptions, text: str, *, stream: bool = False, ask: Any = None) -> ResponseWriter:
+def answered(
+    parsing: ParserOptions, text: str, *, stream: bool = False, ask: Any = None, stop: str | None = None
+) -> ResponseWriter:
     """Return a response that has received `text` and finished."""
     asked = GenerationRequest(model="m", prompt=[1, 2], sampling={}, max_new=9)
     batch = RequestBatch([asked], stream=stream, include_usage=True, parsing=parsing)
@@ -30,7 +32,7 @@ def answered(parsing: ParserOptions, text: str, *, stream: bool = False, ask: An
     part = answer.join("r1", GenerationJob(asked, [1, 2], Sampling(9), ()))
     ids = TOKENIZER.encode(text).ids
     part.tokens(ids, text, len(ids), 0, "")
-    part.finish("stop", None, "")
+    part.finish("stop", stop, "")
     return answer
 
 
