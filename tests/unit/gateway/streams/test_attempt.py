@@ -16,7 +16,8 @@ from infctl_daemon.gateway.streams.attempt import Attempt
 from infctl_daemon.gateway.streams.ports import Placement
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.upstream.connection import ConnectionEnd
-from infctl_daemon.gateway.upstream.frames import CumulativeReader
+from infctl_daemon.gateway.upstream.frames import CumulativeReader, Frame
+from infctl_engine.protocol import PARSED_DIFFERENTLY, PARSER_FAILED
 from tests.unit.gateway.delivery.test_readers import context
 
 EPOCH = Epoch(1, 2)
@@ -127,3 +128,18 @@ def test_a_decode_worker_is_not_taken_for_busy_with_prompts_that_another_one_rea
 def test_a_bug_of_ours_is_no_word_about_the_worker(attempt, told):
     attempt.on_end(ConnectionEnd(True, 200, False, "a bug", bug=True))
     assert told == [ev.GatewayFailed("a bug")] and suspected(attempt) == []
+
+
+@pytest.mark.parametrize("error_type", [PARSED_DIFFERENTLY, PARSER_FAILED])
+def test_a_parser_error_on_carried_tokens_is_retried(attempt, error_type):
+    attempt.failures = Mock()
+    attempt.on_frame(Frame(0, [], None, {"type": error_type, "message": "no"}))
+    assert Break.NOT_RESTORED in attempt.failures.attempt_failed.call_args.args
+    assert attempt.stream.job.parsed_differently
+
+
+def test_a_parser_error_on_new_tokens_fails_the_request(attempt):
+    say(attempt, [7])
+    attempt.on_frame(Frame(1, [], None, {"type": PARSER_FAILED, "message": "KeyError"}))
+    assert isinstance(attempt.stream.feed.call_args.args[0], ev.GatewayFailed)
+    assert suspected(attempt) == []
