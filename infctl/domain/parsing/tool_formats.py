@@ -57,8 +57,11 @@ _OURS = {
         any_name=True,
     ),
 }
-LINEAR = frozenset({"qwen", "mistral"})
-"""The formats that gateways parse even with the engine plugin: SGLang's parser reads a call again for each token."""
+LINEAR = frozenset({"qwen", "qwen25", "hermes", "mistral", "deepseekv3", "deepseekv31"})
+"""The formats that gateways parse even with the engine plugin: SGLang's parser reads a call again for each token.
+
+So does that of `llama3`, but it also reads calls in single quotes, which ours does not.
+"""
 
 GLM_PARSERS = ("glm47", "flint")
 _OPENINGS = {
