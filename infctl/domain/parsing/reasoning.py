@@ -39,6 +39,7 @@ FORMATS = {
     "step3p5": _ALWAYS,
     "qwen3": _TAGGED,
     "qwen3-thinking": ReasoningFormat(broken_off_by="<tool_call>", always=True),
+    "qwen4": ReasoningFormat(special=True, switch="enable_thinking"),
     "minimax": ReasoningFormat(broken_off_by="<tool_call>", always=True),
     "deepseek-v3": ReasoningFormat(broken_off_by="<tool_call>", asked=True),
     "dots": _TAGGED,
@@ -56,7 +57,7 @@ FORMATS = {
 _ENGINE_FORMATS = {
     **dict.fromkeys(("gigachat35", "minimax-append-think", "step5"), _ALWAYS),
     **dict.fromkeys(
-        ("granite_thinking_parser", "iquest_q1", "ling3", "qwen4", "xing4_0"), ReasoningFormat(switch="enable_thinking")
+        ("granite_thinking_parser", "iquest_q1", "ling3", "xing4_0"), ReasoningFormat(switch="enable_thinking")
     ),
     **dict.fromkeys(("deepseek-v4", "deepseek-v41"), ReasoningFormat(asked=True, switch="thinking")),
     "apertus2509": ReasoningFormat("<|inner_prefix|>", "<|inner_suffix|>", switch="enable_thinking"),
