@@ -1,0 +1,24 @@
+"""One preloaded SGLang, etcd and gateway for all tests of this folder. Each test starts its own engines."""
+
+from __future__ import annotations
+
+import pytest
+import pytest_asyncio
+
+pytest.register_assert_rewrite("tests.parity.comparison")
+
+from tests.parity.rig import running_rig  # noqa: E402
+from tests.support.real_engine import need_sglang  # noqa: E402
+
+
+@pytest_asyncio.fixture(scope="session", loop_scope="session")
+async def shared_rig(tmp_path_factory):
+    need_sglang()
+    async with running_rig(tmp_path_factory.mktemp("parity")) as rig:
+        yield rig
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def rig(shared_rig):
+    yield shared_rig
+    await shared_rig.clear()
