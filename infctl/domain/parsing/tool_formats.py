@@ -66,6 +66,7 @@ So does that of `llama3`, but it also reads calls in single quotes, which ours d
 GLM_PARSERS = ("glm47", "flint")
 _OPENINGS = {
     "<tool_call>": ("qwen3_coder", "qwen4", "glm", "glm45", "glm47", "flint", "mimo", "nanbeige", "step3p5"),
+    "<iquest_tool_call>": ("iquest_q1",),
     "<minimax:tool_call>": ("minimax-m2",),
     "<｜tool_calls_begin｜>": ("step3",),
     "<|tool_call_start|>": ("lfm2",),

@@ -58,10 +58,13 @@ async def parse_remotely(
     deltas: list[Delta] = []
     if text := output.unsplit:
         form = reasoning_format(options.reasoning)
-        if options.opened and not form.always:
+        needs_opening = options.opened and not form.always
+        if needs_opening:
             text = form.opening + text
         body = {"text": text, "reasoning_parser": options.reasoning}
         parts = await _call(call_worker, "/separate_reasoning", body, _separated)
+        if needs_opening and parts.text == text:  # this parser finds reasoning only if the request announced it
+            parts.reasoning_text, _, parts.text = output.unsplit.partition(form.closing)
         deltas += output.take([("reasoning", parts.reasoning_text or ""), ("text", parts.text or "")])
     if text := output.unread:
         deltas += output.track(await _parse_calls(text, options, call_worker, is_cut=is_cut))
