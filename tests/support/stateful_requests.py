@@ -37,7 +37,7 @@ def _completion(**fields):
 def _chat(**fields):
     messages = [{"role": "user", "content": "Call f."}]
     fields["chat_template_kwargs"] = {"enable_thinking": False}  # or a tool's grammar would wait for its end
-    return "/v1/chat/completions", {"messages": messages, "max_tokens": 2 * TOKENS, **fields}
+    return "/v1/chat/completions", {"messages": messages, "max_tokens": 3 * TOKENS, **fields}
 
 
 def _thinking(budget, **sampling):
@@ -72,8 +72,8 @@ THINKING_KINDS = {
 }
 # What shows that the engine applied these at all. Otherwise a replay would be right without the plugin.
 _SIGNS = {
-    "forced tool call": '"a": "',
-    "strict tool call": '"a": "',
+    "forced tool call": "[call f]",
+    "strict tool call": '"a"',
     "thinking budget": "</think>",
     "thinking budget, then a regex": "</think>",
 }
@@ -123,7 +123,11 @@ def _read(frame, response):
         response.text, response.finish = frame["text"], (frame["meta_info"]["finish_reason"] or {}).get("type")
     for choice in frame.get("choices", ()):
         delta = choice.get("delta", {})
-        calls = (call["function"].get("arguments", "") for call in delta.get("tool_calls") or ())
+        calls = []
+        for call in delta.get("tool_calls") or ():
+            if name := call["function"].get("name"):
+                calls.append(f"[call {name}]")
+            calls.append(call["function"].get("arguments"))
         parts = choice.get("text"), delta.get("reasoning_content"), delta.get("content"), *calls
         response.text += "".join(part or "" for part in parts)
         response.finish = choice["finish_reason"] or response.finish
@@ -168,7 +172,8 @@ async def interrupted(cluster, group, kinds, cuts):
         yield
     responses = dict(zip(cases, (stream.result() for stream in streams), strict=True))
     assert not {case: (got, expected[case[0]]) for case, got in responses.items() if got != expected[case[0]]}
-    assert not {kind: got for kind, got in expected.items() if _SIGNS.get(kind, "") not in got.text}
+    without_sign = {kind: got for kind, got in expected.items() if _SIGNS.get(kind, "") not in got.text}
+    assert not without_sign, without_sign
     for (kind, holds), response in responses.items():
 
         async def completed(stream=response.stream):
