@@ -118,6 +118,16 @@ def _stop_settings(serving: Any) -> Any:
     )
 
 
+def _client_stop_ids(manager: Any, sampling: dict[str, Any]) -> list[int]:
+    """Return the request's stop tokens, without the model's own end tokens."""
+    end_ids = {
+        manager.tokenizer.eos_token_id,
+        *(getattr(manager.tokenizer, "additional_stop_token_ids", None) or ()),
+        *(manager.model_config.hf_eos_token_id or ()),
+    }
+    return [token for token in sampling.get("stop_token_ids") or () if token not in end_ids]
+
+
 class SglangParser:
     """The `ChatParser` for one `GenerateReqInput`. It must be closed.
 
@@ -128,6 +138,7 @@ class SglangParser:
         state = msgspec.json.decode(parser_state, type=_ParserState)
         sampling = generation.sampling_params
         self.model_stops: Sequence[str] = state.model_stops
+        self.client_stop_ids: Sequence[int] = _client_stop_ids(serving.tokenizer_manager, sampling)
         self._tokenizer = serving.tokenizer_manager.tokenizer
         self._decoding = {
             name: sampling.get(name, True) for name in ("skip_special_tokens", "spaces_between_special_tokens")

@@ -21,9 +21,10 @@ Step = tuple[list[int], str]  # ids and their text
 
 
 class ChatParser(Protocol):
-    """The engine's code for one chat. `model_stops` are the stop strings that end a complete answer."""
+    """The engine's code for one chat."""
 
-    model_stops: Sequence[str]
+    model_stops: Sequence[str]  # the stop strings that end a complete answer
+    client_stop_ids: Sequence[int]  # the stop tokens that do not
 
     def decode(self, ids: list[int]) -> str: ...
 
@@ -93,9 +94,9 @@ class TokenFeed:
         if finish["type"] == "length":
             deltas = parse(ids, text, None)
             flushed = parse([], "", finish)
-        elif isinstance(stop, str) and stop not in self._parser.model_stops:
+        elif stop in self._parser.client_stop_ids or (isinstance(stop, str) and stop not in self._parser.model_stops):
             deltas = parse([], text, None)
-            flushed = parse(ids, "", finish)  # a parser of ids trims the stop string itself
+            flushed = parse(ids, "", finish)  # a parser of ids trims the stop itself
         else:
             return parse(ids, text, finish)
         last_call = max((index for index, (kind, _) in enumerate(flushed) if kind == "call"), default=0)

@@ -13,6 +13,7 @@ class ByteParser:
     """Each byte is a token. Reasoning ends at `|`, and `@` begins a call, which the end of the output closes."""
 
     model_stops = ("EOT",)
+    client_stop_ids = (1,)
 
     def __init__(self):
         self.kind = "reasoning"
@@ -102,6 +103,7 @@ def test_broken_character_is_not_held_forever():
         ("", LENGTH, ""),
         ("STOP", {"type": "stop", "matched": "STOP"}, ""),
         ("漢字 more", {"type": "stop", "matched": "漢字"}, ""),
+        ("\1", {"type": "stop", "matched": 1}, ""),
         ("EOT", {"type": "stop", "matched": "EOT"}, "}"),
         ("\0", {"type": "stop", "matched": 0}, "}"),
     ],

@@ -129,6 +129,7 @@ class _Parser:
     """The `ChatParser` of one request."""
 
     model_stops: Sequence[str] = ()
+    client_stop_ids: Sequence[int] = ()
 
     def __init__(self, tokenizer: Any, parser_state: str, sampling: dict[str, Any]) -> None:
         self._tokenizer = tokenizer

@@ -173,9 +173,14 @@ class ParsedChoiceWriter(ChoiceWriter):
     def reasoning_tokens(self) -> int:
         return cast("ParsingChoiceEncoder", self.choice_encoder).reasoning_tokens
 
+    def _is_client_stop(self, matched: str | int | None) -> bool:
+        if isinstance(matched, str):
+            return matched not in self._writer.batch.model_stops
+        return matched in self.job.sampling.stop_token_ids and matched not in self.job.eos_ids
+
     def finish(self, reason: str, matched: str | int | None, text: str) -> None:
         self._writer.catch_up()
-        is_cut = reason != "stop" or (isinstance(matched, str) and matched not in self._writer.batch.model_stops)
+        is_cut = reason != "stop" or self._is_client_stop(matched)
         try:
             encoder = cast("ParsingChoiceEncoder", self.choice_encoder)
             parsing = encoder.close(self._ids, "".join(self._text) + text, is_cut=is_cut)
