@@ -153,17 +153,28 @@ def _microseconds(attempt: Attempt, chunks: list[bytes]) -> float:
     return seconds / AT_ONCE * 1e6
 
 
-async def _measure(gateway: Gateway, tokenizer: Tokenizer, case: str, positions: tuple[int, int]) -> dict[str, Any]:
-    """Two streams, one around each position, take turns."""
+async def _measure(gateway: Gateway, tokenizer: Tokenizer, positions: tuple[int, int]) -> dict[str, Any]:
+    """One stream for each case and position; they all take turns."""
     half = ROUNDS * AT_ONCE // 2
-    chunks = await _chunks(tokenizer, case.partition("_")[2], positions[-1] + half)
+    chunks = {case: await _chunks(tokenizer, case.partition("_")[2], positions[-1] + half) for case in CASES}
     with open(os.devnull, "wb") as null:
-        attempts = [_start(gateway, tokenizer, case, chunks[: at - half], null.fileno()) for at in positions]
-        rounds = [[_microseconds(attempt, chunks) for attempt in attempts] for _ in range(ROUNDS)]
+        attempts = {
+            (case, at): _start(gateway, tokenizer, case, chunks[case][: at - half], null.fileno())
+            for case in CASES
+            for at in positions
+        }
+        order = list(attempts)
+        rounds = []
+        for _ in range(ROUNDS):
+            order.reverse()  # the second stream of a case finds its code in the CPU's cache
+            rounds.append({(case, at): _microseconds(attempts[case, at], chunks[case]) for case, at in order})
     return {
-        "positions": positions,
-        "us": [round(min(times), 1) for times in zip(*rounds, strict=True)],
-        "bytes": [round(sum(map(len, chunks[at - half : at + half])) / (2 * half)) for at in positions],
+        case: {
+            "positions": positions,
+            "us": [round(min(times[case, at] for times in rounds), 1) for at in positions],
+            "bytes": [round(sum(map(len, chunks[case][at - half : at + half])) / (2 * half)) for at in positions],
+        }
+        for case in CASES
     }
 
 
@@ -172,7 +183,7 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
         write_model(Path(folder))
         tokenizer = Tokenizer.from_file(f"{folder}/tokenizer.json")
     async with in_process() as gateway:
-        results = {case: await _measure(gateway, tokenizer, case, (300, 600) if quick else POSITIONS) for case in CASES}
+        results = await _measure(gateway, tokenizer, (300, 600) if quick else POSITIONS)
     ratios = {}
     for case, result in results.items():
         for unit in ("us", "bytes"):

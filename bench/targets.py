@@ -31,8 +31,11 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
     report["verdicts"] += of_recovery(results["recovery"], gaps)
     for key, ratio in lengths["ratios"].items():
         case, _, kind = key.partition(".")
-        what = "CPU per frame / chat's" if kind == "by_chat" else "CPU at token 4,000 / at token 100"
-        report["verdicts"].append(verdict.judge(f"{what}, {case}", [ratio], 1.5))
+        if kind == "by_chat":
+            report["verdicts"].append(verdict.judge(f"CPU per frame / chat's, {case}", [ratio], 1.5))
+        else:
+            unit = kind.partition(".")[0]
+            report["verdicts"].append(verdict.judge(f"{unit} at token 30,000 / at 300, {case}", [ratio], 1.2))
     return report
 
 

@@ -36,6 +36,6 @@ async def test_a_routing_decision_is_timed():
 
 async def test_the_price_of_a_frame_is_told_for_every_surface():
     report = await measured("frames")
-    assert all(min(prices.values()) > 0 for prices in report["results"].values())
+    assert all(min(prices["us"] + prices["bytes"]) > 0 for prices in report["results"].values())
     assert set(report["results"]) >= {"completion", "chat", "generate", "messages", "responses"}
     assert {"messages.by_chat", "responses_tools.by_chat"} <= set(report["ratios"])
