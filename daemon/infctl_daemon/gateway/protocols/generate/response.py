@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import cached_property
 from typing import Any, Final
 
 import msgspec
@@ -15,9 +14,8 @@ from infctl_daemon.gateway.request.generation import GenerationJob, RequestBatch
 
 read_ids: Final = msgspec.json.Decoder(list[int]).decode
 read_text: Final = msgspec.json.Decoder(str).decode
-_TEXT: Final = b'data: {"text":"'
-_IDS: Final = b'","output_ids":['
-_END: Final = b"}}\n"  # follows the token count, the last field of `meta_info`
+# The token count is the last field of `meta_info`.
+_FRAME: Final = b'data: {"text":"%b","output_ids":[%b],"meta_info":%b%d}}\n%b'
 
 
 class GenerateResponseEncoder(ResponseEncoder):
@@ -50,6 +48,8 @@ class GenerateChoiceEncoder:
     a token costs the same at any length.
     """
 
+    __slots__ = ("_count", "_engine_meta", "_head", "_job", "_listed", "_name", "_outer", "_revision", "_text")
+
     def __init__(self, name: str, job: GenerationJob, revision: str, outer: dict[str, Any]) -> None:
         self._name = name
         self._job = job
@@ -59,29 +59,20 @@ class GenerateChoiceEncoder:
         self._engine_meta: dict[str, Any] = {}
         self._text = bytearray()  # the text so far, JSON-escaped
         self._listed = bytearray()
-
-    @cached_property
-    def _head(self) -> bytes:
-        """`meta_info` up to the token count. It is constant once the first frame has told the cached tokens."""
-        meta = meta_info(self._job, {}, self._name, self._revision, 0, None)
-        return b'],"meta_info":' + encode(meta).removesuffix(b"0}")
+        self._head = b""  # `meta_info` up to the token count, if that is constant
 
     def tokens(self, ids: Sequence[int], text: str, event_id: bytes, comment: str) -> bytes:
-        encoded, listed = self._text, self._listed
-        encoded += encode(text)[1:-1]
-        if listed and ids:
-            listed += b","
-        listed += b"%d" % ids[0] if len(ids) == 1 else encode(ids)[1:-1]
-        self._count += len(ids)
-        if self._outer or self._engine_meta or self._job.logprobs is not None:
-            return (
-                b"data: "
-                + encode(self._body(self._all_ids(), self._all_text(), None))
-                + b"\n"
-                + tail(event_id, comment)
-            )
-        count = b"%d" % self._count
-        return b"".join((_TEXT, encoded, _IDS, listed, self._head, count, _END, tail(event_id, comment)))
+        self._text += encode(text)[1:-1]
+        for token in ids:
+            self._listed += b",%d" % token if self._count else b"%d" % token
+            self._count += 1
+        if not self._head:
+            if self._outer or self._engine_meta or self._job.logprobs is not None:
+                body = self._body(self._all_ids(), self._all_text(), None)
+                return b"data: %b\n%b" % (encode(body), tail(event_id, comment))
+            meta = meta_info(self._job, {}, self._name, self._revision, 0, None)  # now it has the cached tokens
+            self._head = encode(meta).removesuffix(b"0}")
+        return _FRAME % (self._text, self._listed, self._head, self._count, tail(event_id, comment))
 
     def _all_ids(self) -> list[int]:
         return read_ids(b"[%s]" % self._listed)
@@ -97,6 +88,7 @@ class GenerateChoiceEncoder:
 
     def on_meta(self, meta: dict[str, Any]) -> None:
         self._engine_meta = meta
+        self._head = b""
 
     def _body(self, ids: Sequence[int], text: str, finish: dict[str, Any] | None, start: int = 0) -> dict[str, Any]:
         """`ids` begin at token `start` of the output."""
