@@ -49,9 +49,9 @@ run wheel/bin/infctl auth certs --dir home/pki --etcd localhost >/dev/null
 run wheel/bin/python - <<'PYTHON'
 import importlib, pkgutil, infctl, infctl_daemon, infctl_engine
 
+need_sglang = {"infctl_engine.chat", "infctl_engine.kv_backend", "infctl_engine.routes"}
 for package in (infctl, infctl_daemon, infctl_engine):
     for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
-        # Only SGLang loads the KV backend, which subclasses one of its classes.
-        if not module.name.endswith("__main__") and module.name != "infctl_engine.kv_backend":
+        if not module.name.endswith("__main__") and module.name not in need_sglang:
             importlib.import_module(module.name)
 PYTHON
