@@ -24,6 +24,7 @@ from infctl_daemon.engine.warmup import PROMPT
 DEADLINE = 60.0
 _MARKED = "a~"  # its last token is "~", whatever the tokenizer
 _REPEATS = 64
+_ROUTE_PROMPT = list(range(30, 38))  # not the warm-up's, which may have ended the previous launch
 _NOT_LOADED = "the plugin did not load; search the engine's log for infctl"
 
 
@@ -52,13 +53,13 @@ class _Probes:
 
     async def frames(self, parser_state: str = "") -> bool:
         rid = f"{self.prefix}-{next(self._numbers)}"
-        frame = await self._engine.first_frame(PROMPT, rid, DEADLINE, parser_state)
+        frame = await self._engine.first_frame(_ROUTE_PROMPT, rid, DEADLINE, parser_state)
         return bool(frame.deltas) == bool(parser_state)
 
     async def chat(self) -> bool:
         """The prompt is given as ids, because a model need not have a chat template."""
         tool = {"type": "function", "function": {"name": "probe", "parameters": {"type": "object", "properties": {}}}}
-        chat = {"messages": [{"role": "user", "content": "a"}], "tools": [tool], "input_ids": PROMPT}
+        chat = {"messages": [{"role": "user", "content": "a"}], "tools": [tool], "input_ids": _ROUTE_PROMPT}
         return await self.frames((await self._engine.render(chat, DEADLINE)).parser_state)
 
     async def stop_regex(self) -> bool:
