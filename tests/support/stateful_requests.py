@@ -171,7 +171,8 @@ async def interrupted(cluster, group, kinds, cuts):
         await held(cluster, group, len(cases))
         yield
     responses = dict(zip(cases, (stream.result() for stream in streams), strict=True))
-    assert not {case: (got, expected[case[0]]) for case, got in responses.items() if got != expected[case[0]]}
+    different = {case: (got, expected[case[0]]) for case, got in responses.items() if got != expected[case[0]]}
+    assert not different, different
     without_sign = {kind: got for kind, got in expected.items() if _SIGNS.get(kind, "") not in got.text}
     assert not without_sign, without_sign
     for (kind, holds), response in responses.items():
