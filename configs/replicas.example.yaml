@@ -21,7 +21,9 @@ spec:
     hostsPerGroup: 1
     useGpus: true                   # one free GPU for each rank; false for a CPU or simulated engine
     gpus: []                        # the GPUs that may be used on each node; empty: all
-    maxPerNode: 0                   # 0: no limit
+    maxPerNode: 0                   # 0: at most 64
+    # gpuModel: H100                # whole words of the name that NVML reports
+    # minGpuMemory: 80GB
   # autoscale:
   #   minReplicas: 3
   #   maxReplicas: 8

@@ -51,6 +51,7 @@ class GpuRecord(msgspec.Struct, frozen=True, kw_only=True):
     findings: list[FindingRecord] = msgspec.field(default_factory=list)
     since: str = ""
     default_rank: int | None = None
+    occupied: str = ""  # what else holds so much of its memory that no group can start on it
 
 
 class XidRule(msgspec.Struct, frozen=True, kw_only=True, rename={"fault_class": "class"}):

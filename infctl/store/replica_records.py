@@ -9,7 +9,7 @@ class Placement(msgspec.Struct, frozen=True, kw_only=True):
     """Where groups may run: on nodes that have all labels of `selector`, spread over the values of `spread_by`.
 
     Each group takes `hosts` nodes and, with `use_gpus`, one free GPU per rank. `gpus` (indexes or UUIDs) restricts the
-    choice on every node. `max_per_node` limits the role's groups on a node; 0: no limit.
+    choice on every node. `max_per_node` limits the role's groups on a node; 0: the default.
     """
 
     selector: dict[str, str] = msgspec.field(default_factory=dict)
@@ -18,6 +18,8 @@ class Placement(msgspec.Struct, frozen=True, kw_only=True):
     use_gpus: bool = True
     gpus: list[str] = msgspec.field(default_factory=list)
     max_per_node: int = 0
+    gpu_model: str = ""  # whole words of the name that NVML reports
+    min_gpu_memory: int = 0  # bytes
 
 
 class Autoscale(msgspec.Struct, frozen=True, kw_only=True):

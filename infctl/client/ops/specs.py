@@ -129,6 +129,8 @@ def _role(name: str, role: RolePart) -> RoleSpec:
             use_gpus=placement.use_gpus,
             gpus=list(placement.gpus),
             max_per_node=placement.max_per_node,
+            gpu_model=placement.gpu_model or "",
+            min_gpu_memory=placement.min_gpu_memory or 0,
         ),
         autoscale=None
         if scale is None

@@ -61,6 +61,9 @@ def _template(name: str, role: RawSection) -> Iterator[Violation]:
             "several groups on a node cannot share a fixed port",
             "set placement.maxPerNode to 1, or remove port to let the daemon choose",
         )
+    for name in ("gpuModel", "minGpuMemory"):
+        if role("placement", name) and role("placement", "useGpus") is False:
+            yield ("placement", name), "has no effect with useGpus: false", "remove one of the two"
     gpus, ranks = [str(gpu) for gpu in role.entries("placement", "gpus")], rank_count(group)
     if gpus and role("placement", "useGpus") is False:
         yield ("placement", "gpus"), "has no effect with useGpus: false", "remove one of the two"

@@ -6,6 +6,7 @@ The keys of the role `unified` are directly below `spec`; `spec.prefill` and `sp
 
 from __future__ import annotations
 
+import re
 from typing import Annotated, Literal, NoReturn
 
 from pydantic import BeforeValidator, Field
@@ -34,6 +35,18 @@ class TemplatePart(WorkerPart):
     hosts: _SetByController = None
 
 
+_UNITS = {"Mi": 2**20, "Gi": 2**30, "M": 10**6, "G": 10**9}
+
+
+def _parse_memory(value: object) -> int:
+    found = re.fullmatch(r"([0-9]{1,7}(?:\.[0-9]{1,3})?) ?([MG]i?)B?", str(value))
+    if found is None:
+        raise ValueError(f"must be a size with its unit, such as 80GB or 79GiB, not {value!r}")
+    unit = _UNITS[found[2]]
+    step = _UNITS[found[2].replace("G", "M")]  # so that it can be written again without a fraction
+    return round(float(found[1]) * unit / step) * step
+
+
 class PlacementPart(Part):
     node_selector: dict[Name, Name] = Field(default_factory=dict)
     hosts_per_group: int = Field(default=1, ge=1, le=64)
@@ -41,6 +54,8 @@ class PlacementPart(Part):
     use_gpus: bool = True
     gpus: list[Gpu] = Field(default_factory=list)
     max_per_node: Count = 0
+    gpu_model: Annotated[str, Field(max_length=96, pattern=r"\w")] | None = None
+    min_gpu_memory: Annotated[int, BeforeValidator(_parse_memory)] | None = None
 
 
 class AutoscalePart(Part):

@@ -114,7 +114,7 @@ TemplateView: Any = msgspec.defstruct(
 
 
 class PlacementView(View, frozen=True, kw_only=True):
-    """Where the controller may put groups. `gpus` restricts the choice on every node; `maxPerNode` 0 is no limit."""
+    """Where the controller may put groups. `gpus` restricts the choice on every node; `maxPerNode` 0 means 64."""
 
     node_selector: dict[str, str]
     hosts_per_group: int
@@ -122,6 +122,8 @@ class PlacementView(View, frozen=True, kw_only=True):
     use_gpus: bool
     gpus: list[str]
     max_per_node: int
+    gpu_model: str | UnsetType = UNSET
+    min_gpu_memory: str | UnsetType = UNSET
 
 
 class AutoscaleView(View, frozen=True, kw_only=True):
@@ -303,6 +305,8 @@ def role_spec(role: RoleSpec) -> RoleSpecView:
             use_gpus=placement.use_gpus,
             gpus=list(placement.gpus),
             max_per_node=placement.max_per_node,
+            gpu_model=placement.gpu_model or UNSET,
+            min_gpu_memory=_format_memory(placement.min_gpu_memory) if placement.min_gpu_memory else UNSET,
         ),
         autoscale=UNSET
         if scale is None
@@ -362,3 +366,10 @@ def kv_store_spec(store: KvStore) -> KvStoreSpecView:
     return KvStoreSpecView(
         path=store.path, size_mib=store.size_mib, max_age_seconds=store.max_age, timeout_seconds=store.timeout
     )
+
+
+def _format_memory(size: int) -> str:
+    for name, unit in (("GiB", 2**30), ("GB", 10**9), ("MiB", 2**20)):
+        if size % unit == 0:
+            return f"{size // unit}{name}"
+    return f"{size // 10**6}MB"

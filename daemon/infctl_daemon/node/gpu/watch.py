@@ -21,7 +21,7 @@ from infctl.domain.gpu.findings import machine
 from infctl.domain.gpu.findings.app_rules import ended_for
 from infctl.domain.gpu.findings.model import Finding
 from infctl.domain.gpu.sample import NodeSample
-from infctl.domain.gpu.start_check import DEFAULTS, StartRules, unmonitored
+from infctl.domain.gpu.start_check import DEFAULTS, StartRules, occupied, unmonitored
 from infctl.domain.gpu.status import views
 from infctl.domain.gpu.types import FaultClass, gpu_name
 from infctl.domain.gpu.xid.decode import Rule
@@ -98,6 +98,8 @@ class GpuWatch:
         self._wake: asyncio.TimerHandle | None = None
         self._telling: asyncio.TimerHandle | None = None
         self.on_close: Callable[[], Awaitable[None]] | None = None
+        self._occupied: dict[str, str] = {}  # by PCI address: what else holds the memory
+        self._in_use: set[str] = set()  # GPUs with a launch or a check, at the last sample
         self._named: dict[int, tuple[int, float]] = {}  # pid → Xid that named it, and when
 
     # queries and commands
@@ -113,7 +115,23 @@ class GpuWatch:
         gpus, findings = findings_store.records(self.state, self._groups(), self._since, time.time())
         visible = devices.by_default(sample.gpus, self._rules.visible) if (sample := self._map()) else []
         ranks = {one.gpu.pci: rank for rank, one in enumerate(visible)}
-        return [msgspec.structs.replace(gpu, default_rank=ranks.get(gpu.pci, -1)) for gpu in gpus], findings
+        gpus = [
+            msgspec.structs.replace(gpu, default_rank=ranks.get(gpu.pci, -1), occupied=self._occupied.get(gpu.pci, ""))
+            for gpu in gpus
+        ]
+        return gpus, findings
+
+    def _find_occupied(self, sample: NodeSample) -> None:
+        """Note the GPUs that other programs fill. The text stays, or each sample would change the node's status."""
+        in_use = {use.pci for use in self.uses() if use.started}
+        in_use |= {gpu.pci for gpu in sample.gpus if self.canaries.busy((gpu.pci,))}
+        own = in_use | self._in_use  # the sample may still list a process of ours that has just exited
+        self._in_use = in_use
+        self._occupied = {
+            device.gpu.pci: self._occupied.get(device.gpu.pci, why)
+            for device in devices.every(sample.gpus)
+            if not device.mig and device.gpu.pci not in own and (why := occupied(device, self._rules))
+        }
 
     def _groups(self) -> dict[str, list[str]]:
         """Return the groups that use or are assigned each GPU, by PCI address.
@@ -241,6 +259,7 @@ class GpuWatch:
                 self._name(event.line.pid, xid)
         self._step(event)
         if isinstance(event, ev.SampleTaken):
+            self._find_occupied(event.sample)
             self._apply_pending()
             self.orders.apply_findings(self.state.open.values())
             self._admission.start_checks()

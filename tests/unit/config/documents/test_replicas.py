@@ -159,3 +159,17 @@ def test_a_change_rolls_out_if_the_template_hash_changes(before: Any, change: An
     old, new = stored(before), stored(before | change)
     assert [(one.field, one.takes_effect) for one in changes(old, new)] == [(field, when)]
     assert (template_hash(old) != template_hash(new)) == (when == TakesEffect.ROLLOUT)
+
+
+@pytest.mark.parametrize(("text", "size"), [("80GB", 80 * 10**9), ("79.5 GiB", 159 * 2**29), ("24000Mi", 24000 << 20)])
+def test_gpu_model_and_memory_survive_a_round_trip(text, size):
+    pool = stored(ROLE | {"placement": {"gpuModel": "H100", "minGpuMemory": text}})
+    assert pool.roles["unified"].placement.min_gpu_memory == size
+    assert stored(canonical(pool)["spec"]) == pool
+    assert template_hash(pool) == template_hash(stored(ROLE))
+
+
+@pytest.mark.parametrize("value", [80, "80", "-1GB", "lots"])
+def test_min_gpu_memory_needs_a_unit(value):
+    with pytest.raises(ConfigError, match="such as 80GB"):
+        stored(ROLE | {"placement": {"minGpuMemory": value}})
