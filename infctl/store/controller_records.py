@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
+from infctl.domain.operations.planner.spec import HostFailure
 from infctl.store.codec import Record
-from infctl.store.records import RoleSpec
+from infctl.store.records import Host, RoleSpec
 
 CONTROLLER = "controller"  # the actor of its intents and events
 
@@ -56,6 +57,8 @@ class RoleStatus(msgspec.Struct, frozen=True, kw_only=True):
     spares: list[str] = msgspec.field(default_factory=list)
     unplaced: int = 0
     why_unplaced: dict[str, str] = msgspec.field(default_factory=dict)
+    reserved: list[Host] = msgspec.field(default_factory=list)  # GPUs that other groups leave for the unplaced ones
+    load_seconds: float = 0.0  # how long the latest group of an autoscaled role took to start
 
 
 class PoolRevision(msgspec.Struct, frozen=True, kw_only=True):
@@ -93,3 +96,7 @@ class PoolStatus(Record, frozen=True, kw_only=True):
     history: list[PoolRevision] = msgspec.field(default_factory=list)
     may_stop: dict[str, str] = msgspec.field(default_factory=dict)
     updated_at: str = ""
+    on_trial: bool = False  # gateways give the target's groups their share of requests, and probe them
+    evidence: str = ""  # what the new and the old groups served in a minute, when the target was last judged
+    previous: str = ""  # the template hash to revert to if the groups fail soon after their rollout
+    host_failures: list[HostFailure] = msgspec.field(default_factory=list)

@@ -451,6 +451,10 @@ class LaunchLoad(msgspec.Struct, frozen=True, kw_only=True):
     waiting: int = 0  # this gateway's requests there that have no first token yet
     kv_usage: float | None = None  # the share of the engine's KV memory in use
     unpaired: int = 0  # 1: half of a pair that has passed the pair canary with none of its possible partners
+    just_sent: int = 0  # those of `waiting` that were sent less than a second ago
+    # in about the last minute: requests that any group could have taken and that got a token here, and probes answered
+    served: int = 0
+    probes: int = 0
 
 
 class GatewayRecord(Record, frozen=True, kw_only=True):
@@ -466,6 +470,8 @@ class GatewayRecord(Record, frozen=True, kw_only=True):
     drained: bool | None = None  # None: its release cannot be drained
     replaced_by: str = ""  # the gateway that took its ports; it only finishes its streams
     queued_by_model: dict[str, int] = msgspec.field(default_factory=dict)
+    refused_per_s: dict[str, float] = msgspec.field(default_factory=dict)  # by model, because its groups were full
+    sends_probes: bool = False  # it follows `PoolStatus.on_trial`
     snapshot_revision: int = 0
     snapshot_age_ms: float = 0.0
     # every change of an endpoint up to this revision is in the gateway's routing table

@@ -68,6 +68,7 @@ from infctl_daemon.gateway.scheduler.router import Router
 from infctl_daemon.gateway.server.listener import Listener
 from infctl_daemon.gateway.server.model_names import ModelNames
 from infctl_daemon.gateway.server.pipeline import Pipeline
+from infctl_daemon.gateway.server.probes import RolloutProbes
 from infctl_daemon.gateway.server.responses_routes import ResponsesRoutes
 from infctl_daemon.gateway.server.routes import ClientRoutes
 from infctl_daemon.gateway.shutdown import DRAIN, drain_streams, streams_ended
@@ -197,12 +198,20 @@ class Gateway:
         self.stream_info = StreamInfoCache(self.token_log)
         self.stream_metrics = StreamMetrics(context, table)
         self.load = LoadReport(context, table, registry, self.detector.prefills, pairs.unpaired)
+        self._probes = RolloutProbes(
+            context=context,
+            table=table,
+            variants=self.variants,
+            rpc=self.rpc,
+            dispatcher=self.dispatcher,
+            load=self.load,
+        )
         table.on_fault = self._fault
         # Telemetry comes first: the others forget a stream when it closes.
         registry.observers = [self.records, self.stream_info, self.stream_metrics, self.load]
         registry.observers += [self.tracer] if self.tracer else []
         registry.observers += [PublishWatcher(context, table, self._daemons, registry, self.records, self.tracer)]
-        registry.observers += [self.requests, self.token_log, self.detector, self.dispatcher]
+        registry.observers += [self.requests, self.token_log, self.detector, self.dispatcher, self._probes]
 
     def _tracer(self) -> Tracer | None:
         if (traces := self.settings.traces) is None:
@@ -417,6 +426,7 @@ class Gateway:
             *(component.run() for component in components if component is not None),
             self._once_open(lambda: self.status.publish(self._peer_state)),
             self._once_open(self._intents.run),
+            self._once_open(self._probes.run),
             self._once_open(self._drain.run, until_replaced=True),
             self._once_open(SnapshotWriter(self.table, self._snapshot).run, until_replaced=True),
             self.stream_metrics.impacts.run(self._write_impact),

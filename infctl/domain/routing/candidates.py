@@ -5,7 +5,6 @@ Invariant: results equal those of `pairs.serving` and `pairs.route`, which take 
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import TypeVar
 
@@ -24,18 +23,13 @@ Value = TypeVar("Value")
 
 
 class Candidates:
-    """`endpoints` is immutable. `whole`: all are unified. `mixed`: some model has several variants.
-
-    `rolling` holds the models with a pool whose groups have several templates.
-    """
+    """`endpoints` is immutable. `whole`: all are unified. `mixed`: some model has several variants."""
 
     def __init__(self, endpoints: Sequence[Endpoint]) -> None:
         self.endpoints = endpoints
         self.whole = all(e.role is Role.UNIFIED for e in endpoints)
         self.shortest = min((e.context_length for e in endpoints), default=0)
         self.mixed = len({(e.model, e.variant) for e in endpoints}) > len({e.model for e in endpoints})
-        templates = Counter(key[:2] for key in {(e.model, e.pool, e.template_hash) for e in endpoints})
-        self.rolling = {model for (model, _), count in templates.items() if count > 1}
         self._serving: dict[tuple[object, ...], Able] = {}
         self._able: dict[tuple[object, ...], Able] = {}
         self._exact: dict[str, bool] = {}

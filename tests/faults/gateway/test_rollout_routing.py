@@ -122,12 +122,19 @@ async def test_a_gateway_that_starts_without_etcd_knows_the_spares(stage: Stage)
 
 
 @pytest.mark.parametrize("new", [{"revision": "new"}, {}], ids=["weights", "arguments"])
-async def test_a_canary_gets_a_share_of_light_traffic(stage: Stage, new: dict[str, Any]) -> None:
-    old = [await stage.add(template_hash="old") for _ in range(2)]
+async def test_a_canary_gets_its_share_whatever_the_caches_hold(stage: Stage, new: dict[str, Any]) -> None:
+    request = {"prompt": [5] * 200, "max_tokens": 1}
+    for _ in range(2):
+        await stage.add(template_hash="old")
+    await stage.post("/v1/completions", request)
     canary = await stage.add(template_hash="new", **new)
-    for _ in range(90):
-        assert (await stage.post("/v1/completions", {"prompt": "a", "max_tokens": 1}))[0] == 200
-    assert 5 < len(canary.generated) < 60 and old[0].generated  # 30 on average, with a standard deviation of 4.5
+    status = PoolStatus(pool="p", state="progressing", target="new", stable="old", on_trial=True)
+    await stage.cluster.store.put(stage.cluster.keys.pool_status("p"), encode(status))
+    await until(lambda: canary.generated, 60, "the first probe")
+    for _ in range(60):
+        assert (await stage.post("/v1/completions", request))[0] == 200
+        await asyncio.sleep(0.02)  # moves are spaced by the time of their prefill
+    assert 15 <= sum(sent["input_ids"] == request["prompt"] for sent in canary.generated) <= 25
 
 
 async def test_the_last_old_group_finishes_its_streams_and_its_queue_goes_to_the_new_revision(stage: Stage) -> None:

@@ -54,7 +54,8 @@ class GatewayMetricsCollector:
         after = headroom(usage)
         return {
             **{metric: counters.get(name, 0) for metric, name in _COUNTERS.items()},
-            of.TOKENS: self._streams.tokens + sum(status.registry.received().values()),
+            of.TOKENS: self._streams.tokens
+            + sum(sum(tokens.values()) for tokens in status.registry.received().values()),
             of.MIGRATING: sum(s.state.phase is Phase.MIGRATING for s in status.registry.streams.values()),
             of.DETACHED: sum(s.state.detached for s in status.registry.streams.values()),
             of.CONNECTIONS: status.clients.open,

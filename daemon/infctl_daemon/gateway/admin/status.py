@@ -105,6 +105,8 @@ class GatewayStatus:
             endpoints_revision=table.endpoints_revision,
             queued=self.admission.stats()["waiting"],
             queued_by_model=self.admission.queued_by_model(),
+            refused_per_s=self.admission.refused_per_s(),
+            sends_probes=not context.drained and not context.replaced_by,
             drained=context.drained,
             replaced_by=context.replaced_by,
             launches=self.load.loads(),

@@ -24,6 +24,7 @@ from infctl.domain.routing.peer_load import PeerLoad
 from infctl.domain.routing.policies import LEAST_LOADED
 from infctl.domain.routing.revisions import Revisions
 from infctl.domain.routing.spares import Spares, with_standby
+from infctl.domain.routing.trial import TrafficShare
 from infctl.store.records import EndpointRecord, FaultNotice, Generation, PoolSpec, Secret
 from infctl_daemon.gateway.routing.lease_grace import FOREVER, UnverifiedLaunches
 from infctl_daemon.gateway.routing.load import ClusterLoad
@@ -62,6 +63,7 @@ class RoutingTable:
         self._faults: dict[str, FaultNotice] = {}
         self._pools: dict[str, PoolSpec] = {}
         self._spares: dict[str, dict[str, Spares]] = {}  # by pool and role
+        self.trials: dict[str, TrafficShare] = {}  # by pool, while the controller judges a new template
         self._quarantine: dict[str, str] = {}
         self._silent: set[str] = set()
         self._over: set[str] = set()
@@ -351,6 +353,13 @@ class RoutingTable:
         self._changed()
         self.changed.set()
         notify(self.on_capacity)
+
+    def put_trial(self, pool: str, template_hash: str) -> None:
+        """Set the pool's template that is on trial; "" for none."""
+        if not template_hash:
+            self.trials.pop(pool, None)
+        elif pool not in self.trials or self.trials[pool].template_hash != template_hash:
+            self.trials[pool] = TrafficShare(template_hash)
 
     def _pools_changed(self) -> None:
         self.seeded_models = {spec.model for spec in self._pools.values() if spec.seed_requests}

@@ -295,7 +295,8 @@ class RoutingWatcher(RoutingTable):
         if prefix == self._keys.secrets:
             return {self._keys.secret(g) for g in self._secrets}
         if prefix == self._keys.pools:
-            return {self._keys.pool_spec(p) for p in self._pools} | {self._keys.pool_status(p) for p in self._spares}
+            statuses = {self._keys.pool_status(pool) for pool in (*self._spares, *self.trials)}
+            return {self._keys.pool_spec(pool) for pool in self._pools} | statuses
         return set()  # faults and generations outlive their keys
 
     async def _put(self, key: str, value: bytes) -> None:
@@ -313,7 +314,9 @@ class RoutingWatcher(RoutingTable):
                 case ("pools", pool, "spec"):
                     self.put_pool(pool, decode(PoolSpec, value))
                 case ("pools", pool, "status"):
-                    roles = decode(PoolStatus, value).roles.items()
+                    status = decode(PoolStatus, value)
+                    self.put_trial(pool, status.target if status.on_trial else "")
+                    roles = status.roles.items()
                     self.put_spares(
                         pool, {name: Spares(r.desired, frozenset(r.spares)) for name, r in roles if r.spares}
                     )
@@ -332,6 +335,7 @@ class RoutingWatcher(RoutingTable):
                 self.delete_pool(pool)
             case ("pools", pool, "status"):
                 self.put_spares(pool, {})
+                self.put_trial(pool, "")
 
     async def _load_tokenizer(self, record: EndpointRecord) -> None:
         """Load the endpoint's tokenizer from this host, or start fetching it from the endpoint's node."""

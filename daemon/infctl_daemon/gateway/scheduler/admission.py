@@ -29,8 +29,10 @@ from infctl.domain.routing.retry_budget import OF_ADMITTED, allowed
 from infctl.domain.routing.selection import NoRoute, why_not
 from infctl.domain.routing.token_bucket import TokenBucket
 from infctl_daemon.gateway.errors import ClientError
+from infctl_daemon.gateway.recent_counts import RecentCounts
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 
+REFUSAL_WINDOW = 6.0  # seconds; longer than the controller takes between two looks
 REFUSAL_HOLD = 1.0  # seconds; see `refused_by`
 
 
@@ -66,6 +68,7 @@ class Admission:
         self._futures: dict[Waiter, asyncio.Future[None]] = {}
         self._entering: dict[str, int] = defaultdict(int)
         self._durations: dict[str, float] = {}
+        self._refusals = RecentCounts(REFUSAL_WINDOW)  # by model
         self._retries = TokenBucket.full(*allowed(0), now())
         self._earned = 0.0  # retries not yet added to the bucket
 
@@ -92,6 +95,7 @@ class Admission:
             )
         busy = self._busy(key.model, found, priority)
         if (refused := may_wait(queue or WaitQueue(), waiter, busy, self.bounds)) is not None:
+            self.count_refusal(key.model)
             raise self._refuse(refused)
         await self._wait(key, waiter, min(timeout, self.bounds.wait))
         self._count_admitted(count)
@@ -151,6 +155,13 @@ class Admission:
             found[key.model] += queue.queued
         return {model: count for model, count in found.items() if count}
 
+    def count_refusal(self, model: str) -> None:
+        """Count a request that more groups would have served."""
+        self._refusals.add(model, self._now())
+
+    def refused_per_s(self) -> dict[str, float]:
+        return {model: round(count / REFUSAL_WINDOW, 2) for model, count in self._refusals.totals(self._now()).items()}
+
     def _left(self) -> TokenBucket:
         if earned := self._earned:
             self._retries, self._earned = self._retries.give(earned, self._now()), 0.0
@@ -166,6 +177,7 @@ class Admission:
                 await future
         except TimeoutError:
             if not future.done() or future.cancelled():
+                self.count_refusal(key.model)
                 raise self._refuse(QueueRejection(f"every ready group was full for {seconds:g} s", 1)) from None
         finally:
             del self._futures[waiter]

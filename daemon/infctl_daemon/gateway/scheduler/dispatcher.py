@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from infctl.domain.ids import Epoch, engine_rid
-from infctl.domain.model import CONTINUED, FRAMES
+from infctl.domain.model import CONTINUED, FRAMES, Variant
 from infctl.domain.request import events as ev
 from infctl.domain.request import machine
 from infctl.domain.request.events import ErrorType
@@ -106,6 +106,12 @@ class Dispatcher(StreamObserver):
         stream = self.new_stream(state, job, prepared.served, contract, caller)
         self.registry.add(stream)
         return stream
+
+    def choose_variant(self, prepared: PreparedRequest) -> Variant:
+        """Return the variant of the worker that the router would choose among those of all variants."""
+        state = machine.Request(id="", deadline=prepared.arrived_at)
+        draft = self.new_stream(state, prepared.jobs[0], prepared.served, prepared.contracts[0], prepared.caller)
+        return self.router.choose_variant(draft) or prepared.served.variant
 
     def dispatch(self, stream: Stream, effect: ev.Dispatch) -> Attempt | ev.NoWorker | FinishHere:
         """Find a worker and send it what is left of the request."""
@@ -225,6 +231,8 @@ class Dispatcher(StreamObserver):
         self.replays.forget(stream)
         if stream.finish_reason:
             self.admission.ended(stream.job.request.model, time.time() - stream.started_ms / 1000.0)
+        elif stream.error is not None and stream.error[0] is ErrorType.OVERLOADED:
+            self.admission.count_refusal(stream.job.request.model)
         if (reservation := stream.caller.reservation) is not None:
             reservation.end(stream.job.prompt_tokens + stream.state.committed)
 

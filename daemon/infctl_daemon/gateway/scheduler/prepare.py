@@ -109,6 +109,7 @@ class PreparedVariants:
         pin: str,
         timeout: float,
         prepare: Prepare,
+        choose_variant: Callable[[PreparedRequest], Variant],
     ) -> None:
         self._table = table
         self._variants = variants
@@ -117,6 +118,7 @@ class PreparedVariants:
         self._pin = pin
         self._timeout = timeout
         self._prepare = prepare
+        self._choose_variant = choose_variant
         self._made: dict[Variant, PreparedRequest | ClientError] = {}
         self.current: PreparedRequest | None = None  # the one that runs
         self.switching = False  # its running streams are being prepared for another variant
@@ -124,6 +126,12 @@ class PreparedVariants:
     async def best(self) -> PreparedRequest:
         """Prepare for the first variant with capacity, else any that accepts the request. Raises ClientError."""
         variants = self._variants.of(self._model, self._pin)
+        if len(variants) > 1 and any(served.record.pool in self._table.trials for served in variants):
+            # By load alone, a conversation would change sides at every turn and the new groups would only prefill.
+            draft = await self._make(variants[0])
+            if isinstance(draft, PreparedRequest):
+                chosen = self._choose_variant(draft)
+                variants = sorted(variants, key=lambda served: served.variant != chosen)
         made = []
         for served in variants:
             made.append(one := await self._make(served))

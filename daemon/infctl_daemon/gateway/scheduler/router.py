@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import random
 from collections import deque
 from collections.abc import Mapping, Sequence
 from functools import partial
 
-from infctl.domain.model import CONTINUED, ROUTE_CAPABILITIES, Contract, Endpoint, EndpointState
+from infctl.domain.model import CONTINUED, ROUTE_CAPABILITIES, Contract, Endpoint, EndpointState, Variant
 from infctl.domain.request import events as ev
 from infctl.domain.request.replay import NO_CAPABILITIES, context_needed, preferred, required
 from infctl.domain.routing.pairs import Route
@@ -20,8 +19,6 @@ from infctl_daemon.gateway.scheduler.prefix_lookup import RECENT, PrefixLookup, 
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.streams.request_registry import ClientRequest, RequestRegistry
 from infctl_daemon.gateway.streams.stream import Stream
-
-TIE = 0.001  # of a request: too little load to decide anything but a tie
 
 
 class Router:
@@ -55,6 +52,17 @@ class Router:
                 request.switch(request, other.speaker.variant)
         return route
 
+    def choose_variant(self, stream: Stream) -> Variant | None:
+        """Route a new request as if all variants could take its prompt; most rollouts keep the tokenizer."""
+        route = self._table.candidates().route(
+            Requirements(stream.job.request.model),
+            self._table.cluster_load.load,
+            silent=self._table.silent,
+            soon=self._table.cluster_load.soon,
+            policy=partial(self._share_with_new_groups, stream, self.lookup(stream).policy),
+        )
+        return route.speaker.variant if isinstance(route, Route) else None
+
     def can_migrate(self, stream: Stream, group: str) -> bool:
         """Return whether another ready worker, of `group` if one is named, could run the stream to its end."""
         job, state = stream.job, stream.state
@@ -74,6 +82,8 @@ class Router:
         overdue = recovering and stream.context.now() - stream.state.searching_since >= stream.state.patience / 2
         pin = stream.target_group if recovering else stream.caller.pin
         workers = self._table.candidates()
+        if self._table.trials and not recovering:
+            policy = partial(self._share_with_new_groups, stream, policy)
         route = partial(
             (workers.undivided(wanted.model) if about_prompt and not pin else workers).route,
             load=self._table.cluster_load.load,
@@ -82,7 +92,7 @@ class Router:
             last_resort=not recovering or overdue,
             silent=self._table.silent,
             soon=self._table.cluster_load.soon,
-            policy=partial(_any_template, policy) if wanted.model in workers.rolling else policy,
+            policy=policy,
         )
         roomy = context_needed(stream.job.sampling, stream.job.prompt_tokens, len(stream.tokens))
         for launches in self._without_failed_pair(stream, wanted.exclude_launches) if recovering else ():
@@ -101,6 +111,14 @@ class Router:
             ):
                 return way
         return route(wanted)
+
+    def _share_with_new_groups(
+        self, stream: Stream, policy: Policy, endpoints: Sequence[Endpoint], load: Mapping[str, float]
+    ) -> Endpoint:
+        choice = policy(endpoints, load)
+        if (share := self._table.trials.get(choice.pool)) is None:
+            return choice
+        return share.choose(choice, policy, endpoints, load, self.lookup(stream), stream.context.now())
 
     def _without_failed_pair(self, stream: Stream, excluded: frozenset[str]) -> list[frozenset[str]]:
         """Return the exclusions to try after a failed transfer. Either half may be at fault, so both come first."""
@@ -175,10 +193,3 @@ class Router:
             return self._table.record(found.launch)
         draining = (e for e in able if e.state is EndpointState.DRAINING and e.launch not in wanted.exclude_launches)
         return next((self._table.record(e.launch) for e in draining if compatible(e, wanted)), None)
-
-
-def _any_template(policy: Policy, endpoints: Sequence[Endpoint], load: Mapping[str, float]) -> Endpoint:
-    """Apply the policy, with ties going to the template of a random group, so that canaries get light traffic too."""
-    drawn = random.choice(endpoints).template_hash
-    nudged = {e.launch: load.get(e.launch, 0) + TIE * (e.template_hash != drawn) for e in endpoints}
-    return policy(endpoints, nudged)

@@ -87,7 +87,14 @@ class Pipeline:
             return await prepare(self.table, self.token_log.settings.mode, caller, api, arrived_at, batch, served)
 
         variants = PreparedVariants(
-            self.table, self.variants, self.admission, target.model, caller.pin, timeout, for_variant
+            self.table,
+            self.variants,
+            self.admission,
+            target.model,
+            caller.pin,
+            timeout,
+            for_variant,
+            self.dispatcher.choose_variant,
         )
         while True:
             prepared = await variants.best()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Hashable
 
 from infctl.domain.ids import is_stream_id, request_of
 from infctl.domain.request import events as ev
@@ -63,9 +63,12 @@ class StreamRegistry:
         streams = [attempt.stream for attempt in self.attempts_on(launch) if attempt.launch == launch]
         return sorted(streams, key=lambda s: s.job.sampling.max_new - s.state.committed)
 
-    def received(self) -> dict[str, int]:
-        """Return the tokens that running attempts have received, by launch."""
-        return {launch: sum(a.received for a in on if a.launch == launch) for launch, on in self._by_launch.items()}
+    def received(self) -> dict[str, dict[Hashable, int]]:
+        """Return the tokens that each running attempt has received, by launch."""
+        return {
+            launch: {attempt: attempt.received for attempt in attempts if attempt.launch == launch}
+            for launch, attempts in self._by_launch.items()
+        }
 
     def context_tokens(self, launch: str, model: str = "") -> int:
         """Return the prompt and output tokens of the streams on a launch, optionally of one model only."""

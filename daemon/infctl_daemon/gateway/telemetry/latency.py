@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass, field
+from itertools import islice
 
 WINDOW = 60.0  # seconds
 SAMPLES = 128  # per launch
@@ -71,15 +72,21 @@ class LatencyTracker:
     def _of(self, launch: str) -> _Launch:
         return self._launches.get(launch) or self._launches.setdefault(launch, _Launch())
 
-    def latencies(self, running: Mapping[str, int], now: float) -> dict[str, LatencyStats]:
-        """Return the statistics of recently active launches. `running`: tokens of live attempts, by launch."""
+    def latencies(self, running: Mapping[str, Mapping[Hashable, int]], now: float) -> dict[str, LatencyStats]:
+        """Return the statistics of recently active launches. `running`: the tokens of each live attempt, by launch."""
         found = {}
         for launch in {*self._launches, *running}:
             known = self._of(launch)
             first = [waited for at, waited in known.first if now - at <= WINDOW]
             between = [seconds for at, seconds in known.between if now - at <= WINDOW]
-            rate = _rate(known.totals, known.ended + running.get(launch, 0), now)
-            if not first and not between and not running.get(launch):
+            attempts = running.get(launch, {})
+            # a slow group's streams may not end for a long time
+            for attempt, tokens in islice(attempts.items(), SAMPLES):
+                if tokens > 1 and attempt in self._first_token_at:
+                    between.append((now - self._first_token_at[attempt]) / (tokens - 1))
+            received = sum(attempts.values())
+            rate = _rate(known.totals, known.ended + received, now)
+            if not first and not between and not received:
                 del self._launches[launch]
                 continue
             found[launch] = LatencyStats(

@@ -12,14 +12,15 @@ from infctl.store.records import LaunchLoad
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.health.pending_prefill import PendingPrefill
 from infctl_daemon.gateway.metrics import CACHED_TOKENS, PREDICTED_TOKENS, PROMPT_TOKENS
+from infctl_daemon.gateway.recent_counts import RecentCounts
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.streams.attempt import Attempt
 from infctl_daemon.gateway.streams.registry import StreamObserver, StreamRegistry
 from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.telemetry.cache_hits import CacheHits
 from infctl_daemon.gateway.telemetry.latency import LatencyStats, LatencyTracker
-from infctl_daemon.gateway.telemetry.recent_counts import RecentCounts
 
+JUST_SENT = 1.0  # seconds for which a request without a token is not yet taken to be queued
 _WORKER_ERRORS = (ErrorType.UNAVAILABLE, ErrorType.NOT_RECOVERABLE, ErrorType.POISON)
 
 
@@ -36,9 +37,13 @@ class LoadReport(StreamObserver):
     hits: CacheHits = field(default_factory=CacheHits)
     attempts: RecentCounts = field(default_factory=RecentCounts)
     failures: RecentCounts = field(default_factory=RecentCounts)
+    served: RecentCounts = field(default_factory=RecentCounts)
+    probes: RecentCounts = field(default_factory=RecentCounts)
 
     def first_token(self, stream: Stream) -> None:
         self.latency.first_token(stream.attempt, stream.placement.launch, stream.waited(), self.context.now())
+        if not stream.caller.pin:
+            self.served.add(stream.placement.launch, self.context.now())
         attempt, choice = stream.attempt, stream.placement.routing
         if attempt is not None and not attempt.base and choice is not None:  # a replay's hits are not recorded
             for metric, tokens in (
@@ -67,10 +72,13 @@ class LoadReport(StreamObserver):
         latencies = self.latency.latencies(running, now)
         found: dict[str, LaunchLoad] = {}
         attempts, failures = self.attempts.totals(now), self.failures.totals(now)
+        served = self.served.totals(now)
+        probes = self.probes.totals(now)
         unpaired = self.unpaired()
         recent = filter(self.table.record, (*self.hits.recent(now), *attempts, *unpaired))
         for launch in {**running, **latencies, **dict.fromkeys(recent)}:
             streams = [attempt.stream for attempt in self.registry.attempts_on(launch)]
+            waits = [attempt.stream.waited() for attempt in self.registry.attempts_on(launch) if attempt.silent]
             latency = latencies.get(launch, LatencyStats())
             rate, cache = self.prefills.stats(launch)
             hits = self.hits.of(launch, now)
@@ -89,7 +97,10 @@ class LoadReport(StreamObserver):
                 cached_tokens=round(hits.cached),
                 attempts=attempts[launch],
                 failures=min(failures[launch], attempts[launch]),
-                waiting=sum(attempt.silent for attempt in self.registry.attempts_on(launch)),
+                waiting=len(waits),
+                just_sent=sum(seconds < JUST_SENT for seconds in waits),
+                served=served[launch],
+                probes=probes[launch],
                 kv_usage=self.prefills.kv_usage.get(launch),
                 unpaired=int(launch in unpaired),
             )

@@ -36,6 +36,8 @@ class Placement:
     use_gpus: bool = True
     gpus: Sequence[str] = ()
     max_per_node: int = 0
+    gpu_model: str = ""
+    min_gpu_memory: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +101,28 @@ class State(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
+class Host:
+    node: str
+    gpus: Sequence[str] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class HostFailure:
+    """A group of this template has failed on `nodes`, `count` times so far. It is stored as it is.
+
+    `group` is "" once that group is gone. `while_serving`: it had started, but served badly.
+    """
+
+    nodes: tuple[str, ...]
+    template_hash: str
+    group: str
+    why: str
+    count: int = 1
+    while_serving: bool = False
+    backing_off: bool = True
+
+
+@dataclass(frozen=True, slots=True)
 class RoleStatus:
     desired: int = 0
     groups: int = 0
@@ -107,6 +131,8 @@ class RoleStatus:
     spares: Sequence[str] = ()
     unplaced: int = 0
     why_unplaced: Mapping[str, str] = field(default_factory=dict)
+    reserved: Sequence[Host] = ()
+    load_seconds: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,3 +158,7 @@ class PoolStatus:
     retries: int = 0
     roles: Mapping[str, RoleStatus] = field(default_factory=dict)
     history: Sequence[PoolRevision] = ()
+    on_trial: bool = False
+    evidence: str = ""
+    previous: str = ""
+    host_failures: Sequence[HostFailure] = ()

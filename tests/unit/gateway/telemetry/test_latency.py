@@ -20,8 +20,8 @@ def test_the_times_are_those_of_the_last_minute() -> None:
 def test_tokens_count_while_they_come_and_once_they_ended() -> None:
     tracker = LatencyTracker()
     tracker.first_token("x", "a-1", 0.1, now=10.0)
-    assert tracker.latencies({"a-1": 0}, now=10.0)["a-1"].tokens_per_s == 0.0
-    assert tracker.latencies({"a-1": 100}, now=12.0)["a-1"].tokens_per_s == 50.0
+    assert tracker.latencies({"a-1": {}}, now=10.0)["a-1"].tokens_per_s == 0.0
+    assert tracker.latencies({"a-1": {"running": 100}}, now=12.0)["a-1"].tokens_per_s == 50.0
     tracker.ended("x", "a-1", 140, now=13.0)
     assert tracker.latencies({}, now=14.0)["a-1"].tokens_per_s == 20.0
     assert tracker.latencies({}, now=18.0)["a-1"].tokens_per_s == 0.0
@@ -50,3 +50,9 @@ def test_what_is_kept_is_bounded() -> None:
 def test_a_quantile_is_one_of_the_values(share: float, found: float) -> None:
     assert quantile([4.0, 1.0, 3.0, 2.0], share) == found
     assert quantile([], share) is None
+
+
+def test_running_streams_count_towards_itl():
+    tracker = LatencyTracker()
+    tracker.first_token("attempt", "a-1", 0.2, now=0.0)
+    assert tracker.latencies({"a-1": {"attempt": 401}}, now=100.0)["a-1"].itl_ms == 250.0

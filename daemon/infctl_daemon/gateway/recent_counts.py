@@ -1,0 +1,28 @@
+"""Counts the events of a recent period by name, such as a launch's failed attempts."""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+
+WINDOW = 60.0
+STEPS = 12  # parts of the window whose counts expire together
+
+
+class RecentCounts:
+    """Events of the last `window` seconds. Times are monotonic seconds."""
+
+    def __init__(self, window: float = WINDOW) -> None:
+        self.window = window
+        self._steps: deque[tuple[float, Counter[str]]] = deque(maxlen=STEPS + 1)
+
+    def add(self, name: str, now: float) -> None:
+        if not self._steps or now - self._steps[-1][0] >= self.window / STEPS:
+            self._steps.append((now, Counter()))
+        self._steps[-1][1][name] += 1
+
+    def totals(self, now: float) -> Counter[str]:
+        found: Counter[str] = Counter()
+        for at, counts in self._steps:
+            if now - at < self.window:
+                found.update(counts)
+        return found
