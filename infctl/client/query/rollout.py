@@ -40,6 +40,8 @@ async def follow_pool(
             lines = [f"controller: {one.text} ({one.command})" for one in controller_problems(live.snapshot)]
             lines += [f"etcd is unreachable: {live.away}"] if live.away else []
             lines += [] if now.over else [f"{address} {now.text}{f' ({now.hint})' if now.hint else ''}"]
+            if now.evidence:
+                lines.append(f"{address} evidence of one minute: {now.evidence}")
             for line in lines:
                 if line not in said:
                     on_progress(line)

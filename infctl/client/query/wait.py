@@ -18,7 +18,7 @@ _SERVES = ("nodes", "pools", "groups", "endpoints", "faults", "suspicions")
 _PREFIXES: dict[Kind, tuple[str, ...]] = {
     Kind.NODE: ("nodes", "groups", "endpoints"),
     Kind.GPU: ("nodes",),
-    Kind.POOL: ("pools", "groups", "endpoints"),
+    Kind.POOL: ("pools", "groups", "endpoints", "gateways"),
     Kind.GROUP: _SERVES,
     Kind.ENDPOINT: _SERVES,
     Kind.STREAM: ("streams",),

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from infctl.domain.operations.disruption import strength
 from infctl.store.records import KnownAnswer
 from infctl.view.describe.context import PageContext, count
 from infctl.view.describe.page import Page
 from infctl.view.humanize import reason_and_message, short, some_of
 from infctl.view.state.drains import group_state
+from infctl.view.state.load import count_serving
 from infctl.view.state.pool_problems import controller_problems, pool_problems
 from infctl.view.state.replicas import awaits_controller, is_outdated, is_retiring, is_spare
 from infctl.view.tones import Tone
@@ -19,7 +19,7 @@ def describe(ctx: PageContext, name: str) -> Page:
     groups = sorted(g.name for g in s.groups.values() if g.pool == name)
     endpoints = [e for e in s.endpoints.values() if e.pool == name]
     ready = [e for e in endpoints if e.state == "ready"]
-    serving = strength(e.role for e in ready)
+    serving = count_serving(s, name)
     state, tone = _state(serving, pool.min_ready)
     have = f"{len(ready)} of {count(len(groups), 'group')} ready" if groups else "no groups"
     page = Page(f"pool/{name}", state, tone, f"{have}, {pool.min_ready} needed")
@@ -90,6 +90,8 @@ def _replicas(ctx: PageContext, page: Page, name: str) -> None:
     if status is None:
         return
     page.fact("Rollout", reason_and_message(status.state, status.message))
+    if status.evidence:
+        page.fact("Evidence", status.evidence)
     page.fact("Template", status.target, f"last complete {status.stable}" * (status.stable not in ("", status.target)))
     for role, spec in roles.items():
         if spec.autoscale is not None:
@@ -98,6 +100,13 @@ def _replicas(ctx: PageContext, page: Page, name: str) -> None:
     page.table("Replicas", ("ROLE", "DESIRED", "GROUPS", "READY", "UPDATED", "UNPLACED", "SPARES"),
                [(role, *map(str, (r.desired, r.groups, r.ready, r.updated, r.unplaced)), ", ".join(r.spares) or "-")
                 for role, r in reported], right="DESIRED GROUPS READY UPDATED UNPLACED")  # fmt: skip
+    failures = [
+        (", ".join(failure.nodes), "backing off" if failure.backing_off else "last choice", failure.why)
+        for failure in status.host_failures
+    ]
+    page.table("Avoided hosts", ("NODE", "STATE", "REASON"), failures)
+    reserved = [(role, host.node, ", ".join(host.gpus)) for role, counts in reported for host in counts.reserved]
+    page.table("GPUs that other groups are leaving", ("ROLE", "NODE", "GPUS"), reserved)
     page.table("Why groups cannot be placed", ("ROLE", "NODE", "REASON"),
                [(role, node, why) for role, r in reported for node, why in sorted(r.why_unplaced.items())])  # fmt: skip
 

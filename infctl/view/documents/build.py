@@ -7,7 +7,6 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from infctl.domain.operations.disruption import strength
 from infctl.store.controller_records import PoolStatus, RoleStatus
 from infctl.store.records import StreamRecord
 from infctl.view.kinds import Kind
@@ -28,6 +27,7 @@ from infctl.view.state.drains import (
 )
 from infctl.view.state.gpus import Gpu, action_name, every_gpu, finding_view, gpus_of, node_gpu
 from infctl.view.state.hosts import HostPart, host_parts
+from infctl.view.state.load import count_serving
 from infctl.view.state.replicas import awaits_controller, is_managed, is_outdated, is_spare
 from infctl.view.state.snapshot import Snapshot
 
@@ -127,7 +127,7 @@ def _pools(s: Snapshot) -> list[m.PoolView]:
     found = []
     for name, pool in sorted(s.pools.items()):
         ready = [e for e in s.endpoints.values() if e.pool == name and e.state == "ready"]
-        serving = strength(e.role for e in ready)
+        serving = count_serving(s, name)
         groups = [group for group, spec in s.groups.items() if spec.pool == name]
         roles = s.pool_status[name].roles if name in s.pool_status else {}
         found.append(
@@ -172,6 +172,7 @@ def _rollout(s: Snapshot, name: str) -> m.RolloutStateView | None:
         observed_spec=not awaits_controller(s, name),
         target=status.target or None,
         stable=status.stable or None,
+        evidence=status.evidence or None,
         updated_at=status.updated_at or None,
     )
 

@@ -23,7 +23,7 @@ Key = tuple[str, str]
 NEEDS: dict[Kind, tuple[str, ...]] = {
     Kind.NODE: ("nodes", "groups", "endpoints"),
     Kind.GPU: ("nodes",),
-    Kind.POOL: ("pools", "groups", "endpoints"),
+    Kind.POOL: ("pools", "groups", "endpoints", "gateways"),
     Kind.GROUP: ("groups", "endpoints", "faults", "nodes", "pools"),
     Kind.ENDPOINT: ("endpoints",),
     Kind.STREAM: ("streams",),

@@ -6,11 +6,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from infctl.domain.errors import UsageError
-from infctl.domain.operations.disruption import strength
 from infctl.view.explain.endpoint import signals
 from infctl.view.kinds import Kind, nearest
 from infctl.view.state.drains import AT_REST, gateway_phase, group_phase, node_phase
 from infctl.view.state.gpus import every_gpu
+from infctl.view.state.load import count_serving
 from infctl.view.state.snapshot import Snapshot
 
 READY = "Ready"
@@ -106,7 +106,7 @@ def _ready(s: Snapshot, kind: Kind, name: str, generation: int) -> WaitResult:
             return _serves(s, name, generation)
         case Kind.POOL:
             pool = s.pools[name]
-            ready = strength(e.role for e in s.endpoints.values() if e.pool == name and e.state == "ready")
+            ready = count_serving(s, name)
             return WaitResult(ready >= max(1, pool.min_ready), f"{ready} ready, {max(1, pool.min_ready)} needed")
         case Kind.NODE:
             phase = node_phase(s, name) if name in s.node_leases else "NotResponding"

@@ -132,7 +132,7 @@ class RoleStatusView(View, frozen=True, kw_only=True):
 class RolloutStateView(View, frozen=True, kw_only=True):
     """`state` is complete, progressing, awaiting-promotion, paused, reverting, reverted or failed, or pending until the
     controller first reports. `observedSpec`: it has seen the pool's latest spec. `target` is the template hash that
-    groups converge to, and `stable` the last one that completed.
+    groups converge to, and `stable` the last one that completed. `evidence` is what the last rollout was judged by.
     """
 
     state: str
@@ -141,12 +141,14 @@ class RolloutStateView(View, frozen=True, kw_only=True):
     observed_spec: bool
     target: str | None
     stable: str | None
+    evidence: str | None
     updated_at: str | None
 
 
 class PoolStatusView(View, frozen=True, kw_only=True):
     """`phase`: Ready, Degraded (some ready, fewer than minReady) or NotReady. `revisions` are those served now.
 
+    Groups that fail their requests do not count towards the phase.
     `outdated` counts the groups that run an older spec. Without a template, `roles` is empty and `rollout` null.
     """
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from infctl.domain.operations.disruption import strength
+from infctl.domain.routing.trial import is_failing
 from infctl.view.state.snapshot import Snapshot
 
 
@@ -55,3 +57,21 @@ def group_traffic(s: Snapshot, group: str) -> GroupTraffic:
         if load.itl_ms is not None and load.itl_ms > (found.itl_ms or -1.0):
             found.itl_ms = load.itl_ms
     return found
+
+
+def failing_groups(s: Snapshot, pool: str) -> list[str]:
+    """Return the pool's ready groups that have failed many of their requests in the last minute."""
+    failing = []
+    for endpoint in s.endpoints.values():
+        if endpoint.pool == pool and endpoint.state == "ready":
+            loads = [load for gateway in s.gateways.values() if (load := gateway.launches.get(endpoint.launch))]
+            if is_failing(sum(load.failures for load in loads), sum(load.attempts + load.streams for load in loads)):
+                failing.append(endpoint.group)
+    return sorted(failing)
+
+
+def count_serving(s: Snapshot, pool: str) -> int:
+    """Count the pool's workers that are ready and do not fail their requests, as `strength` counts them."""
+    failing = set(failing_groups(s, pool))
+    ready = (endpoint for endpoint in s.endpoints.values() if endpoint.pool == pool and endpoint.state == "ready")
+    return strength(endpoint.role for endpoint in ready if endpoint.group not in failing)

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from infctl.view.humanize import some_of
+from infctl.view.state.load import failing_groups
 from infctl.view.state.replicas import REVERTED, has_old_template, outdated_by_pool
 from infctl.view.state.snapshot import Snapshot
 
@@ -49,8 +50,18 @@ def controller_problems(s: Snapshot) -> Iterator[Problem]:
 
 
 def pool_problems(s: Snapshot, name: str, outdated: Sequence[str]) -> Iterator[Problem]:
-    """Yield the pool's unplaced groups, a rollout that needs an operator, and its `outdated` groups."""
+    """Yield the pool's failing and unplaced groups, a rollout that needs an operator, and its `outdated` groups."""
     pool, status = f"pool/{name}", s.pool_status.get(name)
+    if failing := failing_groups(s, name):
+        yield Problem(
+            "requests", pool, f"requests fail on {some_of(failing)}", f"infctl logs group/{failing[0]}", bad=True
+        )
+    for failure in status.host_failures if status else ():
+        if failure.backing_off:
+            text = f"avoids node/{failure.nodes[0]}: {failure.why}"
+            yield Problem(
+                "placement", pool, text, f"infctl describe node/{failure.nodes[0]}", "repair or cordon the node"
+            )
     for role, one in status.roles.items() if status else ():
         if one.unplaced:
             text = unplaced_text(role, one.unplaced, one.why_unplaced)

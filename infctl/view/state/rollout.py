@@ -26,6 +26,7 @@ class Progress:
     hint: str = ""
     failed: bool = False
     over: bool = False
+    evidence: str = ""
 
 
 def pool_named(s: Snapshot, name: str) -> PoolSpec:
@@ -55,7 +56,7 @@ def rollout_progress(s: Snapshot, name: str) -> Progress:
         return _UNSEEN
     done = status.state == "complete" and status.target == template_hash(s.pools[name])
     over = done or status.state in ("failed", "reverted")
-    return Progress(f"{status.state}: {status.message}", status.hint, status.state in FAILED, over)
+    return Progress(f"{status.state}: {status.message}", status.hint, status.state in FAILED, over, status.evidence)
 
 
 def scale_progress(s: Snapshot, name: str) -> Progress:
