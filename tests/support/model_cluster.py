@@ -12,6 +12,7 @@ from typing import Any
 
 from infctl.domain.operations.planner.actions import Action, Create, Drain, Fence, Remove, Update
 from infctl.domain.operations.planner.cluster import Cluster, DrainedBy, Gpu, Group, Load, Node, Pool
+from infctl.domain.operations.planner.inventory import is_held
 from infctl.domain.operations.planner.plan import Plan, plan
 from infctl.domain.operations.planner.spec import (
     Autoscale,
@@ -42,12 +43,19 @@ def role(
     return RoleSpec(replicas, Template(ranks), spares, Placement(**placement), autoscale)
 
 
-def node(name: str, gpus: int = 2, **labels: str) -> Node:
-    return Node(name, labels=labels, gpus=[Gpu(n, f"GPU-{name}-{n}") for n in range(gpus)])
+def node(name: str, gpus: int = 2, model: str = "", gib: int = 80, **labels: str) -> Node:
+    return Node(
+        name,
+        labels=labels,
+        gpus=[Gpu(n, f"GPU-{name}-{n}", model=model, memory_total=gib * 2**30) for n in range(gpus)],
+    )
 
 
 class ModelCluster:
-    """Groups load for `load_ticks` and drain for one. Those whose template hash starts with "broken" keep crashing."""
+    """Groups load for `load_ticks` and drain for one.
+
+    They exit at the end of each load on `bad_hosts`, or if their template hash starts with "broken".
+    """
 
     def __init__(self, *nodes: Node) -> None:
         self.nodes = {one.name: one for one in nodes}
@@ -55,6 +63,7 @@ class ModelCluster:
         self.pools: dict[str, Pool] = {}
         self.memory, self.now = Memory(), 0.0
         self.load_ticks = 1
+        self.bad_hosts: set[str] = set()
         self.load: Callable[[Group], Load] = lambda group: Load()
         self.log: list[Action] = []
         self.blocked = ""
@@ -165,7 +174,7 @@ class ModelCluster:
         settings = (action.template.restart, action.template.drain)
         self.groups[action.group] = Group(
             action.group, action.pool, action.hosts, action.role, action.template_hash,
-            port=action.template.port, settings=settings,
+            port=action.template.port, settings=settings, max_running=action.template.max_running,
         )  # fmt: skip
         self._age[action.group] = 0
 
@@ -188,6 +197,8 @@ class ModelCluster:
             if here.alive:  # a lost node's report stays as it was
                 running = [group for group in self.on(here.name) if group.phase in ("loading", "ready")]
                 users = {gpu: [g.name] for g in running for h in g.hosts if h.node == here.name for gpu in h.gpus}
+                if users == {gpu.uuid: gpu.groups for gpu in here.gpus if gpu.groups}:
+                    continue
                 gpus = [replace(gpu, groups=users.get(gpu.uuid, [])) for gpu in here.gpus]
                 self.nodes[here.name] = replace(here, gpus=gpus)
 
@@ -202,16 +213,19 @@ class ModelCluster:
             if not any(self.nodes[host.node].cordoned for host in group.hosts):
                 self.set_group(name, phase="loading")
                 self._age[name] = 0
-        elif group.template_hash.startswith("broken"):
+        elif group.ready or self._age[name] < self.load_ticks:
+            return
+        elif group.template_hash.startswith("broken") or self.bad_hosts & set(group.nodes):
+            self._age[name] = 0
             phase = "failed" if group.restarts >= 5 else "loading"
             self.set_group(name, phase=phase, restarts=group.restarts + 1, message="exited with code 1")
-        elif self._age[name] >= self.load_ticks:
+        else:
             self.set_group(name, phase="ready", ready=True, fenced=False)
 
     def _can_run(self, group: Group) -> bool:
         nodes = [(self.nodes[host.node], host.gpus) for host in group.hosts]
         return all(
-            here.alive and not any(gpu.held and not gpu.check_due and gpu.uuid in gpus for gpu in here.gpus)
+            here.alive and not any((is_held(gpu) or gpu.occupied) and gpu.uuid in gpus for gpu in here.gpus)
             for here, gpus in nodes
         )
 

@@ -16,7 +16,7 @@ import msgspec
 
 from infctl.domain.operations.intents import IntentKind
 from infctl.domain.operations.planner import spec as domain
-from infctl.domain.operations.planner.cluster import Cluster, DrainedBy, Gpu, Group, Host, Load, Node, Pool
+from infctl.domain.operations.planner.cluster import Cluster, DrainedBy, Gpu, Group, Load, Node, Pool
 from infctl.store.controller_records import CONTROLLER
 from infctl.store.intent_records import Intent
 from infctl.store.records import GroupSpec, LaunchLoad, NodeSpec, NodeStatus, PoolSpec
@@ -26,7 +26,8 @@ from infctl_daemon.controller.snapshot import Snapshot
 from infctl_daemon.engine.argv import uses_gpus
 
 T = TypeVar("T")
-_SUMMED = ("streams", "tokens", "waiting", "attempts", "failures", "unpaired", "prompt_tokens", "cached_tokens")
+_SUMMED = ("streams", "tokens", "waiting", "attempts", "failures", "unpaired", "prompt_tokens", "cached_tokens",
+           "just_sent", "served", "probes")  # fmt: skip
 _AVERAGED = ("kv_usage", "ttft_ms", "itl_ms", "prefill_tokens_per_s")
 _REPLICA = re.compile(r"(.+?)(-prefill|-decode)?-\d+")
 
@@ -60,7 +61,8 @@ def needs_load(s: Snapshot) -> bool:
         status = s.pool_status.get(name)
         current = status is not None and status.spec_revision == s.revision_of(s.keys.pool_spec(name))
         steady = current and status is not None and status.state in (domain.State.COMPLETE, domain.State.REVERTED)
-        if any(role.autoscale or not steady for role in pool.roles.values()):
+        is_watched = status is not None and bool(status.previous)
+        if any(role.autoscale or is_watched or not steady for role in pool.roles.values()):
             return True
     return False
 
@@ -91,7 +93,7 @@ def _group(s: Snapshot, spec: GroupSpec, drains: dict[str, Intent], loads: dict[
     return Group(
         name=name,
         pool=spec.pool,
-        hosts=[Host(host.node, host.gpus) for host in spec.placement],
+        hosts=[domain.Host(host.node, host.gpus) for host in spec.placement],
         role=spec.role,
         template_hash=spec.template_hash,
         default_gpus=spec.ranks_per_host if not spec.placement[0].gpus and uses_gpus(spec) else 0,
@@ -105,6 +107,8 @@ def _group(s: Snapshot, spec: GroupSpec, drains: dict[str, Intent], loads: dict[
         stopped=hold is not None and hold.state == "drained",
         fenced=target is None or target.generation.fenced,
         load=_load(loads.get(endpoint.launch, ()) if endpoint else ()),
+        model=endpoint.model if endpoint else "",
+        max_running=(endpoint or spec).max_running,
     )
 
 
@@ -138,12 +142,18 @@ def _load(reports: Sequence[LaunchLoad]) -> Load:
 
 def _pool(s: Snapshot, spec: PoolSpec) -> Pool:
     control, status = s.controls.get(spec.name), s.pool_status.get(spec.name)
+    # during and after the rollout of a new name, groups serve another one than the spec's
+    models = {spec.model} | {endpoint.model for endpoint in s.endpoints.values() if endpoint.pool == spec.name}
+    gateways = s.gateways.values()
+    queued = sum(gateway.queued_by_model.get(model, 0) for gateway in gateways for model in models)
     return Pool(
         spec=convert(spec, domain.PoolSpec),
         template_hash=template_hash(spec),
         control=convert(control, domain.RolloutControl) if control else domain.RolloutControl(),
         status=convert(status, domain.PoolStatus) if status else None,
-        queued=sum(g.queued_by_model.get(spec.model, 0) for g in s.gateways.values()) if s.gateways else None,
+        queued=queued if gateways else None,
+        refused_per_s=sum(gateway.refused_per_s.get(model, 0.0) for gateway in gateways for model in models),
+        is_probed=any(gateway.sends_probes for gateway in gateways),
     )
 
 

@@ -41,6 +41,10 @@ def changes(before: PoolStatus | None, status: PoolStatus) -> Iterator[EventReco
     subject = f"pool/{status.pool}"
     if before is None or _rollout(before) != _rollout(status):
         yield event(f"rollout.{status.state}", subject, status.message, template_hash=status.target)
+    known = {failure.group for failure in before.host_failures} if before else set()
+    for failure in status.host_failures:
+        if failure.group and failure.group not in known:
+            yield event("pool.host-avoided", subject, f"node/{', node/'.join(failure.nodes)}: {failure.why}")
     for role, now in status.roles.items():
         was = before.roles.get(role) if before else None
         if was is not None and was.desired != now.desired:

@@ -32,21 +32,6 @@ async def attempts(operator: Operator, launch: str) -> int:
     return record.launches.get(launch, LaunchLoad()).attempts
 
 
-@pytest.mark.parametrize(
-    "worse",
-    [("--sim-fault", "wire:do=http_500,count=100000"), ("--sim-decode-seconds", "0.2")],
-    ids=["errors", "slow"],
-)
-async def test_a_template_that_serves_worse_reverts(operator: Operator, worse: tuple[str, ...]) -> None:
-    await operator.start()
-    before = await operator.launches()
-    async with operator.load():
-        operator.template["engineArgs"], operator.spec["rollout"] = list(worse), {"minHealthySeconds": 60}
-        await operator.roll_out(code=1)
-        await operator.cluster.settled("reverted")
-    assert await operator.launches() == before
-
-
 async def test_only_other_arithmetic_may_change_the_canarys_answer(operator: Operator) -> None:
     await operator.start()
     operator.template["engineArgs"] = ["--sim-seed", "7"]

@@ -7,8 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from infctl.domain.operations.planner.cluster import Host
-from infctl.domain.operations.planner.spec import Template
+from infctl.domain.operations.planner.spec import Host, Template
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,23 +1,51 @@
-"""Chooses a role's replica count from queue and KV pressure.
+"""Chooses a role's replica count from its load over a window.
 
-Invariants: the count stays within its bounds; it rises only while no group is starting, at most to double; it falls by
-one at a time, and only if the rest would survive the loss of a group.
+Invariants: the count stays within its bounds; it rises to at most twice the groups that serve, so those that still load
+are not asked for again; it falls by one at a time, and only if the rest could have carried the load.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from math import ceil
+from itertools import takewhile
+from math import ceil, inf
 from statistics import fmean
+from typing import NamedTuple
 
-from infctl.domain.group.state import Phase
-from infctl.domain.operations.planner.cluster import Load, Pool
+from infctl.domain.operations.planner.cluster import Group, Pool
 from infctl.domain.operations.planner.replicas import Replicas
-from infctl.domain.operations.planner.spec import RoleSpec
+from infctl.domain.operations.planner.spec import Autoscale, RoleSpec
 from infctl.domain.operations.planner.timers import Timers
 from infctl.domain.routing.headroom import GroupUsage, headroom
 
-CALM = 0.8  # after scaling down, the load must stay below this share of the thresholds
+CALM = 0.8  # after scaling down, the load must stay below this share of each limit
+WINDOW = 4  # in units of `up_after`
+REFUSED_SHARE = 0.01
+MAX_PREFILL_SHARE = 0.5  # of a group's time after scaling down; queues grow quickly above it
+BACKOFF = 4  # a scale-down that had to be taken back waits this many times as long the next time
+MAX_BACKOFF = 16
+TAKEN_BACK_WITHIN = 12  # times the wait before a scale-down
+MAX_STEPS_AHEAD = 12
+
+
+class Demand(NamedTuple):
+    """A role's load at one moment. `kv` and `prefill` are in units of one group's memory and time."""
+
+    waiting: float
+    streams: float  # with those that wait
+    tokens: float
+    kv: float
+    prefill: float
+    served_per_s: float
+    refused_per_s: float
+
+
+class _ScaleDowns(NamedTuple):
+    """When the latest one was, unless a scale-up followed. `too_few` is the count of the last that was taken back."""
+
+    at: float = -inf
+    too_few: int = 0
+    backoff: int = 1
 
 
 def bounded(spec: RoleSpec, current: int | None) -> int:
@@ -27,43 +55,115 @@ def bounded(spec: RoleSpec, current: int | None) -> int:
     return max(spec.autoscale.min, min(spec.autoscale.max, spec.replicas if current is None else current))
 
 
-def autoscale(pool: Pool, replicas: Replicas, timers: Timers, room: Callable[[], int], *, may_shrink: bool) -> int:
+def measure_load_time(replicas: Replicas, known: float, timers: Timers) -> float:
+    """Return how many seconds the role's latest group took to start."""
+    for group in replicas.new:
+        key = ("starting", group.name, group.restarts)
+        if group.is_starting:
+            timers.age(*key)
+        elif group.ready and (began := timers.recall(key, None)) is not None:
+            known = round(timers.now - began)
+    return known
+
+
+def autoscale(
+    pool: Pool, replicas: Replicas, timers: Timers, room: Callable[[], int], *, load_seconds: float, may_shrink: bool
+) -> int:
     """Return the next count. `room` counts the groups that would still fit."""
-    spec, count = replicas.spec, replicas.desired
+    spec = replicas.spec
+    count = replicas.desired
     if spec is None or (rules := spec.autoscale) is None or pool.queued is None:
         return count
-    groups = replicas.new + replicas.old
-    loads = [group.load for group in groups if group.ready]
-    serving = max(1, min(count, len(loads)))
-    waiting = pool.queued + sum(load.waiting for load in loads)
-    kv = sum(load.kv_usage or 0.0 for load in loads)  # in units of one group's memory
-    key = (pool.spec.name, replicas.role, count)
+    ready = [group for group in replicas.new + replicas.old + replicas.evicted if group.ready]
+    serving = min(count, len(ready))
+    key = (pool.spec.name, replicas.role)
+    # what another number of groups went through says little about these
+    samples = timers.window(("demand", key, serving), _measure(pool, ready), WINDOW * rules.up_after)
+    window = _Window(spec, rules, ready, samples)
+    last = timers.remember(("scaled", key), timers.recall(("scaled", key), _ScaleDowns()))
+    # a group that is given up too early is missed for as long as another takes to load
+    hold = max(rules.down_after, 2 * load_seconds)
 
-    needed = ceil(kv / rules.kv_usage) if kv > serving * rules.kv_usage else 0
-    if waiting > serving * rules.queue or (waiting and not count):
-        needed = max(needed, count + ceil(waiting / spec.template.max_running))
-    if any(load.streams for load in loads) and not _survives(spec, loads, count):
-        needed = max(needed, count + 1)
-    if needed:
-        starting = any(not g.ready and g.phase != Phase.FAILED and g.name not in replicas.trouble for g in groups)
-        if starting or count >= rules.max or timers.age("pressure", *key) < rules.up_after:
+    if (needed := window.groups_needed(serving)) > serving:
+        needed = min(needed, max(1, 2 * serving), rules.max)
+        if timers.age("pressure", key, serving) < rules.up_after or needed <= count:
             return count
-        fit = len(groups) + len(replicas.parked) - spec.spares + room()
-        return max(count, min(max(needed, count + 1), max(1, 2 * count), rules.max, fit))
+        placed = len(replicas.new) + len(replicas.old) + len(replicas.parked) - spec.spares
+        if timers.now - last.at < TAKEN_BACK_WITHIN * hold * last.backoff:
+            timers.remember(("scaled", key), _ScaleDowns(-inf, count, min(MAX_BACKOFF, last.backoff * BACKOFF)))
+        return max(count, min(needed, placed + room()))
 
-    fewer = min(count - 1, len(loads))
-    calm = waiting <= CALM * rules.queue * fewer and kv <= CALM * rules.kv_usage * fewer
-    if may_shrink and count > rules.min and loads and calm and _survives(spec, loads, count - 1):
-        return count - (timers.age("calm", *key) >= rules.down_after)
-    return count
+    # The waits for several steps run at once, or a large pool of slow loaders would take days to shrink.
+    lower_counts = range(count - 1, max(rules.min, count - MAX_STEPS_AHEAD) - 1, -1)
+    enough = takewhile(lambda lower: window.fits(min(lower, serving)), lower_counts)
+    enough_for = [timers.age("enough groups", key, lower) for lower in enough]
+    if count - 1 == last.too_few:
+        hold *= last.backoff
+    if not may_shrink or not enough_for or enough_for[0] < hold or timers.now - last.at < rules.down_after:
+        return count
+    if count <= last.too_few:
+        last = _ScaleDowns()
+    timers.remember(("scaled", key), last._replace(at=timers.now))
+    return count - 1
 
 
-def _survives(spec: RoleSpec, loads: Sequence[Load], count: int) -> bool:
-    """Check whether `count` groups and the spares, sharing this load evenly, would survive the loss of one."""
-    if count < 1 or sum(load.kv_usage or 0.0 for load in loads) > count + spec.spares - 1:
-        return False
-    rates = [load.prefill_tokens_per_s for load in loads if load.prefill_tokens_per_s]
-    idle = GroupUsage("", 0, 0, spec.template.max_running, fmean(rates) if rates else None)
-    streams, tokens = sum(load.streams for load in loads), sum(load.tokens for load in loads)
-    busy = [idle._replace(streams=(streams + n) // count, tokens=tokens // count) for n in range(count)]
-    return headroom(busy + [idle] * spec.spares).survives
+def _measure(pool: Pool, groups: Sequence[Group]) -> Demand:
+    loads = [group.load for group in groups]
+    queued = pool.queued or 0
+    prefill_seconds = sum(load.uncached_tokens / (load.prefill_tokens_per_s or inf) for load in loads)
+    return Demand(
+        waiting=queued + sum(load.waiting - load.just_sent for load in loads),
+        streams=queued + sum(load.streams for load in loads),
+        tokens=sum(load.tokens for load in loads),
+        kv=sum(load.kv_usage or 0.0 for load in loads),
+        prefill=prefill_seconds / 60,
+        served_per_s=sum(max(load.served, load.attempts) for load in loads) / 60,
+        refused_per_s=pool.refused_per_s,
+    )
+
+
+class _Window:
+    """The mean number of waiting requests is their waiting time over the length of the window."""
+
+    def __init__(self, spec: RoleSpec, rules: Autoscale, ready: Sequence[Group], samples: Sequence[Demand]) -> None:
+        self._spares = spec.spares
+        self._rules = rules
+        self._samples = samples
+        self._mean = Demand(*map(fmean, zip(*samples, strict=True)))
+        self._slots = max(1, min((group.max_running for group in ready), default=spec.template.max_running))
+        rates = [rate for group in ready if (rate := group.load.prefill_tokens_per_s)]
+        self._prefill_rate = fmean(rates) if rates else None
+
+    def groups_needed(self, serving: int) -> int:
+        mean = self._mean
+        needed = ceil(mean.kv / self._rules.kv_usage)
+        if mean.waiting > serving * self._rules.queue:
+            needed = max(needed, serving + ceil(mean.waiting / self._slots))
+        if mean.refused_per_s > REFUSED_SHARE * mean.served_per_s:
+            refused_share = mean.refused_per_s / max(mean.served_per_s, mean.refused_per_s)
+            needed = max(needed, serving + ceil(serving * refused_share))
+        if mean.streams and not self._survives(serving, 1.0):
+            needed = max(needed, serving + 1)
+        return needed
+
+    def fits(self, count: int) -> bool:
+        """Check whether `count` groups would have carried the window's load, bursts included, with room to spare."""
+        mean = self._mean
+        waiting = fmean(max(sample.waiting, sample.streams - count * self._slots) for sample in self._samples)
+        return (
+            not mean.refused_per_s
+            and waiting <= CALM * self._rules.queue * count
+            and mean.kv <= CALM * self._rules.kv_usage * count
+            and mean.prefill <= MAX_PREFILL_SHARE * count
+            and self._survives(count, 1 / CALM)
+        )
+
+    def _survives(self, count: int, growth: float) -> bool:
+        """Check whether `count` groups and the spares would survive the loss of one, at `growth` times the load."""
+        if count < 1 or self._mean.kv * growth > count + self._spares - 1:
+            return False
+        idle = GroupUsage("", 0, 0, self._slots, self._prefill_rate)
+        streams = round(self._mean.streams * growth)
+        tokens = round(self._mean.tokens * growth)
+        busy = [idle._replace(streams=(streams + n) // count, tokens=tokens // count) for n in range(count)]
+        return headroom(busy + [idle] * self._spares).survives

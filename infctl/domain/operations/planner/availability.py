@@ -33,7 +33,7 @@ class Availability:
         self._staying = {(group.role, group.template_hash) for group in groups if not group.drained_by}
         draining = sum(bool(g.drained_by) and not g.stopped and g.hosts[0].node not in nodes.missing for g in groups)
         self._refusals: dict[tuple[object, ...], str] = {}  # large pools ask about thousands of equal groups
-        self.budget = max(1, spec.disruptions) - draining
+        self.budget = spec.disruptions - draining
 
     def __contains__(self, group: Group) -> bool:
         return group.name in self._healthy and _paired(self._counts, group.role, group.template_hash)

@@ -6,7 +6,8 @@ from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from infctl.domain.operations.planner.spec import PoolSpec, PoolStatus, RolloutControl
+from infctl.domain.group.state import ALIVE, Phase
+from infctl.domain.operations.planner.spec import Host, PoolSpec, PoolStatus, RolloutControl
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,6 +22,9 @@ class Gpu:
     check_due: bool = False
     groups: Sequence[str] = ()
     default_rank: int | None = None
+    model: str = ""
+    memory_total: int = 0
+    occupied: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,12 +37,6 @@ class Node:
     gpus: Sequence[Gpu] = ()
     cordoned: bool = False
     drained: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class Host:
-    node: str
-    gpus: Sequence[str] = ()
 
 
 class DrainedBy(StrEnum):
@@ -66,6 +64,13 @@ class Load:
     itl_ms: float | None = None
     prefill_tokens_per_s: float | None = None
     unpaired: int = 0  # gateways on which it has passed the pair canary with no partner
+    just_sent: int = 0
+    served: int = 0
+    probes: int = 0
+
+    @property
+    def uncached_tokens(self) -> int:
+        return self.prompt_tokens - self.cached_tokens
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +93,17 @@ class Group:
     stopped: bool = False  # its hold is `drained`
     fenced: bool = False  # its generation is fenced, or it has no launch to fence
     load: Load = Load()
+    model: str = ""  # of its endpoint
+    max_running: int = 1  # of its endpoint, which may be less than in its spec
+
+    @property
+    def nodes(self) -> tuple[str, ...]:
+        return tuple(host.node for host in self.hosts)
+
+    @property
+    def is_starting(self) -> bool:
+        """Whether a launch is downloading, loading or warming up. Its daemon's deadlines bound that."""
+        return not self.ready and self.phase in ALIVE and self.phase != Phase.READY
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +115,8 @@ class Pool:
     control: RolloutControl = RolloutControl()
     status: PoolStatus | None = None
     queued: int | None = None
+    refused_per_s: float = 0.0
+    is_probed: bool = False  # a gateway runs that gathers evidence during a rollout
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,12 +6,14 @@ removes becomes free in the same plan.
 
 from __future__ import annotations
 
+import copy
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import count
 
 from infctl.domain.gpu.types import normal_pci
-from infctl.domain.operations.planner.cluster import Cluster, Gpu, Group, Node
+from infctl.domain.operations.planner.cluster import Cluster, DrainedBy, Gpu, Group, Node
+from infctl.domain.operations.planner.spec import Host
 
 
 def gpu_name(gpu: Gpu) -> str:
@@ -28,6 +30,10 @@ def is_healthy(gpu: Gpu) -> bool:
     return gpu.state in ("ok", "degraded") and not is_held(gpu)
 
 
+def is_usable(gpu: Gpu) -> bool:
+    return is_healthy(gpu) and not gpu.occupied
+
+
 def visible_gpus(node: Node) -> list[Gpu]:
     """Return the GPUs that the daemon's CUDA_VISIBLE_DEVICES does not hide."""
     return [gpu for gpu in node.gpus if gpu.default_rank != -1]
@@ -37,14 +43,24 @@ class Inventory:
     def __init__(self, cluster: Cluster, nodes: Mapping[str, Node]) -> None:
         self.nodes = nodes
         self.reports_gpus = any(node.gpus for node in nodes.values())
+        self.models = sorted({gpu.model for node in nodes.values() for gpu in node.gpus})
+        self.leaving = {group.name for group in cluster.groups if group.drained_by is DrainedBy.CONTROLLER}
+        self.reserved = {  # the pool and role, by node and GPU name
+            (host.node, gpu): (pool.spec.name, role)
+            for pool in cluster.pools
+            if pool.status and pool.spec.roles
+            for role, role_status in pool.status.roles.items()
+            for host in role_status.reserved
+            for gpu in host.gpus
+        }
         self.groups_on: dict[str, list[Group]] = defaultdict(list)
         self.users: dict[str, dict[str, set[str]]] = {}  # by node and GPU name; free GPUs are absent
         self.usable = {
-            name: {gpu_name(gpu): gpu for gpu in visible_gpus(node) if is_healthy(gpu)} for name, node in nodes.items()
+            name: {gpu_name(gpu): gpu for gpu in visible_gpus(node) if is_usable(gpu)} for name, node in nodes.items()
         }
         self._aliases: dict[str, dict[str, Gpu]] = {}
-        self._names = set(cluster.reserved_names)
-        self._numbers: dict[str, Iterator[int]] = defaultdict(count)
+        self.names = set(cluster.reserved_names)
+        self.numbers: dict[str, Iterator[int]] = defaultdict(count)
         self.running: set[str] = set()  # groups with processes on a GPU of a live node
         for node in nodes.values():
             self.users[node.name] = {gpu_name(gpu): set(gpu.groups) for gpu in node.gpus if gpu.groups}
@@ -53,19 +69,45 @@ class Inventory:
             }
             if node.alive:
                 self.running.update(*self.users[node.name].values())
-        self._names |= self.running
+        self.names |= self.running
         for group in cluster.groups:
             self.add(group)
 
     def add(self, group: Group) -> None:
-        self._names.add(group.name)
+        self.names.add(group.name)
         for host in group.hosts:
             if (node := self.nodes.get(host.node)) is None:
                 continue
-            self.groups_on[node.name].append(group)
+            # a copy shares each node's list and dictionary, so they are replaced and never changed
+            self.groups_on[node.name] = [*self.groups_on[node.name], group]
+            users = self.users[node.name] = dict(self.users[node.name])
             gpus = self.named(node, host.gpus) if host.gpus else _default_gpus(node, group.default_gpus)
-            for gpu in gpus:
-                self.users[node.name].setdefault(gpu_name(gpu), set()).add(group.name)
+            for name in map(gpu_name, gpus):
+                users[name] = {*users.get(name, ()), group.name}
+
+    def copy(self) -> Inventory:
+        """Return an inventory in which placements can be tried."""
+        trial = copy.copy(self)
+        trial.groups_on = copy.copy(self.groups_on)
+        trial.users = dict(self.users)
+        trial.names = set(self.names)
+        trial.numbers = defaultdict(lambda: count(len(self.names)))
+        return trial
+
+    def count_free(self) -> int:
+        return sum(len(gpus.keys() - self.users[node].keys()) for node, gpus in self.usable.items())
+
+    def users_of(self, hosts: Iterable[Host]) -> set[str]:
+        return {group for host in hosts for gpu in host.gpus for group in self.users[host.node].get(gpu, ())}
+
+    def reserved_by_other(self, group: Group) -> str:
+        """Return the pool that has reserved one of the group's GPUs for another role, or ""."""
+        for host in group.hosts if self.reserved else ():
+            for gpu in host.gpus:
+                owner = self.reserved.get((host.node, gpu))
+                if owner and owner != (group.pool, group.role):
+                    return owner[0]
+        return ""
 
     def named(self, node: Node, names: Sequence[str]) -> list[Gpu]:
         """Resolve indexes, addresses, UUIDs and their prefixes.
@@ -87,7 +129,7 @@ class Inventory:
 
     def new_name(self, prefix: str) -> str:
         """Return `prefix` with the lowest number that is free."""
-        return next(name for n in self._numbers[prefix] if (name := f"{prefix}-{n}") not in self._names)
+        return next(name for n in self.numbers[prefix] if (name := f"{prefix}-{n}") not in self.names)
 
 
 def _default_gpus(node: Node, ranks: int) -> list[Gpu]:

@@ -1,18 +1,22 @@
 """Chooses hosts and GPUs for the groups of one role.
 
-A group gets all its ranks or is not placed. Groups are spread over the values of `spread_by`, then over nodes; among
-equals the fullest node wins, which keeps whole nodes free for large groups.
+A group gets all its ranks, on GPUs of one model, or is not placed. Nodes on which the pool has failed come last. Groups
+are spread over the values of `spread_by`, then over nodes; among equals the fullest node wins, which keeps whole nodes
+free for large groups.
 """
 
 from __future__ import annotations
 
+import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence, Set
+from functools import lru_cache
 from heapq import heapify, heappop, heappush
+from operator import itemgetter
 
-from infctl.domain.operations.planner.cluster import Gpu, Group, Host, Node
-from infctl.domain.operations.planner.inventory import Inventory, gpu_name, is_healthy, visible_gpus
-from infctl.domain.operations.planner.spec import RoleSpec
+from infctl.domain.operations.planner.cluster import Gpu, Group, Node
+from infctl.domain.operations.planner.inventory import Inventory, gpu_name, is_healthy, is_usable, visible_gpus
+from infctl.domain.operations.planner.spec import Host, HostFailure, Placement, RoleSpec
 
 MAX_PER_NODE = 64  # groups of one role, unless `max_per_node` says otherwise
 MAX_REASONS = 20
@@ -24,17 +28,59 @@ def matches(node: Node, spec: RoleSpec) -> bool:
     return spec.placement.selector.items() <= node.labels.items()
 
 
+def is_wanted(gpu: Gpu, placement: Placement) -> bool:
+    """Check the GPU's model and size. Those of one that NVML does not report, such as a MIG instance, are trusted."""
+    if gpu.index < 0:
+        return True
+    return gpu.memory_total >= placement.min_gpu_memory and _words(placement.gpu_model) <= _words(gpu.model)
+
+
+@lru_cache(maxsize=256)
+def _words(model: str) -> frozenset[str]:
+    """Split a name, so that "A100" matches "NVIDIA A100-SXM4-80GB" and "A10" does not."""
+    return frozenset(re.findall(r"\w+", model.casefold()))
+
+
 class Placer:
     """Places groups of `spec`. Where a method takes `gone`, it assumes that those groups have been removed."""
 
-    def __init__(self, inventory: Inventory, pool: str, role: str, template_hash: str, spec: RoleSpec) -> None:
+    def __init__(
+        self,
+        inventory: Inventory,
+        pool: str,
+        role: str,
+        template_hash: str,
+        spec: RoleSpec,
+        failures: Sequence[HostFailure] = (),
+    ) -> None:
         self._inventory = inventory
         self._pool, self._role, self._hash, self._spec = pool, role, template_hash, spec
         self._hosts = spec.placement.hosts
-        self._gpus = spec.template.ranks // self._hosts if spec.placement.use_gpus else 0
+        self.gpus_per_group = spec.template.ranks if spec.placement.use_gpus else 0
+        self._gpus = self.gpus_per_group // self._hosts
+        self._suspects = {node for failure in failures for node in failure.nodes}
+        self._backing_off = {
+            node: failure.why
+            for failure in failures
+            if failure.backing_off and failure.template_hash == template_hash
+            for node in failure.nodes
+        }
+        # the hosts of a group must agree on a model; None: each node may use any of its own
+        self._models: Sequence[str | None] = [None]
+        if self._hosts > 1 and self._gpus and len(inventory.models) > 1:
+            self._models = inventory.models
 
     def place(self, count: int, peers: Iterable[Group]) -> Iterator[Group]:
         """Add up to `count` groups to the inventory, away from `peers`."""
+        peers = list(peers)
+        for avoided in (self._suspects, _NOBODY) if self._suspects else (_NOBODY,):
+            for model in self._models:
+                for group in self._place(count, peers, model, avoided):
+                    peers.append(group)
+                    count -= 1
+                    yield group
+
+    def _place(self, count: int, peers: Iterable[Group], model: str | None, avoided: Set[str]) -> Iterator[Group]:
         if count <= 0:
             return
         nodes, label = self._inventory.nodes, self._spec.placement.spread_by
@@ -45,7 +91,7 @@ class Placer:
         zones: dict[str, list[tuple[int, int, str]]] = defaultdict(list)
 
         def offer(node: Node) -> None:
-            if slots := self._slots(node):
+            if node.name not in avoided and (slots := self._slots(node, model=model)):
                 # a group with several hosts needs that many nodes with room, so it takes the emptiest ones
                 fit = len(self._free(node)) if self._hosts == 1 else -slots
                 heappush(zones[node.labels.get(label, "")], (on_node[node.name], fit, node.name))
@@ -68,7 +114,7 @@ class Placer:
                     in_zone[zone] += 1
             if len(chosen) < self._hosts:
                 return
-            yield self._add(chosen)
+            yield self._add(chosen, model)
             for node in chosen:
                 on_node[node.name] += 1
                 offer(node)
@@ -78,12 +124,52 @@ class Placer:
 
     def capacity(self, gone: Set[str] = _NOBODY) -> int:
         """Count how many more groups would fit."""
-        return self._whole_groups(Counter(self._slots(node, gone) for node in self._inventory.nodes.values()))
+        nodes = self._inventory.nodes.values()
+        histograms = (Counter(self._slots(node, gone, model) for node in nodes) for model in self._models)
+        return sum(map(self._whole_groups, histograms))
+
+    def count_gpus(self) -> int:
+        """Count the free GPUs that the placement rules allow, whether or not they make whole groups."""
+        return sum(len(self._free(node)) for node in self._inventory.nodes.values() if matches(node, self._spec))
+
+    def options(self, movable: Set[str]) -> Iterator[Sequence[Host]]:
+        """Yield GPUs that one group could have if groups of `movable` left; first those that disturb least."""
+        for model in self._models if self._gpus else ():
+            choices: list[tuple[int, Host]] = []
+            for node in self._inventory.nodes.values():
+                if not self._slots(node, movable, model):
+                    continue
+                blocks = sorted(self._blocks(node, movable, model), key=itemgetter(0))
+                choices += blocks if self._hosts == 1 else blocks[:1]  # a node can be only one of a group's hosts
+            hosts = [host for _, host in sorted(choices, key=itemgetter(0))]
+            for start in range(len(hosts) - self._hosts + 1):
+                yield hosts[start : start + self._hosts]
+
+    def _blocks(self, node: Node, movable: Set[str], model: str | None) -> Iterator[tuple[int, Host]]:
+        """Yield sets of the node's GPUs, each with a cost that grows with the size of the groups on them."""
+        users = self._inventory.users[node.name]
+        sizes = Counter(group for groups in users.values() for group in groups)
+        cost = Counter({name: sum(sizes[group] for group in groups) for name, groups in users.items()})
+        for gpus in self._by_model(node, movable, model):
+            names = sorted(map(gpu_name, gpus), key=lambda name: (cost[name], sorted(users.get(name, ()))))
+            for start in range(len(names) - self._gpus + 1):
+                block = names[start : start + self._gpus]
+                yield sum(cost[name] for name in block), Host(node.name, block)
+
+    def could_use(self, host: Host, gone: Set[str]) -> bool:
+        node = self._inventory.nodes.get(host.node)
+        if node is None or len(host.gpus) != self._gpus or not self._slots(node, gone):
+            return False
+        return set(host.gpus) <= set(map(gpu_name, self._free(node, gone)))
 
     def make_room(self, candidates: Sequence[Group], gone: Set[str]) -> Iterator[list[Group]]:
         """Yield sets of `candidates` whose removal lets more groups fit, each assuming that the earlier ones go."""
+        for model in self._models:
+            yield from self._make_room(candidates, gone, model)
+
+    def _make_room(self, candidates: Sequence[Group], gone: Set[str], model: str | None) -> Iterator[list[Group]]:
         nodes, gone = self._inventory.nodes, set(gone)
-        slots = {name: self._slots(node, gone) for name, node in nodes.items()}
+        slots = {name: self._slots(node, gone, model) for name, node in nodes.items()}
         histogram = Counter(slots.values())
         capacity = self._whole_groups(histogram)
         tried: dict[str, list[Group]] = defaultdict(list)
@@ -92,7 +178,7 @@ class Placer:
             gone.add(group.name)
             for host in group.hosts:
                 tried[host.node].append(group)
-                if (now := self._slots(nodes[host.node], gone)) > slots[host.node]:
+                if (now := self._slots(nodes[host.node], gone, model)) > slots[host.node]:
                     histogram.update({slots[host.node]: -1, now: 1})
                     slots[host.node] = now
                     useful.update((one.name, one) for one in tried.pop(host.node))
@@ -108,17 +194,18 @@ class Placer:
         )
         return {node.name: self._reason(node) for node in nodes[:MAX_REASONS]}
 
-    def _add(self, nodes: Sequence[Node]) -> Group:
+    def _add(self, nodes: Sequence[Node], model: str | None) -> Group:
         prefix = self._pool if self._role == "unified" else f"{self._pool}-{self._role}"
-        hosts = tuple(Host(node.name, self._pick(self._free(node))) for node in nodes)
+        hosts = tuple(Host(node.name, self._pick(node, model)) for node in nodes)
         name = self._inventory.new_name(prefix)
         group = Group(name, self._pool, hosts, self._role, self._hash, port=self._spec.template.port)
         self._inventory.add(group)
         return group
 
-    def _pick(self, free: Sequence[Gpu]) -> tuple[str, ...]:
+    def _pick(self, node: Node, model: str | None) -> tuple[str, ...]:
         """Prefer an aligned block such as GPUs 4 to 7, which usually shares a PCIe switch or NVLink bridges."""
         n = self._gpus
+        free = next((gpus for gpus in self._by_model(node, _NOBODY, model) if len(gpus) >= n), [])
         blocks = (free[i : i + n] for i in range(len(free) - n + 1) if n and free[i].index % n == 0)
         block = next((one for one in blocks if one[-1].index - one[0].index == n - 1), free[:n])
         return tuple(gpu_name(gpu) for gpu in block)
@@ -130,15 +217,35 @@ class Placer:
 
     def _free(self, node: Node, gone: Set[str] = _NOBODY) -> list[Gpu]:
         users, usable = self._inventory.users[node.name], self._inventory.usable[node.name]
-        if self._spec.placement.gpus:
-            usable = {gpu_name(gpu): gpu for gpu in self._allowed(node) if is_healthy(gpu)}
-        return [gpu for name, gpu in usable.items() if name not in users or users[name] <= gone]
+        placement = self._spec.placement
+        if placement.gpus:
+            usable = {gpu_name(gpu): gpu for gpu in self._allowed(node) if is_usable(gpu)}
+        free = [gpu for name, gpu in usable.items() if name not in users or users[name] <= gone]
+        if placement.gpu_model or placement.min_gpu_memory:
+            free = [gpu for gpu in free if is_wanted(gpu, placement)]
+        if reserved := self._inventory.reserved:
+            owner = (self._pool, self._role)
+            free = [gpu for gpu in free if reserved.get((node.name, gpu_name(gpu)), owner) == owner]
+        return free
 
-    def _slots(self, node: Node, gone: Set[str] = _NOBODY) -> int:
+    def _by_model(self, node: Node, gone: Set[str], model: str | None) -> Iterable[list[Gpu]]:
+        """Return the node's free GPUs of each model, or of `model` only."""
+        by_model: dict[str, list[Gpu]] = {}
+        for gpu in self._free(node, gone):
+            if model is None or gpu.model == model:
+                by_model.setdefault(gpu.model, []).append(gpu)
+        return by_model.values()
+
+    def _slots(self, node: Node, gone: Set[str] = _NOBODY, model: str | None = None) -> int:
         """Count how many more groups could have ranks on this node."""
-        if not node.alive or node.cordoned or node.drained or not matches(node, self._spec):
+        is_open = node.alive and not node.cordoned and not node.drained and node.name not in self._backing_off
+        if not is_open or not matches(node, self._spec):
             return 0
-        slots = len(self._free(node, gone)) // self._gpus if self._gpus else MAX_PER_NODE
+        slots = MAX_PER_NODE
+        if self._gpus:
+            slots = 0
+            for gpus in self._by_model(node, gone, model):
+                slots += len(gpus) // self._gpus
         if slots and self._spec.template.port:
             slots = 0 if self._port_user(node, gone) else 1
         return slots and max(0, min(slots, self._under_limit(node, gone)))
@@ -167,20 +274,29 @@ class Placer:
             return "its daemon is down"
         if node.drained or node.cordoned:
             return "drained" if node.drained else "cordoned"
+        if node.name in self._backing_off:
+            return f"backing off, because {self._backing_off[node.name]}"
         if self._slots(node):
-            return f"has room, but a group needs {self._hosts} such nodes"
+            same_model = " with the same GPU model" if len(self._models) > 1 else ""
+            return f"has room, but a group needs {self._hosts} such nodes{same_model}"
         allowed, free = self._allowed(node), len(self._free(node))
         if free >= self._gpus:
+            if max(map(len, self._by_model(node, _NOBODY, None)), default=0) < self._gpus:
+                return f"needs {self._gpus} GPUs of one model, but its {free} free ones differ"
             if self._under_limit(node) <= 0:
                 return f"has reached maxPerNode ({self._spec.placement.max_per_node or MAX_PER_NODE})"
             return f"port {self._spec.template.port} is in use by group/{self._port_user(node)}"
         if not node.gpus and not allowed:
             return "reports no GPUs; for groups that need none, set placement.useGpus to false"
-        unhealthy = sum(not is_healthy(gpu) for gpu in allowed)
-        others = {
-            "in use": len(allowed) - free - unhealthy,
-            "held or unhealthy": unhealthy,
-            "not allowed": len(node.gpus) - len(allowed),
-        }
+        others = Counter({"in use": -free})
+        others.update(map(self._why_unusable, allowed))
+        others["not allowed"] = len(node.gpus) - len(allowed)
         details = "".join(f", {number} {what}" for what, number in others.items() if number > 0)
         return f"needs {self._gpus} GPU{'s' * (self._gpus > 1)}: {free} free{details}"
+
+    def _why_unusable(self, gpu: Gpu) -> str:
+        if not is_healthy(gpu):
+            return "held or unhealthy"
+        if not is_wanted(gpu, self._spec.placement):
+            return f"of another model or size ({gpu.model}, {gpu.memory_total / 2**30:.1f} GiB)"
+        return f"occupied: {gpu.occupied}" if gpu.occupied else "in use"

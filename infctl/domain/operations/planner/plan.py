@@ -12,6 +12,8 @@ from infctl.domain.operations.planner.availability import Availability
 from infctl.domain.operations.planner.cluster import Cluster, Group, Pool
 from infctl.domain.operations.planner.inventory import Inventory
 from infctl.domain.operations.planner.nodes import assess_nodes
+from infctl.domain.operations.planner.placement import Placer
+from infctl.domain.operations.planner.relocation import Relocation
 from infctl.domain.operations.planner.replicas import Context, sort_replicas
 from infctl.domain.operations.planner.rollout import plan_pool
 from infctl.domain.operations.planner.spec import PoolSpec, PoolStatus, State
@@ -39,7 +41,8 @@ def plan(cluster: Cluster, memory: Memory, now: float, stamp: str = "") -> Plan:
         groups[group.pool].append(group)
     actions: list[Action] = []
     statuses = {}
-    for pool in sorted(cluster.pools, key=lambda one: _priority(one, groups[one.spec.name])):
+    relocation = Relocation(cluster, context.inventory, timers)
+    for pool in sorted(cluster.pools, key=lambda pool: _priority(pool, groups[pool.spec.name], context.inventory)):
         name = pool.spec.name
         own = groups.pop(name, [])
         if not pool.spec.roles:
@@ -49,20 +52,28 @@ def plan(cluster: Cluster, memory: Memory, now: float, stamp: str = "") -> Plan:
             hint = "fix the pool's spec and apply it; until then, none of its groups is changed"
             statuses[name] = replace(status, state=State.FAILED, message=f"invalid spec: {problem}", hint=hint)
         else:
-            steps, statuses[name] = plan_pool(pool, own, context, stamp)
+            steps, statuses[name] = plan_pool(pool, own, context, relocation, stamp)
             actions += steps
     for name in sorted(groups.keys() - cluster.unreadable_pools):
         actions += _remove_all(PoolSpec(name, disruptions=len(groups[name])), groups[name], context)
     return Plan(tuple(actions), statuses, nodes.blocked, timers.memory())
 
 
-def _priority(pool: Pool, groups: Sequence[Group]) -> tuple[bool, bool, str]:
-    """Put first the pools that lack groups in a rollout, which have freed GPUs for them; any surge comes last."""
+def _priority(pool: Pool, groups: Sequence[Group], inventory: Inventory) -> tuple[bool, bool, tuple[int, int], str]:
+    """Put first the pools that lack groups in a rollout, which have freed GPUs for them; any surge comes last.
+
+    Among the others, the pool with the fewest GPUs to choose from goes first, and then that with the largest groups.
+    """
     status = pool.status
     rolling = status and status.stable and (status.stable != status.target or status.state == State.REVERTING)
     desired = sum(one.desired for one in status.roles.values()) if status else 1
     size = desired + sum(one.spares for one in pool.spec.roles.values())
-    return sum(bool(group.template_hash) for group in groups) >= size, not rolling, pool.spec.name
+    has_all_groups = sum(bool(group.template_hash) for group in groups) >= size
+    choice = (0, 0)
+    if not has_all_groups and not _problem(pool.spec):
+        placers = (Placer(inventory, pool.spec.name, role, "", spec) for role, spec in pool.spec.roles.items())
+        choice = min(((placer.count_gpus(), -placer.gpus_per_group) for placer in placers), default=choice)
+    return has_all_groups, not rolling, choice, pool.spec.name
 
 
 def _remove_all(spec: PoolSpec, groups: Sequence[Group], context: Context) -> list[Action]:

@@ -1,102 +1,148 @@
-"""Judges whether the new groups of a rollout fail to start, or serve worse than the old ones.
+"""Finds groups that fail to start, or serve worse than the old ones. `host_failures` decides what is to blame.
 
-A revert needs proof: both sides must have enough samples, and the difference must exceed a ratio and a margin. Latency
-must also stay worse for longer than the gateways' one-minute window, at a similar load and cache hit rate.
+Proof needs enough samples, and a difference above a ratio and a margin. Latency must also stay worse for longer than
+the gateways' one-minute window.
 """
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from statistics import fmean, median
 
-from infctl.domain.group.state import Phase
-from infctl.domain.operations.planner.cluster import Group, Load
-from infctl.domain.operations.planner.replicas import Replicas
+from infctl.domain.group.state import ALIVE, Phase
+from infctl.domain.model import Role
+from infctl.domain.operations.planner.cluster import Group
+from infctl.domain.operations.planner.evidence import ENOUGH_REQUESTS, Sample
 from infctl.domain.operations.planner.timers import Timers
+from infctl.domain.routing.trial import MIN_FAILURES, MIN_SAMPLES, is_failing
 
 MIN_RESTARTS = 3
-MIN_ATTEMPTS = 20
-MIN_FAILURES = 5
 RATIO = 2.0
 FAILURE_MARGIN = 0.05
 TTFT_MARGIN_MS = 500.0
-ITL_MARGIN_MS = 10.0
+ITL_MARGIN_MS = 2.0
+BUSIER = 1.5
+LARGE_BATCH = 16  # streams; a smaller batch does not double the time of a step
+WINDOW = 60.0
 FAILING_FOR = 10.0
 SLOW_FOR = 90.0
 UNPAIRED_FOR = 60.0
+BLOCKED_FOR = 300.0  # longer than the GPU checks before a launch
 
 
 @dataclass(frozen=True, slots=True)
 class Regression:
-    """Until it is `proven`, the rollout only waits."""
+    """What is wrong with `groups`. Until it is `proven`, a rollout only waits."""
 
     why: str
+    groups: Sequence[Group]
     proven: bool = True
 
 
-def find_regression(roles: Iterable[Replicas], timers: Timers, rollout: Hashable) -> Regression | None:
-    """Return the strongest evidence against the new groups. `rollout` identifies this attempt to roll out."""
-    found = []
-    for replicas in roles:
-        # what happens on a failing node or GPU says nothing about the template
-        new = [group for group in replicas.new if group.name not in replicas.trouble]
-        found += _crashes(new, replicas.old, timers, rollout)
-        # such a group gets no requests, so it fails none
-        for group in new:
-            if group.ready and group.load.unpaired:
-                proven = timers.age("unpaired", rollout, group.name, UNPAIRED_FOR) >= UNPAIRED_FOR
-                found.append(Regression(f"no pair with group/{group.name} has passed its canary", proven))
-        ours, theirs = ([group.load for group in groups if group.ready] for groups in (new, replicas.old))
-        if sum(load.attempts for load in theirs) < MIN_ATTEMPTS or not any(load.attempts for load in ours):
+def find_start_failures(groups: Iterable[Group], timers: Timers) -> Iterator[Regression]:
+    """Yield the groups that cannot start where they are."""
+    for group in groups:
+        if group.ready or group.drained_by:
             continue
-        for why, seconds in ((_failing(ours, theirs), FAILING_FOR), (_slow(ours, theirs), SLOW_FOR)):
-            if why:
-                found.append(Regression(why, timers.age("worse", rollout, replicas.role, seconds) >= seconds))
-    return max(found, key=lambda one: one.proven, default=None)
-
-
-def _crashes(new: Sequence[Group], old: Sequence[Group], timers: Timers, rollout: Hashable) -> list[Regression]:
-    def restarts(group: Group) -> int:
-        # a restart that is due counts already: only until then does the group's message say why it exited
-        due = group.phase == Phase.BACKOFF
-        return group.restarts + due - int(timers.first(("restarts", rollout, group.name), group.restarts))
-
-    usual = max(map(restarts, old), default=0)
-    found = []
-    for group in new:
-        details = f": {group.message}" if group.message else ""
+        restarts = _count_restarts(group, timers, "since ready")
         if group.phase == Phase.FAILED:
-            found.append(Regression(f"group/{group.name} failed{details}"))
-        elif (count := restarts(group)) >= MIN_RESTARTS and count > RATIO * usual:
-            found.append(Regression(f"group/{group.name} restarted {count} times{details}"))
-    return found
+            yield _regression_of(group, "failed")
+        elif restarts >= MIN_RESTARTS:
+            yield _regression_of(group, f"restarted {restarts} times")
+        elif group.phase not in (*ALIVE, Phase.BACKOFF) and timers.age("blocked", group.name) >= BLOCKED_FOR:
+            yield _regression_of(group, "cannot start")
 
 
-def _failing(new: Sequence[Load], old: Sequence[Load]) -> str:
-    ours, theirs = (sum(one.failures for one in side) / sum(one.attempts for one in side) for side in (new, old))
-    # circuit breakers soon keep requests from a broken group, so a few failures must suffice
-    if sum(one.failures for one in new) >= MIN_FAILURES and ours > RATIO * theirs + FAILURE_MARGIN:
-        return f"the new groups fail {ours:.0%} of their requests, the old ones {theirs:.0%}"
-    return ""
+def find_crashes(new: Sequence[Group], old: Sequence[Group], timers: Timers, rollout: Hashable) -> Iterator[Regression]:
+    """Yield the new groups that restart much more often than the old ones. `rollout` identifies this attempt."""
+    usual = max((_count_restarts(group, timers, rollout) for group in old), default=0)
+    for group in new:
+        restarts = _count_restarts(group, timers, rollout)
+        if restarts >= MIN_RESTARTS and restarts > RATIO * usual:
+            yield _regression_of(group, f"restarted {restarts} times")
 
 
-def _slow(new: Sequence[Load], old: Sequence[Load]) -> str:
-    if sum(one.attempts for one in new) < MIN_ATTEMPTS:
+def find_worse_service(new: Sample, old: Sample, timers: Timers, rollout: Hashable) -> Iterator[Regression]:
+    """Yield the ways in which the new groups serve worse, each with the groups that show it."""
+    for group in new.groups:
+        if group.load.unpaired:  # it gets no requests, so it fails none
+            proven = timers.age("unpaired", rollout, group.name) >= UNPAIRED_FOR
+            yield Regression(f"no pair with group/{group.name} has passed its canary", [group], proven)
+    if _fails_more(new, old):
+        why = f"the new groups fail {new.failure_rate:.0%} of their requests"
+        if old.requests:
+            why += f", the old ones {old.failure_rate:.0%}"
+        # circuit breakers soon keep requests from a broken group, so a few failures must suffice
+        proven = new.failures >= MIN_FAILURES and timers.age("failing", rollout) >= FAILING_FOR
+        yield Regression(why, [group for group in new.groups if group.load.failures], proven)
+    if _decodes_slower(new, old):
+        why = f"the inter-token latency of the new groups is {new.itl_ms:.0f} ms, of the old ones {old.itl_ms:.0f} ms"
+        proven = not _is_filling_its_cache(new, old) and timers.age("slow decode", rollout) >= SLOW_FOR
+        yield Regression(why, [group for group in new.groups if (group.load.itl_ms or 0) > RATIO * old.itl_ms], proven)
+    if _starts_slower(new, old):
+        why = f"the time to first token of the new groups is {new.ttft_ms:.0f} ms, of the old ones {old.ttft_ms:.0f} ms"
+        slow = [group for group in new.groups if (group.load.ttft_ms or 0) > RATIO * old.ttft_ms]
+        yield Regression(why, slow, timers.age("slow prefill", rollout) >= SLOW_FOR)
+
+
+def find_late_failure(groups: Sequence[Group], timers: Timers, rollout: Hashable) -> str:
+    """Say why most groups of a role fail after their rollout, or return "". One host's fault is not the template's."""
+    reasons = {crash.groups[0].name: crash.why for crash in find_crashes(groups, (), timers, rollout)}
+    for group in groups:
+        load = group.load
+        if group.phase == Phase.FAILED:
+            reasons[group.name] = _regression_of(group, "failed").why
+        elif is_failing(load.failures, load.attempts + load.streams):
+            reasons[group.name] = f"group/{group.name} failed {load.failures} requests in a minute"
+    if 2 * len(reasons) <= len(groups) or timers.age("late failure", rollout, groups[0].role) < FAILING_FOR:
         return ""
-    # a slower group has more streams for the same requests, so the load is compared by requests
-    if fmean(one.attempts for one in new) > 1.5 * fmean(one.attempts for one in old):
-        return ""
-    checks = [("inter-token latency", [x.itl_ms for x in new], [x.itl_ms for x in old], ITL_MARGIN_MS)]
-    if _uncached_tokens(new) <= 1.25 * _uncached_tokens(old):
-        checks.append(("time to first token", [x.ttft_ms for x in new], [x.ttft_ms for x in old], TTFT_MARGIN_MS))
-    for what, ours, theirs, margin in checks:
-        now, before = (median([ms for ms in side if ms] or [0.0]) for side in (ours, theirs))
-        if before and now > RATIO * before + margin:
-            return f"the {what} of the new groups is {now:.0f} ms, of the old ones {before:.0f} ms"
-    return ""
+    return f"{len(reasons)} of {len(groups)} groups fail since the rollout; {next(iter(reasons.values()))}"
 
 
-def _uncached_tokens(loads: Sequence[Load]) -> float:
-    """Return the prompt tokens that an average request had to prefill."""
-    return sum(one.prompt_tokens - one.cached_tokens for one in loads) / sum(one.attempts for one in loads)
+def _regression_of(group: Group, what: str) -> Regression:
+    details = f": {group.message}" if group.message else ""
+    return Regression(f"group/{group.name} {what}{details}", [group])
+
+
+def _count_restarts(group: Group, timers: Timers, period: Hashable) -> int:
+    # a restart that is due counts already: only until then does the group's message say why it exited
+    is_due = group.phase == Phase.BACKOFF
+    return group.restarts + is_due - timers.first(("restarts", period, group.name), group.restarts)
+
+
+def _fails_more(new: Sample, old: Sample) -> bool:
+    if old.requests < MIN_SAMPLES:
+        return is_failing(new.failures, new.requests)
+    return new.failure_rate > RATIO * old.failure_rate + FAILURE_MARGIN
+
+
+def _decodes_slower(new: Sample, old: Sample) -> bool:
+    if not old.itl_ms or new.itl_ms <= RATIO * old.itl_ms + ITL_MARGIN_MS:
+        return False
+    new_batch = new.per_group(new.streams)
+    old_batch = old.per_group(old.streams)
+    trades_latency_for_throughput = new_batch / new.itl_ms > BUSIER * old_batch / old.itl_ms
+    return new_batch < LARGE_BATCH or not trades_latency_for_throughput
+
+
+def _is_filling_its_cache(new: Sample, old: Sample) -> bool:
+    """Check whether more prefill explains the slow decoding: an engine does not decode while it prefills."""
+    rate = new.prefill_rate or old.prefill_rate
+    if not rate or RATIO * rate < old.prefill_rate or new.decoders[0].role != Role.UNIFIED:
+        return False
+    for group in new.decoders:
+        load = group.load
+        if load.waiting > load.just_sent and load.streams - load.waiting < group.max_running:
+            return True  # a prompt is counted only once it is done
+    extra_tokens = new.per_group(new.uncached_tokens) - old.per_group(old.uncached_tokens)
+    old_decode_seconds = max(1.0, WINDOW - old.per_group(old.uncached_tokens) / rate)
+    share_left = 1 - extra_tokens / rate / old_decode_seconds
+    return new.itl_ms * share_left <= RATIO * old.itl_ms
+
+
+def _starts_slower(new: Sample, old: Sample) -> bool:
+    if min(new.requests, old.requests) < ENOUGH_REQUESTS or not old.ttft_ms:
+        return False
+    is_busier = new.per_group(new.requests) > BUSIER * old.per_group(old.requests)
+    has_colder_cache = new.uncached_tokens / new.requests > 1.25 * old.uncached_tokens / old.requests
+    return new.ttft_ms > RATIO * old.ttft_ms + TTFT_MARGIN_MS and not is_busier and not has_colder_cache

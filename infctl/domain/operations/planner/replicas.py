@@ -9,12 +9,11 @@ from infctl.domain.group.state import Phase
 from infctl.domain.operations.planner.cluster import DrainedBy, Group
 from infctl.domain.operations.planner.inventory import Inventory, is_held
 from infctl.domain.operations.planner.nodes import Nodes
-from infctl.domain.operations.planner.placement import matches
+from infctl.domain.operations.planner.placement import is_wanted, matches
 from infctl.domain.operations.planner.spec import PoolStatus, RoleSpec
 from infctl.domain.operations.planner.timers import Timers
 
 HELD_AFTER = 30.0  # findings settle, and a silent driver may return, before a group leaves its GPUs
-FAILED_AFTER = 300.0  # also bounds how often replacements get around a group's restart limit
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +60,7 @@ def sort_replicas(
     roles = {role: Replicas(role, spec, status.roles[role].desired) for role, spec in specs.items()}
     revisions = {revision.template_hash: revision.roles for revision in status.history}
     managed = [group for group in groups if group.template_hash]
-    working = {(group.role, group.template_hash) for group in managed if group.ready}
+    failures = {failure.group: failure for failure in status.host_failures}
     for group in managed:
         replicas = roles.get(group.role) or roles.setdefault(group.role, Replicas(group.role))
         if group.drained_by is DrainedBy.CONTROLLER:
@@ -71,10 +70,9 @@ def sort_replicas(
             replicas.parked.append(group)
             continue
         why, due = _trouble(group, revisions.get(group.template_hash, {}).get(group.role), context)
-        if not why and group.phase == Phase.FAILED and group.template_hash == status.stable:
-            # another group shows that the template works, so the fault may lie with the host
-            why = "it has failed"
-            due = context.timers.age("failed", group.name) >= FAILED_AFTER and (group.role, status.stable) in working
+        if not why and group.name in failures:
+            why = f"on node/{group.hosts[0].node}, {failures[group.name].why}"
+            due = True
         if why:
             replicas.trouble[group.name] = why
         staying = replicas.new if group.template_hash == status.target else replicas.old
@@ -99,6 +97,14 @@ def _trouble(group: Group, spec: RoleSpec | None, context: Context) -> tuple[str
             return f"the daemon of node/{node.name} is down", False
         if spec and not matches(node, spec):
             return f"node/{node.name} does not match the node selector", True
+    if pool := context.inventory.reserved_by_other(group):
+        return f"it makes room for pool/{pool}", True
+    if spec and (spec.placement.gpu_model or spec.placement.min_gpu_memory):
+        for node, host in zip(hosts, group.hosts, strict=True):
+            # a GPU that NVML cannot read just now has neither name nor size
+            gpus = [gpu for gpu in context.inventory.named(node, host.gpus) if gpu.model and gpu.memory_total]
+            if not all(is_wanted(gpu, spec.placement) for gpu in gpus):
+                return f"its GPUs on node/{node.name} are of another model or size", True
     if group.ready:
         return "", False
     for node, host in zip(hosts, group.hosts, strict=True):
@@ -106,6 +112,9 @@ def _trouble(group: Group, spec: RoleSpec | None, context: Context) -> tuple[str
         if len(gpus) < len(host.gpus) or any(map(is_held, gpus)):
             due = context.timers.age("held", group.name) >= HELD_AFTER
             return f"a GPU of node/{node.name} is held or missing", due
+        if occupied := next((gpu.occupied for gpu in gpus if gpu.occupied), ""):
+            due = context.timers.age("occupied", group.name) >= HELD_AFTER
+            return f"a GPU of node/{node.name} is occupied: {occupied}", due
         if node.cordoned and group.phase == Phase.IDLE and not group.drained_by:
             due = context.timers.age("cordoned", group.name) >= HELD_AFTER
             return f"node/{node.name} was cordoned before it started", due

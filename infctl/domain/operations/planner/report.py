@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 
 from infctl.domain.group.state import Phase
 from infctl.domain.operations.planner.availability import Availability
@@ -20,7 +21,8 @@ def role_status(replicas: Replicas, before: RoleStatus, outcome: Outcome, target
     # new groups must get requests to be judged; a spare that has taken over keeps its warm cache and stays in service
     spares = sorted(staying, key=lambda g: (g.template_hash != target, not g.ready, g.name in before.spares, g.name))
     count = min(replicas.size, len(staying)) - replicas.desired
-    return RoleStatus(
+    return replace(
+        before,
         desired=replicas.desired,
         groups=len(groups),
         ready=sum(group.ready and not group.drained_by for group in groups),
@@ -52,15 +54,14 @@ def describe(
                 f"a new group cannot start beside the old ones, and no old one may stop first: {outcome.refusal}",
                 "lower minReady, raise rollout.maxUnavailable, or free GPUs and set rollout.maxSurge above 0",
             )
+        for group in one.new + (one.evicted if outcome.unplaced else []):
+            if group.phase == Phase.FAILED:
+                hint = f"see `infctl logs group/{group.name}`, then run `infctl restart group/{group.name}`"
+                return f"group/{group.name} failed{group.message and ': '}{group.message}", hint
         if outcome.unplaced:
             why = next((f"node/{node}: {why}" for node, why in outcome.reasons.items()), "the cluster has no nodes")
             hint = f"`infctl describe pool/{pool}` gives the reason for each node"
             return f"no room for {_groups(one, outcome.unplaced)} ({why})", hint
-    for one in roles.values():
-        for group in one.new:
-            if group.phase == Phase.FAILED:
-                hint = f"see `infctl logs group/{group.name}`, then run `infctl restart group/{group.name}`"
-                return f"group/{group.name} failed{group.message and ': '}{group.message}", hint
     for one in roles.values():
         if waiting := _waiting(one, available):
             return f"{progress(roles)}; {waiting}", ""
@@ -78,7 +79,7 @@ def _waiting(replicas: Replicas, available: Availability) -> str:
             why = replicas.trouble.get(group.name) or group.message
             return f"waiting for group/{group.name}{why and ': '}{why}"
     for group in replicas.new:
-        if group not in available:
+        if group not in available and len(replicas.new) <= replicas.wanted:
             return f"waiting for group/{group.name} to prove healthy"
     if replicas.old:
         return f"{_groups(replicas, len(replicas.old))} left to replace"

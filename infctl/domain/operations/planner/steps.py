@@ -69,6 +69,7 @@ class Steps:
             and (group.phase == Phase.FAILED or group.stopped or context.timers.age("down", group.name) >= DOWN_AFTER)
         }
         self.actions: list[Action] = []
+        self.lacks_budget = False  # a drain waits for the disruption budget
         self.outcomes = {role: Outcome() for role in roles}
 
     def run(self, stage: Stage) -> None:
@@ -102,7 +103,10 @@ class Steps:
                 self.actions.append(Remove(group.name, reason))
         elif owner in nodes.lost:
             self.actions.append(Remove(group.name, f"node/{owner} is lost", fence=True))
-        elif not self._may_drain(group) or (group.ready and self._available.budget <= 0):
+        elif not self._may_drain(group):
+            return
+        elif group.ready and self._available.budget <= 0:
+            self.lacks_budget = True
             return
         else:
             self.actions.append(Drain(group.name, reason, self._available.withdraw(group)))
@@ -144,7 +148,8 @@ class Steps:
         return len(replicas.new) + len(replicas.old) + leaving + self.outcomes[replicas.role].created
 
     def _placer(self, replicas: Replicas, template_hash: str, spec: RoleSpec) -> Placer:
-        return Placer(self._context.inventory, self._spec.name, replicas.role, template_hash, spec)
+        failures = self._status.host_failures
+        return Placer(self._context.inventory, self._spec.name, replicas.role, template_hash, spec, failures)
 
     def _maintain(self, replicas: Replicas) -> None:
         """Finish removals, fence the groups of lost nodes, and apply the settings that need no restart."""
@@ -305,8 +310,7 @@ class Steps:
 
     def _candidates(self, replicas: Replicas, going: set[str], stage: Stage) -> list[Group]:
         """List the groups that may make room, in the order in which they should."""
-        # a failed group stays, or its replacement would only fail in the same place
-        evicted = [group for group in replicas.evicted if not group.ready and group.phase != Phase.FAILED]
+        evicted = [group for group in replicas.evicted if not group.ready]
         old = self._replaceable(replicas) if stage is not Stage.HALTED else []
         groups = [g for g in evicted if g.name not in going and g.name in self._down and self._may_retire(g)]
         groups += [g for g in old if g.name not in going and (g.ready or g.name in self._down) and self._may_retire(g)]

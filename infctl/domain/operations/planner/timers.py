@@ -1,20 +1,23 @@
-"""All that the controller remembers between plans: since when conditions have held.
+"""All that the controller remembers between plans: since when conditions have held, and recent samples.
 
-Losing it is safe, because every timer only delays an action.
+Losing it is safe: the controller then waits and measures again before it acts.
 """
 
 from __future__ import annotations
 
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass, field
+from typing import Any, TypeVar, cast
 
+T = TypeVar("T")
+MAX_SAMPLES = 60  # in a window
 MAX_GAP = 15.0  # after more seconds than this between plans, nothing is known about the time between
 
 
 @dataclass(frozen=True, slots=True)
 class Memory:
     at: float = 0.0
-    values: Mapping[Hashable, float] = field(default_factory=dict)
+    values: Mapping[Hashable, Any] = field(default_factory=dict)
 
 
 class Timers:
@@ -22,17 +25,31 @@ class Timers:
 
     def __init__(self, memory: Memory, now: float) -> None:
         self._before = memory.values if 0 <= now - memory.at <= MAX_GAP else {}
-        self._after: dict[Hashable, float] = {}
-        self._now = now
+        self._after: dict[Hashable, Any] = {}
+        self.now = now
 
-    def first(self, key: Hashable, value: float) -> float:
+    def recall(self, key: Hashable, default: T) -> T:
+        """Return what the previous plan remembered."""
+        return cast("T", self._before.get(key, default))
+
+    def remember(self, key: Hashable, value: T) -> T:
+        self._after[key] = value
+        return value
+
+    def first(self, key: Hashable, value: T) -> T:
         """Return the value given in the first of the consecutive plans that asked for `key`."""
-        found = self._after[key] = self._before.get(key, value)
-        return found
+        return self.remember(key, self.recall(key, value))
+
+    def window(self, key: Hashable, sample: T, seconds: float) -> list[T]:
+        """Add a sample, and return those of the last `seconds`."""
+        samples = [(at, value) for at, value in self._before.get(key, ()) if self.now - at < seconds]
+        if not samples or self.now - samples[-1][0] >= seconds / MAX_SAMPLES:
+            samples.append((self.now, sample))
+        return [value for _, value in self.remember(key, samples)]
 
     def age(self, *key: Hashable) -> float:
         """Return for how many seconds every plan has asked for `key`."""
-        return self._now - self.first(key, self._now)
+        return self.now - self.first(key, self.now)
 
     def memory(self) -> Memory:
-        return Memory(self._now, self._after)
+        return Memory(self.now, self._after)

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from infctl.domain.operations.planner.actions import Create, Drain
 from infctl.domain.operations.planner.cluster import Cluster, Gpu, Group, Host, Node
 from infctl.domain.operations.planner.placement import MAX_REASONS
 from infctl.domain.operations.planner.plan import plan
@@ -35,7 +36,7 @@ def test_a_small_group_leaves_an_empty_node_to_a_large_one():
     cluster = ModelCluster(node("a", 8), node("b", 2))
     cluster.apply("v1", role(1))
     cluster.apply("v1", role(1, ranks=8), name="large")
-    assert [hosts[0][0] for hosts in placed(cluster)] == ["b", "a"]
+    assert {group.pool: group.nodes for group in cluster.run(10).groups.values()} == {"chat": ("b",), "large": ("a",)}
 
 
 def test_a_group_across_hosts_gets_all_its_ranks_or_none():
@@ -155,3 +156,70 @@ def test_a_reserved_name_is_skipped():
     cluster.store(cluster.plan())
     snapshot = Cluster([node("a")], [], list(cluster.pools.values()), reserved_names={"chat-0"})
     assert [action.group for action in plan(snapshot, Memory(), 0.0).actions] == ["chat-1"]
+
+
+@pytest.mark.parametrize(
+    ("rule", "nodes"),
+    [
+        ({"gpu_model": "a100"}, "ab"),
+        ({"gpu_model": "A10"}, "c"),
+        ({"gpu_model": "A100 80GB"}, "b"),
+        ({"min_gpu_memory": 40 * 2**30}, "ab"),
+    ],
+)
+def test_gpu_model_and_memory(rule, nodes):
+    cluster = ModelCluster(
+        node("a", 1, "NVIDIA A100-SXM4-40GB", 40), node("b", 1, "NVIDIA A100 80GB PCIe"), node("c", 1, "NVIDIA A10", 24)
+    )
+    cluster.apply("v1", role(3, **rule))
+    assert sorted(hosts[0][0] for hosts in placed(cluster)) == list(nodes)
+    assert "1 of another model or size (NVIDIA A10" in str(cluster.status.roles["unified"].why_unplaced)
+
+
+def test_groups_follow_a_changed_gpu_model():
+    cluster = ModelCluster(node("a", 1, "A100"), node("b", 1, "H100"))
+    cluster.apply("v1", role(1))
+    cluster.run(30).apply("v1", role(1, gpu_model="H100"))
+    assert [group.nodes for group in cluster.run(60).groups.values()] == [("b",)]
+    assert cluster.fewest_ready == 1
+
+
+def test_a_group_never_mixes_models_on_a_host():
+    cluster = ModelCluster(node("a", 4, "H100"))
+    cluster.set_gpu("a", 1, model="T4")
+    cluster.apply("v1", role(2, ranks=2))
+    assert placed(cluster) == [[("a", ["2", "3"])]]
+    assert "needs 2 GPUs of one model" in cluster.status.message
+
+
+def test_a_group_never_mixes_models_across_hosts():
+    cluster = ModelCluster(node("a", 1, "H100"), node("b", 1, "A100"), node("c", 1, "H100"), node("d", 1, "B200"))
+    cluster.apply("v1", role(2, ranks=2, hosts=2))
+    assert placed(cluster) == [[("a", ["0"]), ("c", ["0"])]]
+
+
+def test_a_waiting_group_leaves_a_gpu_that_another_program_took():
+    cluster = ModelCluster(node("a", 2))
+    cluster.apply("v1", role(1))
+    assert placed(cluster) == [[("a", ["0"])]]
+    cluster.set_gpu("a", 0, occupied="process 7 is still using it")
+    assert [group.hosts[0].gpus for group in cluster.run(90).groups.values()] == [("GPU-a-1",)]
+
+
+@pytest.mark.parametrize("hosts", [1, 2])
+def test_small_groups_move_for_a_large_one_and_keep_serving(hosts):
+    cluster = ModelCluster(node("a", 4), node("b", 4), node("c", 4))
+    cluster.apply("v1", role(3))
+    cluster.run(30).apply("v1", role(1, ranks=4 * hosts, hosts=hosts), name="large")
+    cluster.run(300)
+    assert {pool.status.state for pool in cluster.pools.values()} == {"complete"}
+    assert (len(cluster.did(Drain)), cluster.fewest_ready) == (hosts, 3)
+    assert not cluster.pools["large"].status.roles["unified"].reserved
+
+
+@pytest.mark.parametrize(("small", "settings"), [(role(2, max_per_node=1), {}), (role(2), {"disruptions": 0})])
+def test_groups_that_cannot_move_are_left_alone(small, settings):
+    cluster = ModelCluster(node("a", 4), node("b", 4))
+    cluster.apply("v1", small, **settings)
+    cluster.run(30).apply("v1", role(1, ranks=4), name="large")
+    assert (cluster.run(300).did(Create, Drain), cluster.status.state) == ([], "complete")

@@ -171,21 +171,52 @@ def test_a_group_drained_by_hand_keeps_its_place_also_through_a_rollout():
     assert cluster.run(120).versions() == {"v2": 2}
 
 
-def test_a_failed_group_is_replaced_elsewhere_if_its_template_works():
+def test_a_failed_group_is_replaced_on_another_host():
     cluster = running(role(2))
     cluster.set_group("chat-0", ready=False, phase="failed", message="canary-failed")
-    assert cluster.run(250).log == []
-    assert (cluster.status.state, cluster.status.message) == ("failed", "group/chat-0 failed: canary-failed")
     assert steps(cluster.run(100)) == [(Create, "chat-2"), (Drain, "chat-0"), (Remove, "chat-0")]
 
 
 def test_failed_groups_stay_while_none_works_until_the_operator_retries():
-    cluster = running(role(2))
+    cluster = running(role(2), "ab")
     for name in list(cluster.groups):
         cluster.set_group(name, ready=False, phase="failed")
     assert cluster.run(900).log == []
     cluster.control(retries=1)
     assert (len(cluster.run(60).ready()), cluster.status.state) == (2, "complete")
+
+
+def test_a_bad_host_is_tried_less_and_less_often_until_it_is_repaired():
+    cluster = running(role(1), "ab")
+    cluster.bad_hosts = {"b"}
+    cluster.apply("v1", role(2))
+    assert [len(cluster.run(seconds).did(Create)) for seconds in (250, 600, 1200, 2400)] == [1, 2, 3, 4]
+    assert cluster.status.state == "failed"
+    cluster.bad_hosts = set()
+    assert cluster.run(3600).status.state == "complete"
+
+
+def test_a_template_that_works_nowhere_is_given_up():
+    cluster = ModelCluster(*(node(name) for name in "abcdef"))
+    cluster.apply("broken", role(1))
+    assert (len(cluster.run(7200).did(Create)), cluster.status.state) == (3, "failed")
+
+
+def test_a_new_leader_still_avoids_a_bad_host():
+    cluster = running(role(1), "ab", 4)
+    cluster.bad_hosts = {"b"}
+    cluster.apply("v1", role(2))
+    cluster.run(600).memory = Memory()
+    cluster.apply("v1", role(4))
+    assert (len(cluster.run(60).did(Create)), len(cluster.on("a"))) == (2, 4)
+
+
+def test_a_group_that_its_daemon_keeps_waiting_moves():
+    cluster = running(role(1), "ab")
+    cluster.load_ticks = 100
+    cluster.set_group("chat-0", ready=False, phase="claiming", message="its NVLink fabric is not complete")
+    assert cluster.run(250).log == []
+    assert len(cluster.run(100).on("b")) == 1
 
 
 def test_a_spare_that_has_taken_over_stays_in_service():
@@ -256,3 +287,20 @@ def test_without_a_report_from_a_gateway_the_count_stays():
     cluster = autoscaled(4)
     cluster.pools["chat"] = replace(cluster.pools["chat"], queued=None)
     assert cluster.run(900).log == []
+
+
+def test_a_group_that_still_loads_does_not_block_scaling():
+    cluster = autoscaled(3)
+    cluster.load_ticks = 1000
+    cluster.set_group("chat-0", ready=False, phase="loading")
+    cluster.pools["chat"] = replace(cluster.pools["chat"], refused_per_s=5)
+    assert len(cluster.run(600).groups) == 4
+
+
+def test_scaling_counts_the_slots_of_the_running_engine():
+    cluster = autoscaled(2, max=3)
+    cluster.load = lambda group: Load(streams=2)
+    assert len(cluster.run(100).groups) == 2
+    for name in list(cluster.groups):
+        cluster.set_group(name, max_running=2)
+    assert len(cluster.run(100).groups) == 3

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from infctl.domain.operations.planner.actions import Create, Drain
@@ -133,11 +135,11 @@ def test_without_automatic_revert_the_failed_group_stays_for_inspection():
     assert (cluster.run(60).versions(), cluster.status.state, cluster.fewest_ready) == ({"v1": 4}, "complete", 4)
 
 
-def test_a_group_that_never_gets_ready_is_reverted_at_the_deadline():
-    cluster = rolling(progress_deadline=200)
-    cluster.load_ticks = 1000
-    assert cluster.run(190).status.state == "progressing"
-    assert (cluster.run(60).versions(), cluster.status.state) == ({"v1": 4}, "reverted")
+def test_a_load_may_take_longer_than_the_progress_deadline():
+    cluster = running(role(1), 2)
+    cluster.apply("v2", role(1))
+    cluster.load_ticks = 32 * 60 // 5
+    assert (cluster.run(2100).versions(), cluster.status.state) == ({"v2": 1}, "complete")
 
 
 def test_a_slow_rollout_that_makes_progress_meets_its_deadline():
@@ -153,13 +155,13 @@ def test_a_slow_rollout_that_makes_progress_meets_its_deadline():
         ({"attempts": 6, "failures": 6}, {}, "fail 100% of their requests"),
         ({"itl_ms": 80.0}, {}, "inter-token latency"),
         ({"ttft_ms": 2000.0}, {}, "time to first token"),
-        ({"attempts": 4, "failures": 2}, {}, ""),
+        ({"failures": 30}, {"attempts": 2}, "fail 30% of their requests"),
+        ({"itl_ms": 80.0, "attempts": 0, "streams": 5}, {}, "inter-token latency"),
+        ({"unpaired": 1}, {}, "no pair with group/chat-4 has passed its canary"),
         ({"failures": 30}, {"failures": 20}, ""),
-        ({"failures": 30}, {"attempts": 2}, ""),
         ({"itl_ms": 35.0}, {}, ""),
-        ({"itl_ms": 8.0}, {"itl_ms": 2.0}, ""),
-        ({"itl_ms": 80.0, "attempts": 5}, {}, ""),
-        ({"itl_ms": 80.0, "attempts": 300}, {}, ""),
+        ({"itl_ms": 5.0}, {"itl_ms": 2.0}, ""),
+        ({"itl_ms": 50.0, "streams": 200}, {"streams": 20}, ""),
         ({"ttft_ms": 2000.0, "cached_tokens": 0}, {}, ""),
     ],
 )
@@ -171,10 +173,11 @@ def test_new_groups_are_reverted_only_if_they_clearly_serve_worse(new, old, why)
     assert cluster.did(Drain) == (["chat-4"] if why else [])
 
 
-def test_a_slow_first_minute_only_delays_the_rollout():
+@pytest.mark.parametrize("doubt", [{"itl_ms": 200.0}, {"unpaired": 1}, {"attempts": 4, "failures": 2}])
+def test_a_doubtful_first_minute_only_delays_the_rollout(doubt):
     cluster = rolling()
-    cluster.load = lambda group: Load(**USUAL | {"itl_ms": 200.0 if group.template_hash == "v2" else 20.0})
-    assert cluster.run(80).did(Drain) == []
+    cluster.load = lambda group: Load(**USUAL | (doubt if group.template_hash == "v2" else {}))
+    assert cluster.run(65).did(Drain) == []
     cluster.load = lambda group: Load(**USUAL)
     assert cluster.run(300).versions() == {"v2": 4}
 
@@ -238,3 +241,47 @@ def test_a_pool_changes_from_unified_groups_to_pairs_without_an_outage(gpus):
         roles = {group.role for group in cluster.run(5).ready()}
         assert "unified" in roles or roles == {"prefill", "decode"}
     assert (cluster.versions(), cluster.status.state) == ({"v2": 4}, "complete")
+
+
+@pytest.mark.parametrize(
+    ("new", "old", "awaited"),
+    [
+        (Load(), Load(), "answer 5 requests or probes"),
+        (Load(probes=5, attempts=5), Load(served=100, attempts=100), "serve their share of the requests"),
+    ],
+)
+def test_no_old_group_leaves_without_evidence(new, old, awaited):
+    cluster = rolling()
+    cluster.pools["chat"] = replace(cluster.pools["chat"], is_probed=True)
+    cluster.load = lambda group: new if group.template_hash == "v2" else old
+    assert cluster.run(1000).did(Drain) == []
+    assert cluster.status.message.endswith(f"waiting for the new groups to {awaited}")
+    assert cluster.status.evidence.startswith(f"new groups: 0 requests, {new.probes} probes")
+    assert (cluster.run(1000).did(Drain), cluster.status.state) == (["chat-4"], "reverted")
+
+
+@pytest.mark.parametrize(("delay", "failing", "final"), [(60, 3, "v1"), (60, 1, "v2"), (700, 4, "v2")])
+def test_failures_soon_after_a_rollout_revert_it(delay, failing, final):
+    cluster = rolling()
+    while cluster.run(5).status.state != "complete":
+        pass
+    names = sorted(cluster.run(delay).groups)[:failing]
+    cluster.load = lambda group: Load(attempts=10, failures=10 * (group.name in names and group.template_hash == "v2"))
+    assert cluster.run(300).versions() == {final: 4}
+
+
+@pytest.mark.parametrize(("version", "final"), [("v2", "v2"), ("broken", "v1")])
+def test_another_host_is_tried_before_a_revert(version, final):
+    cluster = ModelCluster(node("a", 5), node("b", 5))
+    cluster.apply("v1", role(4))
+    cluster.run(30).bad_hosts = {"a"}
+    cluster.apply(version, role(4), max_surge=0)
+    assert (cluster.run(900).versions(), len(cluster.ready())) == ({final: 4}, 4)
+
+
+def test_a_budget_of_zero_holds_a_rollout_without_a_deadline():
+    cluster = rolling(disruptions=0)
+    assert cluster.run(2000).log == []
+    assert "budgets.disruptions is 0" in cluster.status.message
+    cluster.apply("v2", role(4))
+    assert cluster.run(300).versions() == {"v2": 4}

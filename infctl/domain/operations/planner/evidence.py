@@ -1,0 +1,104 @@
+"""What the new and the old groups of a rollout have served in the last minute, and whether that is enough to judge."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from math import ceil
+from statistics import median
+
+from infctl.domain.model import Role
+from infctl.domain.operations.planner.cluster import Group
+from infctl.domain.routing.trial import MIN_SAMPLES
+
+ENOUGH_REQUESTS = 20
+OF_FAIR_SHARE = 1 / 3  # of light traffic; chance and load balancing keep new groups from getting all of it
+SIMILAR_LOAD = 0.8
+SMALL_BATCH = 4  # streams, which decode about as fast as one
+LOAD_TIMEOUT = 600.0  # seconds to wait for a similar load
+BASELINE_TIMEOUT = 30.0
+
+
+class Sample:
+    """The load of the ready ones among some groups. A request on a pair counts once, but either half can fail it."""
+
+    def __init__(self, groups: Iterable[Group]) -> None:
+        self.groups = [group for group in groups if group.ready]
+        self.decoders = [group for group in self.groups if group.role != Role.PREFILL]
+        loads = [group.load for group in self.decoders]
+        self.slots = sum(group.max_running for group in self.decoders)
+        self.served = sum(load.served for load in loads)
+        self.probes = sum(load.probes for load in loads)
+        self.streams = sum(load.streams - load.waiting for load in loads)
+        self.ended = sum(load.attempts for load in loads)
+        self.requests = self.ended + self.streams
+        self.failures = sum(group.load.failures for group in self.groups)
+        self.uncached_tokens = sum(group.load.uncached_tokens for group in self.groups)
+        self.itl_ms = _median([load.itl_ms for load in loads])
+        self.ttft_ms = _median([load.ttft_ms for load in loads])
+        self.prefill_rate = _median([load.prefill_tokens_per_s for load in loads])
+
+    def per_group(self, total: float) -> float:
+        return total / max(1, len(self.decoders))
+
+    @property
+    def failure_rate(self) -> float:
+        # probes that succeed must not hide that clients' requests fail
+        requests = self.requests - self.probes if self.served else self.requests
+        return self.failures / max(1, self.failures, requests)
+
+    def __str__(self) -> str:
+        text = f"{self.served} requests, {self.probes} probes, {self.failures} failed, {self.streams} running"
+        if self.ttft_ms:
+            text += f", TTFT {self.ttft_ms:.0f} ms"
+        if self.itl_ms:
+            text += f", ITL {self.itl_ms:.0f} ms"
+        return text
+
+
+def _median(values: Sequence[float | None]) -> float:
+    return median([value for value in values if value] or [0.0])
+
+
+def describe_evidence(new: Sample, old: Sample) -> str:
+    if not new.groups:
+        return ""
+    text = f"new groups: {new}"
+    if old.groups:
+        text += f"; old groups: {old}"
+    if (needed := _requests_needed(new, old)) > new.served:
+        text += f"; {needed} requests needed"
+    return text
+
+
+def missing_evidence(new: Sample, old: Sample, *, waited: float, needs_traffic: bool) -> str:
+    """Say what the new groups have yet to show after `waited` seconds, or return ""."""
+    if max(new.served + new.probes, new.streams) < MIN_SAMPLES:
+        return f"the new groups to answer {MIN_SAMPLES} requests or probes"
+    # old groups that do not answer must not hold up their replacement
+    if old.decoders and old.requests < MIN_SAMPLES and waited < BASELINE_TIMEOUT:
+        return "the old groups to answer probes, for comparison"
+    needed = _requests_needed(new, old) if needs_traffic else 0
+    if new.served < needed:
+        return "the new groups to serve their share of the requests"
+    if needed and waited < LOAD_TIMEOUT and not _has_similar_load(new, old):
+        return "the new groups to carry as much load as the old ones"
+    return ""
+
+
+def _requests_needed(new: Sample, old: Sample) -> int:
+    """Return how many of a minute's requests the new groups must serve; none if the pool is as good as idle."""
+    models = {group.model for group in new.decoders}
+    # requests for a name that the new groups do not have can never reach them
+    offered = new.served + sum(group.load.served for group in old.decoders if group.model in models)
+    fair_share = offered * new.slots / max(1, new.slots + old.slots)
+    if fair_share < 1:
+        return 0
+    return min(ENOUGH_REQUESTS, ceil(fair_share * OF_FAIR_SHARE))
+
+
+def _has_similar_load(new: Sample, old: Sample) -> bool:
+    """A slow group looks fast while its batch is still small. A faster one ends as many requests with fewer streams."""
+    old_batch = min(old.per_group(old.streams), new.per_group(new.slots))
+    if old_batch <= SMALL_BATCH or new.per_group(new.streams) >= SIMILAR_LOAD * old_batch:
+        return True
+    return new.per_group(new.ended - new.probes) >= max(1, SIMILAR_LOAD * old.per_group(old.ended - old.probes))

@@ -1,0 +1,84 @@
+"""Tells a bad host from a bad template by trying other hosts, and remembers where a template has failed.
+
+A host gets no group of that template during a back-off, and is the pool's last choice until the failure is forgotten.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from infctl.domain.operations.planner.cluster import Group
+from infctl.domain.operations.planner.history import role_specs
+from infctl.domain.operations.planner.inventory import Inventory
+from infctl.domain.operations.planner.placement import Placer
+from infctl.domain.operations.planner.regression import Regression
+from infctl.domain.operations.planner.replicas import Replicas
+from infctl.domain.operations.planner.spec import HostFailure, PoolStatus
+from infctl.domain.operations.planner.timers import Timers
+
+HOSTS_TO_START_ON = 3  # placement prefers empty hosts, and bad ones are empty
+HOSTS_TO_SERVE_ON = 2  # fewer, because clients notice each try
+FIRST_BACKOFF = 300.0
+MAX_BACKOFF = 3600.0
+FORGET_AFTER = 4 * 3600.0
+MAX_REMEMBERED = 100
+MAX_REASON_LENGTH = 500
+
+
+def expire(status: PoolStatus, groups: Sequence[Group], timers: Timers) -> PoolStatus:
+    """End the back-offs that are over, and drop the failures that say nothing any more."""
+    if not status.host_failures:
+        return replace(status, host_failures=())
+    by_name = {group.name: group for group in groups}
+    working = {group.template_hash for group in groups if group.ready}
+    failures = []
+    for failure in status.host_failures:
+        group = by_name.get(failure.group)
+        age = timers.age("host failure", status.pool, failure.template_hash, *failure.nodes, failure.count)
+        has_recovered = group is not None and group.ready and not failure.while_serving
+        is_forgotten = group is None and age >= FORGET_AFTER
+        if has_recovered or is_forgotten or failure.template_hash not in (status.target, status.stable):
+            continue
+        backoff = min(MAX_BACKOFF, FIRST_BACKOFF * 2 ** min(failure.count - 1, 10))
+        # a template that works nowhere is not started again and again
+        may_retry = age >= backoff and failure.template_hash in working and not (group and group.is_starting)
+        name = failure.group if group else ""  # the next group of that name has not failed
+        failures.append(replace(failure, group=name, backing_off=failure.backing_off and not may_retry))
+    return replace(status, host_failures=tuple(failures))
+
+
+def record(status: PoolStatus, regression: Regression) -> PoolStatus:
+    """Blame the hosts of the regression's groups, which moves those groups."""
+    failures = list(status.host_failures)
+    for group in regression.groups:
+        earlier = [old for old in failures if (old.nodes, old.template_hash) == (group.nodes, group.template_hash)]
+        count = 1 + max((old.count for old in earlier if not old.backing_off), default=0)
+        failures = [old for old in failures if old.group or old not in earlier]
+        why = regression.why[:MAX_REASON_LENGTH]
+        failures.append(HostFailure(group.nodes, group.template_hash, group.name, why, count, group.ready))
+    # an entry whose group still exists is what moves that group
+    while len(failures) > MAX_REMEMBERED and (oldest := next((old for old in failures if not old.group), None)):
+        failures.remove(oldest)
+    return replace(status, host_failures=tuple(failures))
+
+
+def working_hosts(status: PoolStatus, group: Group, replicas: Replicas) -> set[tuple[str, ...]]:
+    """Return where other groups of the same template serve."""
+    failed = {failure.group for failure in status.host_failures}
+    peers = (peer for peer in replicas.new + replicas.old if peer.template_hash == group.template_hash)
+    return {peer.nodes for peer in peers if peer.ready and peer.name not in failed}
+
+
+def why_not_move(status: PoolStatus, group: Group, replicas: Replicas, inventory: Inventory) -> str:
+    """Say why no other host is worth trying, or return "". `status` has the group's failure recorded."""
+    failures = status.host_failures
+    failed_hosts = {failure.nodes for failure in failures if failure.template_hash == group.template_hash}
+    limit = HOSTS_TO_SERVE_ON if group.ready else HOSTS_TO_START_ON
+    if len(failed_hosts) >= max(limit, len(working_hosts(status, group, replicas))):
+        return f"it failed on {len(failed_hosts)} hosts"
+    if spec := role_specs(status, group.template_hash).get(group.role):
+        placer = Placer(inventory, status.pool, group.role, group.template_hash, spec, failures)
+        if placer.capacity() or placer.capacity({peer.name for peer in replicas.groups}) >= replicas.wanted:
+            return ""
+    return "no other host is left to try"
