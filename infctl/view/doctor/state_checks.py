@@ -139,7 +139,7 @@ def _plugin_problem(endpoint: EndpointRecord) -> str:
     if endpoint.plugin_problem or not endpoint.capabilities:
         limits.append("continue every request after a fault")
     if CHAT not in endpoint.capabilities:
-        limits.append("stream every model's reasoning and tool calls, or enforce strict tools")
+        limits.append("stream every model's reasoning and tool calls")
     if FRAMES not in endpoint.capabilities:
         limits.append("send long answers at a constant cost per token")
     why = endpoint.plugin_problem or "launched by an older infctl-noded"

@@ -51,7 +51,8 @@ async def test_doctor_and_describe_say_why(cluster):
     answers = {"group/missing": "warn", "group/forgetful": "warn", "group/crashing": "warn", "group/off": "ok"}
     assert {name: check["answer"] for name, check in found.items()} == answers
     assert "did not load" in found["group/missing"]["message"]
-    assert "strict tools" in found["group/off"]["message"] and "strict" not in found["group/forgetful"]["message"]
+    assert "tool calls" in found["group/off"]["message"]
+    assert "tool calls" not in found["group/forgetful"]["message"]
     _, out, _ = await cluster.cli("describe", "group/usual")
     assert ", ".join(USUAL) in out
 

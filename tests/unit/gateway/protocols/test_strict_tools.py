@@ -46,7 +46,14 @@ def test_plugin_enforces_strict_tools_after_the_reasoning(request_):
     assert generation.extra["require_reasoning"]
     assert batch.parsing.single
     assert batch.ignored == []
-    assert "structural_tag" not in batch_of(request_).answers[0].sampling  # another variant of the model
+    assert "structural_tag" not in batch_of(request_, "pythonic").answers[0].sampling  # another variant of the model
+
+
+def test_strict_tools_without_the_plugin():
+    batch = batch_of(chat(tools=TOOLS), "qwen")
+    tag = json.loads(batch.answers[0].sampling["structural_tag"])
+    assert [bool(structure["schema"]) for structure in tag["structures"]] == [True, False]
+    assert batch.ignored == []
 
 
 def test_client_grammar_wins_over_strict_tools():
@@ -59,7 +66,6 @@ def test_client_grammar_wins_over_strict_tools():
 @pytest.mark.parametrize(
     ("parser", "fields", "ignored"),
     [
-        ("qwen", {}, ["strict"]),
         ("pythonic", {}, ["strict"]),
         ("", {}, ["strict", "parallel_tool_calls"]),
         ("qwen", {"response_format": {"type": "json_object"}}, ["strict"]),

@@ -13,6 +13,7 @@ import msgspec
 
 from infctl.domain.parsing.output import ParserOptions
 from infctl.domain.parsing.reasoning import FORMATS, opened_by, reasoning_format, reasons_first
+from infctl.domain.parsing.strict_calls import structural_tag, syntax_of
 from infctl.domain.parsing.tool_choice import schema_of_calls
 from infctl_daemon.gateway.errors import invalid
 from infctl_daemon.gateway.protocols.chat.request import ChatRequest, has_grammar
@@ -26,15 +27,29 @@ PROMPT_END = 32  # trailing prompt tokens that show whether the template opened 
 def fallback_batch(chat: ChatRequest, ids: list[int], served: ServedVariant) -> RequestBatch:
     """Build the batch for a prompt from `/tokenize`. Raises ClientError."""
     generation = chat.generation_for(ids, served.record)
+    grammar = _tool_grammar(chat, served)
+    if grammar:
+        generation.sampling |= grammar
+        check_settings([generation], chat.n)
+    return chat.batch(generation, _parser_options(chat, generation, ids, served), enforces_tools=bool(grammar))
+
+
+def _tool_grammar(chat: ChatRequest, served: ServedVariant) -> dict[str, str]:
+    """Return the sampling parameter for forced or strict calls, if there is one. Raises ClientError."""
     options = chat.parsing
     if options.forced:
         try:
             schema = schema_of_calls(options.tools, several=not options.single)
         except ValueError as error:
             raise invalid(str(error), "tools") from None
-        generation.sampling["json_schema"] = msgspec.json.encode(schema).decode()
-        check_settings([generation], chat.n)
-    return chat.batch(generation, _parser_options(chat, generation, ids, served), enforces_tools=options.forced)
+        return {"json_schema": msgspec.json.encode(schema).decode()}
+    is_strict = any(tool["function"].get("strict") for tool in options.tools)
+    if not is_strict or has_grammar(chat.generation.sampling):  # as in SGLang, the client's grammar wins
+        return {}
+    syntax = syntax_of(served.record.tool_call_parser, args_token=served.tokenizer.token_to_id("[ARGS]") is not None)
+    if syntax is None:
+        return {}
+    return {"structural_tag": msgspec.json.encode(structural_tag(syntax, options.tools)).decode()}
 
 
 def _parser_options(
