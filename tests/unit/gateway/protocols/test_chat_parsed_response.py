@@ -13,7 +13,7 @@ from infctl.domain.request.replay import Sampling
 from infctl_daemon.gateway.delivery.response_writer import ResponseWriter
 from infctl_daemon.gateway.protocols.chat.parsed_response import ParsedChatResponseEncoder
 from infctl_daemon.gateway.request.generation import GenerationJob, GenerationRequest, RequestBatch
-from infctl_daemon.gateway.routing.worker_rpc import NoWorkerResponse, WorkerResponse, WorkerTimeout
+from infctl_daemon.gateway.routing.worker_rpc import NoWorkerResponse, WorkerResponse
 
 TOKENIZER = Tokenizer(models.BPE({c: i for i, c in enumerate(sorted(pre_tokenizers.ByteLevel.alphabet()))}, []))
 TOKENIZER.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
@@ -96,7 +96,7 @@ async def test_a_worker_parses_formats_that_the_gateway_cannot() -> None:
 
 
 async def times_out(path: str, body: dict[str, Any]) -> WorkerResponse:
-    raise WorkerTimeout("no answer in time")
+    return await asyncio.Future()
 
 
 async def no_worker(path: str, body: dict[str, Any]) -> WorkerResponse:
@@ -109,7 +109,8 @@ async def malformed(path: str, body: dict[str, Any]) -> WorkerResponse:
 
 @pytest.mark.parametrize("ask", [times_out, no_worker, malformed])
 @pytest.mark.parametrize("stream", [False, True])
-async def test_failed_remote_parse_is_an_error(ask: Any, stream: bool) -> None:
+async def test_failed_remote_parse_is_an_error(ask: Any, stream: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("infctl_daemon.gateway.protocols.chat.remote_parse.PARSE_TIMEOUT", 0.05)
     answer = answered(ParserOptions("gpt-oss", "pythonic", TOOLS), "[look(a=1)]", stream=stream, ask=ask)
     await asyncio.wait_for(answer.done.wait(), 15)
     assert answer.error[0] is ErrorType.UNAVAILABLE

@@ -90,6 +90,12 @@ def test_forced_call_has_the_size_limit_of_any_grammar():
         batch_of(chat(tools=[large], tool_choice="required"))
 
 
+def test_rendered_grammar_has_a_size_limit():
+    rendered = Rendered([1], {"structural_tag": "x" * (2**20 + 1)})
+    with pytest.raises(ClientError, match="structural_tag has"):
+        engine_batch(chat(tools=TOOLS), rendered, ENDPOINT)
+
+
 @pytest.mark.parametrize("grammar", ["structural_tag", "json_schema", "ebnf"])
 def test_grammar_and_parser_state_are_bounded_across_choices(grammar):
     filler = "x" * (MAX_SETTINGS_BYTES // 8)

@@ -9,7 +9,7 @@ from infctl.domain.parsing.tool_formats import LINEAR
 from infctl.store.records import EndpointRecord
 from infctl_daemon.gateway.protocols.chat.request import GRAMMARS, ChatRequest, has_grammar
 from infctl_daemon.gateway.request.generation import RequestBatch
-from infctl_daemon.gateway.request.size_limits import MAX_SETTINGS_BYTES, check_at_most
+from infctl_daemon.gateway.request.size_limits import MAX_SETTINGS_BYTES, MIB, check_at_most
 from infctl_daemon.gateway.request.validation import strings_of
 from infctl_engine.protocol import Rendered, RenderRequest
 
@@ -46,6 +46,8 @@ def engine_batch(chat: ChatRequest, rendered: Rendered, record: EndpointRecord) 
         generation.sampling.pop("json_schema", None)  # the chat layer may have put it into another grammar
     elif has_own_grammar:  # as in SGLang, it wins over that of the tools
         decided = {name: value for name, value in decided.items() if not name.startswith(GRAMMARS)}
+    for name in GRAMMARS:
+        check_at_most(len(decided.get(name, "").encode()), MIB, "bytes", name)
     if chat.n > 1:  # each choice sends its own copy
         size = len(rendered.parser_state) + sum(len(decided.get(name, "")) for name in GRAMMARS)
         check_at_most(chat.n * size, MAX_SETTINGS_BYTES, "bytes of tools and grammars across all choices", "n")

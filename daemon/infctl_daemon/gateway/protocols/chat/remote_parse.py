@@ -5,6 +5,7 @@ SGLang's routes for that know neither the prompt nor how the output ended. Outpu
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 from collections.abc import Awaitable, Callable
@@ -22,6 +23,7 @@ from infctl_daemon.gateway.routing.worker_rpc import NoWorkerResponse, WorkerRes
 
 T = TypeVar("T")
 
+PARSE_TIMEOUT = 5.0  # seconds for each of at most two calls
 # SGLang 0.5.23 parses tool calls on its HTTP event loop, with regular expressions that are exponential in the number of
 # arguments (pythonic) or rescan the text for each unclosed tag. Input beyond these limits would stall the worker.
 MAX_ARGUMENTS = 12
@@ -108,6 +110,10 @@ def _safe_to_parse(text: str, parser: str) -> bool:
 
 async def _call(call_worker: WorkerCall, path: str, body: dict[str, Any], decoder: msgspec.json.Decoder[T]) -> T:
     try:
-        return decoder.decode((await call_worker(path, body)).body)
+        async with asyncio.timeout(PARSE_TIMEOUT):
+            return decoder.decode((await call_worker(path, body)).body)
+    except TimeoutError:
+        message = f"no worker parsed the model's output within {PARSE_TIMEOUT:g} s"
+        raise ClientError(ErrorType.UNAVAILABLE, message) from None
     except (NoWorkerResponse, msgspec.MsgspecError, ValueError) as error:
         raise ClientError(ErrorType.UNAVAILABLE, f"no worker could parse the model's output: {error}") from None
