@@ -38,7 +38,7 @@ def install() -> None:
 
     since_1_0 = find_spec("sglang.srt.sampling.penalties") is not None
     hooks = replay.HOOKS | (
-        penalties.HOOKS | prefill_rate.HOOKS | publish_times.HOOKS
+        penalties.HOOKS | prefill_rate.HOOKS | publish_times.HOOKS | seeds.HOOKS
         if since_1_0
         else penalties.HOOKS_0_5 | seeds.HOOKS_0_5
     )

@@ -1,4 +1,4 @@
-"""Makes SGLang 0.5 honour seeds outside deterministic mode, as 1.0 does.
+"""Makes a seed give the same tokens in any batch. SGLang 0.5 ignores seeds outside deterministic mode.
 
 The noise is a hash of seed, position and token id. A replay keeps the positions, so no random state has to move.
 """
@@ -61,6 +61,31 @@ def _draw(seeds: dict[int, int], probs: Any, info: Any, positions: Any) -> tuple
     return rows, multinomial_with_seed(probs.log(), values, positions[rows]).view(-1)
 
 
+def redraw_unfiltered(
+    original: Original, sampler: Any, probs: Any, info: Any, positions: Any, *args: Any, **kwargs: Any
+) -> Any:
+    """Draw the rows without top-k, top-p or min-p as SGLang 1.0 draws them when they are alone.
+
+    Once any row of a batch is greedy or has a filter, it hashes each token's rank instead of its id, in all rows.
+    """
+    result = original(sampler, probs, info, positions, *args, **kwargs)
+    try:
+        if info.sampling_seeds is None or not info.facts.truncates or info.facts.max_top_k is not None:
+            return result
+        from sglang.srt.layers.sampler import sampling_from_probs_torch
+        from sglang.srt.sampling.sampling_params import TOP_K_ALL
+
+        is_unfiltered = (info.top_ks == TOP_K_ALL) & (info.top_ps >= 1) & (info.min_ps <= 0)
+        if info.sampling_mask_batch_indices is not None:  # their masks describe the first draw
+            is_unfiltered[info.sampling_mask_batch_indices] = False
+        tokens = result[0]
+        tokens.copy_(sampling_from_probs_torch(probs, info.sampling_seeds, positions).where(is_unfiltered, tokens))
+    except Exception:
+        log.exception("infctl: cannot sample with a seed")
+    return result
+
+
+HOOKS: Hooks = {"layers.sampler.Sampler._sample_from_probs": redraw_unfiltered}
 HOOKS_0_5: Hooks = {
     "model_executor.forward_batch_info.ForwardBatch.init_new": prepare_forward,
     "layers.sampler.Sampler._sample_from_probs": sample,

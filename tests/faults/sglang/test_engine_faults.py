@@ -149,6 +149,18 @@ async def told(cluster: Cluster, seen: Footprint, seconds: float) -> FaultNotice
     return (await until(look, seconds, f"the notice of {seen.launch}"))[0]
 
 
+async def test_seed_does_not_depend_on_the_batch(cluster: Cluster) -> None:
+    greedy = {"temperature": 0, "max_new_tokens": 12, "ignore_eos": True}
+    seeded = greedy | {"temperature": 2.0, "sampling_seed": 7}
+    outputs = []
+    async with await engine_of(cluster, "a") as http:
+        for batch in ([seeded], [seeded, greedy]):
+            request = {"input_ids": [[70, 71, 72]] * len(batch), "sampling_params": batch}
+            async with http.post("/generate", json=request) as response:
+                outputs.append((await response.json())[0]["output_ids"])
+    assert outputs[0] == outputs[1]
+
+
 async def test_every_kind_of_stateful_request_survives_a_killed_scheduler(cluster: Cluster) -> None:
     async with interrupted(cluster, "b", KINDS | THINKING_KINDS, lambda tokens: [(tokens // 2,)]):
         (await cluster.rank("b", 0)).kill()

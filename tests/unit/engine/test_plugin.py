@@ -98,6 +98,7 @@ def test_the_hooks_of_whole_batches_let_the_engine_go_on():
         return "the engine's result"
 
     assert penalties.count_last_tokens(original, object()) == original()
+    assert seeds.redraw_unfiltered(original, None, None, object(), None) == original()
     assert seeds.prepare_forward(original, None, object()) == original()
     assert seeds.sample(original, None, None, SimpleNamespace(infctl_seeds={0: 1}), None) == original()
 
