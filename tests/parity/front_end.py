@@ -9,18 +9,22 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import importlib
 import json
 import multiprocessing
 import os
 import socket
 import sys
 import time
+from functools import cache
 from types import SimpleNamespace
 
+import msgspec
 import sglang
 import uvicorn
-from fastapi import Request
+from fastapi import FastAPI, Request
 from fastapi.responses import JSONResponse
+from jsonschema import Draft202012Validator
 from sglang.srt.entrypoints import engine, http_server
 from sglang.srt.entrypoints.openai import serving_responses
 from sglang.srt.function_call.function_call_parser import FunctionCallParser
@@ -50,9 +54,10 @@ async def generate_request(manager, request, http_request=None):
     meta = {"id": request.rid, "prompt_tokens": len(prompt), "cached_tokens": 0, "weight_version": "default"}
     if receipt := (sampling.get("custom_params") or {}).get("infctl_k"):
         meta["infctl_ack"] = [receipt]
-    for ids, text, finish in cut_into_frames(manager, script.ids[carried:], sampling):
-        await advance_to(carried + len(ids))
+    for ids, finish in cut_into_frames(manager, script.ids[carried:], sampling):
         if finish or request.stream:
+            await advance_to(carried + len(ids))
+            text = detokenize(manager, ids, finish, sampling) if http_request else ""  # the plugin reads only ids
             progress = {"finish_reason": finish, "completion_tokens": len(ids), "reasoning_tokens": 0}
             yield {"text": text, "output_ids": ids, "meta_info": meta | progress}
 
@@ -82,7 +87,7 @@ def cut_into_frames(manager, output, sampling):
             continue
         else:
             finish = None
-        yield output[:count], detokenize(manager, output[:count], finish, sampling), finish
+        yield output[:count], finish
         if finish:
             return
 
@@ -135,6 +140,16 @@ async def application(scope, receive, send):
             await http_server.app(scope, receive, send)
 
 
+def cache_repeated_work():
+    """Checking the same schemas is much of a request's time, and inspecting the same classes much of a start's."""
+    check_schema = Draft202012Validator.check_schema
+    check_once = cache(lambda encoded: check_schema(json.loads(encoded)))
+    Draft202012Validator.check_schema = lambda schema: check_once(json.dumps(schema))
+    fields_once = cache(msgspec.structs.fields)
+    msgspec.structs.fields = lambda struct: fields_once(struct if isinstance(struct, type) else type(struct))
+    importlib.import_module("infctl_engine.routes").add_to(FastAPI())
+
+
 def resolve_arguments(flags):
     arguments = prepare_server_args([*FLAGS, *flags])
     arguments.resolve_once()
@@ -169,6 +184,7 @@ def main():
     serving_responses.OpenAIServingResponses = lambda *args, **kwargs: None  # it downloads gpt-oss's vocabulary
     add_parser_faults()
     load_plugins()
+    cache_repeated_work()
     resolve_arguments(sys.argv[1:])  # imports more, which the forks then share
     gc.freeze()
     installed = {

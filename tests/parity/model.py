@@ -29,12 +29,13 @@ class Model:
         self.folder = folder
         self.family = family
         self.tokenizer = _train_tokenizer(family)
+        self.vocab_size = max(self.tokenizer.get_vocab().values()) + 1
         self.end_ids = sorted({self.tokenizer.token_to_id(token) for token in (END, family.end, family.call_end)})
         config = {
             "architectures": ["LlamaForCausalLM"],
             "model_type": "llama",
             "max_position_embeddings": CONTEXT,
-            "vocab_size": self.tokenizer.get_vocab_size(),
+            "vocab_size": self.vocab_size,
             "eos_token_id": self.end_ids,
         }
         tokenizer_config = {
@@ -67,11 +68,6 @@ def _train_tokenizer(family: Family) -> Tokenizer:
     tokenizer.decoder = decoders.ByteLevel()
     trainer = trainers.BpeTrainer(initial_alphabet=pre_tokenizers.ByteLevel.alphabet(), show_progress=False)
     tokenizer.train_from_iterator(_MARKER.split(ANSWER.output(family) + CALL.output(family)), trainer)
-    if family.tool_parser == "gpt-oss":
-        content = json.loads(tokenizer.to_str())
-        vocabulary = content["model"]["vocab"]
-        vocabulary |= {f"unused{number}": number for number in range(len(vocabulary), _GPT_OSS_CALL_ID)}
-        tokenizer = Tokenizer.from_str(json.dumps(content))
     framing = [family.call_end, family.end, END, "<|start|>"]
     tokenizer.add_special_tokens(framing)
     outputs = family.think[0] + "".join(case.output(family) for case in cases_of(family))
@@ -80,4 +76,11 @@ def _train_tokenizer(family: Family) -> Tokenizer:
         tokenizer.add_special_tokens(markers)
     else:
         tokenizer.add_tokens(markers)
+    if family.tool_parser == "gpt-oss":
+        content = json.loads(tokenizer.to_str())
+        for token in content["added_tokens"]:
+            if token["content"] == family.call_end:
+                token["id"] = _GPT_OSS_CALL_ID
+            content["model"]["vocab"][token["content"]] = token["id"]  # or loading would renumber it
+        return Tokenizer.from_str(json.dumps(content))
     return tokenizer

@@ -132,7 +132,7 @@ class Rig:
             tokenizer=str(tokenizer),
             tokenizer_digest=hashlib.sha256(tokenizer.read_bytes()).hexdigest(),
             context_length=CONTEXT,
-            vocab_size=model.tokenizer.get_vocab_size(),
+            vocab_size=model.vocab_size,
             eos_ids=model.end_ids,
             max_running=8,
             max_queued=8,

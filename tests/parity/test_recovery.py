@@ -16,7 +16,9 @@ from tests.support.stream_client import until
 pytestmark = [pytest.mark.sglang, pytest.mark.asyncio(loop_scope="session")]
 OTHER_FAMILIES = [pytest.param(family, marks=pytest.mark.long) for family in FAMILIES if family not in MAIN_FAMILIES]
 APIS_WITH_EVENT_IDS = (Chat, Messages)
-few_families = pytest.mark.parametrize("family", [QWEN_3, GLM_47, KIMI_K3], ids=str)
+few_families = pytest.mark.parametrize(
+    "family", [QWEN_3, GLM_47, pytest.param(KIMI_K3, marks=pytest.mark.long)], ids=str
+)
 
 
 async def stream_until(rig, engine, reference, word, *, apis=APIS, frame_tokens=1, **options):
@@ -33,9 +35,11 @@ async def stream_until(rig, engine, reference, word, *, apis=APIS, frame_tokens=
     return replies
 
 
-async def check_kill(rig, engine, reference, word, frame_tokens=1):
-    """Kill the engine at `word`, and return the one that has finished its streams."""
-    replies = await stream_until(rig, engine, reference, word, frame_tokens=frame_tokens)
+async def check_kill(rig, engine, reference, words, frame_tokens=1):
+    """Kill the engine while it holds streams at each of `words`."""
+    replies = []
+    for word in reversed(words):  # an earlier hold keeps the later streams where they are
+        replies += await stream_until(rig, engine, reference, word, frame_tokens=frame_tokens)
     successor = await rig.start(reference.family)
     await successor.repeat(reference, frame_tokens=frame_tokens)
     await rig.kill(engine)
@@ -49,24 +53,22 @@ async def check_kill(rig, engine, reference, word, frame_tokens=1):
         assert carried > 0
         changes = {"prompt": replay["prompt"], "max_new_tokens": original["max_new_tokens"] - carried}
         assert scheduler_input(replay) == original | changes
-    return successor
 
 
 @pytest.mark.parametrize("family", MAIN_FAMILIES + OTHER_FAMILIES, ids=str)
 async def test_kill_inside_reasoning_and_arguments(rig, family):
     engine = await rig.start(family)
     reference = await rig.ask_sglang(engine, SEVERAL_CALLS)
-    if family.reasoning_parser:
-        engine = await check_kill(rig, engine, reference, IN_REASONING)
-    await check_kill(rig, engine, reference, IN_ARGUMENTS)
+    words = [IN_REASONING, IN_ARGUMENTS] if family.reasoning_parser else [IN_ARGUMENTS]
+    await check_kill(rig, engine, reference, words)
 
 
 @few_families
-@pytest.mark.parametrize("frame_tokens", [3, 50])
+@pytest.mark.parametrize("frame_tokens", [pytest.param(3, marks=pytest.mark.long), 50])
 async def test_kill_with_larger_frames(rig, family, frame_tokens):
     engine = await rig.start(family)
     reference = await rig.ask_sglang(engine, SEVERAL_CALLS)
-    await check_kill(rig, engine, reference, "🚢", frame_tokens)
+    await check_kill(rig, engine, reference, ["🚢"], frame_tokens)
 
 
 @few_families
@@ -125,7 +127,7 @@ async def test_parser_exception_fails_only_its_request(rig):
     assert_same_answer(await rig.ask(reference.request), reference)
 
 
-@pytest.mark.parametrize("has_matching_worker", [True, False])
+@pytest.mark.parametrize("has_matching_worker", [True, pytest.param(False, marks=pytest.mark.long)])
 async def test_replay_on_a_worker_that_parses_differently(rig, has_matching_worker):
     engine = await rig.start(QWEN_CODER)
     reference = await rig.ask_sglang(engine, CALL)
