@@ -5,6 +5,7 @@ Nothing here knows a model family. `serving` is the engine's `OpenAIServingChat`
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import copy
 import types
@@ -18,8 +19,11 @@ from sglang.srt.entrypoints.openai.protocol import ChatCompletionRequest
 from sglang.srt.managers.detokenizer_manager import DetokenizerManager
 from sglang.srt.parser.response_template import tool_close_token_ids
 
-from infctl_engine.protocol import Delta, Rendered, RenderRequest
+from infctl_engine.protocol import Delta, Rendered, RenderRequest, WireDelta
+from infctl_engine.replay import log
 from infctl_engine.token_feed import Finish
+
+MAX_WHOLE_BYTES = 512 * 1024  # a journal writes it to etcd as one value
 
 
 class _ParserState(msgspec.Struct):
@@ -33,6 +37,7 @@ class _ParserState(msgspec.Struct):
     attributes: dict[str, Any]
     model_stops: list[str]
     parse_calls: bool
+    whole: bool = False
 
 
 def render(serving: Any, body: RenderRequest) -> Rendered:
@@ -41,17 +46,46 @@ def render(serving: Any, body: RenderRequest) -> Rendered:
     if refusal := serving._validate_request(request):
         raise ValueError(refusal)
     client_stops = _strings(request.stop)
-    generation, request = serving._convert_to_internal_request(request)
+    generation, request = _convert(serving, request)
     input_ids = generation.input_ids or serving.tokenizer_manager.tokenizer.encode(generation.text)
     sampling = {name: value for name, value in generation.sampling_params.items() if value is not None}
     rendered = Rendered(list(input_ids), sampling, bool(generation.require_reasoning))
     parses_calls = body.parse_calls and serving._tool_call_parsing_active(request)
     if serving.reasoning_parser or parses_calls or serving._encoding_output() is not None:
         model_stops = [stop for stop in _strings(sampling.get("stop")) if stop not in client_stops]
-        state = _ParserState(*_fields_of(request), model_stops, body.parse_calls)
+        state = _ParserState(*_fields_of(request), model_stops, body.parse_calls, body.whole)
         rendered.parser_state = msgspec.json.encode(state).decode()
         rendered.reasoning_end = getattr(serving._reasoning_detector, "think_end_token", None) or ""
     return rendered
+
+
+def _convert(serving: Any, request: Any) -> tuple[Any, Any]:
+    """Return the `GenerateReqInput`, and the request for the parsers. A forced call gets the grammar of strict tools.
+
+    SGLang builds grammars from `_effective_tools`, and the prompt from the request's own tools, so that is unchanged.
+    """
+    forced_tools = []
+    if _forces_call(request):
+        forced_tools = serving._effective_tools(request)
+        if request.tool_choice != "required":  # some grammars would allow the other tools too
+            forced_tools = [tool for tool in forced_tools if tool.function.name == request.tool_choice.function.name]
+        strict_tools = copy.deepcopy(forced_tools)
+        _make_strict(strict_tools)
+        serving = copy.copy(serving)
+        serving._effective_tools = lambda _request: strict_tools
+    generation, request = serving._convert_to_internal_request(request)
+    _make_strict(forced_tools)  # a parser infers the grammar from them
+    return generation, request
+
+
+def _forces_call(request: Any) -> bool:
+    return request.tool_choice not in (None, "auto", "none")
+
+
+def _make_strict(tools: list[Any]) -> None:
+    for tool in tools:
+        tool.function.strict = True
+        tool.function.parameters = tool.function.parameters or {"type": "object", "properties": {}}
 
 
 def _strings(stop: str | list[str] | None) -> list[str]:
@@ -145,13 +179,15 @@ class SglangParser:
         }
         self._stop_settings = _stop_settings(serving)
         self._no_stop_trim = sampling.get("no_stop_trim", False)
-        meta = {"id": generation.rid, "prompt_tokens": len(generation.input_ids)}
+        meta = {"id": generation.rid, "prompt_tokens": len(generation.input_ids), "weight_version": ""}
         self._frame: dict[str, Any] = {"text": "", "output_ids": [], "meta_info": meta}
         self._events: list[str] = []
         serving = copy.copy(serving)
         serving.tokenizer_manager = _FrameSource(serving.tokenizer_manager)
         if not state.parse_calls:
             serving.tool_call_parser = None
+        self._serving = serving
+        self._whole_request = _request_of(state) if state.whole else None
         self._route = self._collect(serving._generate_chat_stream(generation, _request_of(state), None))
         self._route.send(None)
 
@@ -172,31 +208,50 @@ class SglangParser:
         whole_text += text
         frame["text"] = whole_text
         frame["output_ids"] += ids
+        finish = finish and dict(finish)  # SGLang changes it when it finds calls
         frame["meta_info"].update(finish_reason=finish, completion_tokens=len(frame["output_ids"]))
         try:
             self._route.send(frame)
         except StopIteration:  # only an error ends the route before its frames end
             raise ChatRouteError(*self._events[-2:-1]) from None
-        deltas = [delta for event in self._events for delta in _deltas_in(event)]
+        deltas: list[Delta] = []
+        for event in self._events:
+            for choice in msgspec.json.decode(event.removeprefix("data: "))["choices"]:
+                deltas += _deltas_in(choice["delta"])
         self._events.clear()
         return deltas
+
+    async def parse_whole(self) -> tuple[WireDelta, ...]:
+        """Return the finished output as a `whole` delta, if the client waits for a whole answer."""
+        request = self._whole_request
+        if request is None:
+            return ()
+        try:
+            response = await asyncio.to_thread(self._serving._build_chat_response, request, [self._frame], 0)
+            message = response.choices[0].message
+            encoded = msgspec.json.encode(_deltas_in(message.model_dump()))
+        except Exception:
+            log.exception("infctl: cannot parse a whole answer, so the client gets the streamed one")
+            return ()
+        misses_call = _forces_call(request) and not message.tool_calls  # as after reasoning that stays in the text
+        if misses_call or len(encoded) > MAX_WHOLE_BYTES:
+            return ()
+        return (("whole", encoded.decode()),)
 
     def close(self) -> None:
         with contextlib.suppress(Exception):  # StopIteration, or it has failed before
             self._route.send(None)
 
 
-def _deltas_in(event: str) -> list[Delta]:
+def _deltas_in(message: dict[str, Any]) -> list[Delta]:
     deltas: list[Delta] = []
-    for choice in msgspec.json.decode(event.removeprefix("data: "))["choices"]:
-        fields = choice["delta"]
-        if reasoning := fields.get("reasoning_content"):
-            deltas.append(("reasoning", reasoning))
-        if text := fields.get("content"):
-            deltas.append(("text", text))
-        for call in fields.get("tool_calls") or ():
-            if name := call["function"].get("name"):
-                deltas.append(("call", name))
-            if arguments := call["function"].get("arguments"):
-                deltas.append(("arguments", arguments))
+    if reasoning := message.get("reasoning_content"):
+        deltas.append(("reasoning", reasoning))
+    if text := message.get("content"):
+        deltas.append(("text", text))
+    for call in message.get("tool_calls") or ():
+        if name := call["function"].get("name"):
+            deltas.append(("call", name))
+        if arguments := call["function"].get("arguments"):
+            deltas.append(("arguments", arguments))
     return deltas

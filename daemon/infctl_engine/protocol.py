@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Sequence
-from itertools import chain, groupby, pairwise
+from itertools import groupby, pairwise
 from operator import itemgetter
 from typing import Any, Literal
 
@@ -35,15 +35,22 @@ MAX_JOINED_STEPS = 128
 Delta = tuple[Literal["reasoning", "text", "call", "arguments"], str]
 """A piece of a chat's answer. `call` has the name of a new tool call, and `arguments` continues the last call."""
 
-TokenDeltas = tuple[Delta, ...] | None
+WireDelta = tuple[Literal["reasoning", "text", "call", "arguments", "whole"], str]
+"""The last token's deltas may end with `whole`: a JSON list of deltas that replaces all others in a whole answer."""
+
+TokenDeltas = tuple[WireDelta, ...] | None
 """What the parser returned after one token; None if it got that token together with the next."""
 
 
 class RenderRequest(msgspec.Struct):
-    """`chat` is a body for SGLang's chat route. Without `parse_calls`, tool calls stay in the text."""
+    """`chat` is a body for SGLang's chat route. Without `parse_calls`, tool calls stay in the text.
+
+    `whole`: the client does not stream.
+    """
 
     chat: dict[str, Any]
     parse_calls: bool = True
+    whole: bool = False
 
 
 class Rendered(msgspec.Struct):
@@ -89,9 +96,21 @@ class WireFrame(msgspec.Struct, omit_defaults=True, gc=False):
     error: dict[str, Any] | None = None
 
 
+def streamed_deltas(deltas: Sequence[TokenDeltas]) -> list[Delta]:
+    return [(kind, text) for entry in deltas if entry for kind, text in entry if kind != "whole"]
+
+
+def whole_deltas(deltas: Sequence[TokenDeltas]) -> list[Delta]:
+    """Return what SGLang's parsers for whole texts made of the output, or else what its streaming ones did."""
+    match deltas:
+        case [*_, [*_, ("whole", str(encoded))]]:
+            return msgspec.json.decode(encoded, type=list[Delta])
+    return streamed_deltas(deltas)
+
+
 def checksum(deltas: Sequence[TokenDeltas]) -> int:
     """Return the CRC-32 of the answer so far, however it was divided."""
-    runs = groupby(chain.from_iterable(filter(None, deltas)), key=itemgetter(0))
+    runs = groupby(streamed_deltas(deltas), key=itemgetter(0))
     return zlib.crc32(msgspec.json.encode([(kind, "".join(map(itemgetter(1), run))) for kind, run in runs]))
 
 

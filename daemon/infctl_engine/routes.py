@@ -75,6 +75,9 @@ async def _events(serving: Any, generation: Any, options: Options) -> AsyncGener
             outputs = serving.tokenizer_manager.generate_request(generation, None)
             stack.push_async_callback(outputs.aclose)  # aborts a request that still runs
             async for frame in frames_of(outputs, rid, options, feed):
+                # Not after a cut: the parsers for whole texts close a cut call, or return its markup as text.
+                if feed is not None and feed.is_complete and frame.deltas:
+                    frame.deltas[-1] = (frame.deltas[-1] or ()) + await parser.parse_whole()
                 yield b"data: %b\n\n" % _encode(frame)
     except (ParsedDifferently, ParserFailed, ValueError) as error:
         if isinstance(error, ParserFailed):

@@ -43,6 +43,7 @@ class TokenFeed:
 
     def __init__(self, parser: ChatParser, input_ids: list[int], options: Options) -> None:
         prompt_length = len(input_ids) - sum(options.steps)
+        self.is_complete = False  # the model itself has ended the answer
         self._parser = parser
         self._options = options
         self._carried = input_ids[prompt_length:]
@@ -98,6 +99,7 @@ class TokenFeed:
             deltas = parse([], text, None)
             flushed = parse(ids, "", finish)  # a parser of ids trims the stop itself
         else:
+            self.is_complete = True
             return parse(ids, text, finish)
         last_call = max((index for index, (kind, _) in enumerate(flushed) if kind == "call"), default=0)
         return deltas + flushed[:last_call] + [delta for delta in flushed[last_call:] if delta[0] != "arguments"]

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from infctl.domain.parsing.deltas import Delta
+from infctl.domain.parsing.deltas import StoredDelta
 from infctl.store.codec import Record
 
 # Appended to `surface` for a request that 0.1.0 would continue wrongly. It takes over no request of an unknown API.
@@ -69,7 +69,7 @@ class ListedSegment(SegmentRecord, frozen=True, kw_only=True):
 
     logprobs: dict[str, list[Any]] = msgspec.field(default_factory=dict)
     about_prompt: dict[str, Any] = msgspec.field(default_factory=dict)
-    deltas: list[tuple[Delta, ...] | None] = msgspec.field(default_factory=list)
+    deltas: list[tuple[StoredDelta, ...] | None] = msgspec.field(default_factory=list)
 
 
 class IdemRecord(Record, frozen=True, kw_only=True):

@@ -49,6 +49,10 @@ class Case:
     def is_cut(self) -> bool:
         return bool(self.limit_after) or "stop" in self.fields
 
+    @property
+    def is_forced(self) -> bool:
+        return self.fields.get("tool_choice") not in (None, "none")
+
     def adapt(self, family: Family) -> Case:
         """Return the nearest case that a model of the family can say."""
         case = self
@@ -94,6 +98,8 @@ CALL = Case("call", calls=(SHELL,))
 SEVERAL_CALLS = Case("several calls", TEXT, (SHELL, ESCAPES))
 LITERAL_STRINGS = Case("literal strings", calls=(LITERALS,))
 LIMIT_IN_ARGUMENTS = Case("limit in arguments", calls=(SHELL,), limit_after=IN_ARGUMENTS)
+NAMED = Case("named", calls=(SHELL,), fields={"tool_choice": {"type": "function", "function": {"name": "shell"}}})
+CORE_CASES = [ANSWER, SEVERAL_CALLS, LIMIT_IN_ARGUMENTS, NAMED]
 CASES = [
     Case("plain", TEXT, reasoning="", fields={"tools": None}),
     Case("reasoning", TEXT, fields={"tools": None}),
@@ -112,13 +118,13 @@ CASES = [
     Case("stop in text", TEXT, fields={"stop": ["boat sinks", "six, fr"]}),
     Case("stop in arguments", calls=(SHELL,), fields={"stop": ["half and"]}),
     Case("required", calls=(SHELL,), fields={"tool_choice": "required"}),
-    Case("named", calls=(SHELL,), fields={"tool_choice": {"type": "function", "function": {"name": "shell"}}}),
+    NAMED,
     Case("strict", calls=(SHELL,), fields={"tools": STRICT_TOOLS}),
     Case("tools forbidden", TEXT, fields={"tool_choice": "none"}),
     Case("not parallel", calls=(SHELL, ESCAPES), fields={"parallel_tool_calls": False}),
 ]
 
 
-def cases_of(family: Family) -> list[Case]:
-    cases = [case.adapt(family) for case in CASES]
+def cases_of(family: Family, cases: list[Case] = CASES) -> list[Case]:
+    cases = [case.adapt(family) for case in cases]
     return [case for case in cases if case.limit_after in case.output(family)]

@@ -10,6 +10,7 @@ from tests.parity.cases import LITERAL_STRINGS
 from tests.parity.clients import Answer, Json, Reply, Responses
 from tests.parity.rig import Reference
 
+GRAMMARS = ("json_schema", "structural_tag", "ebnf", "ebnf_full_assistant")
 CUT = "arguments that are not valid JSON"
 
 # SGLang's streaming parser loses the calls after the first of a list. The gateway gives SGLang's whole answer.
@@ -50,6 +51,9 @@ def assert_same_answer(reply: Reply, reference: Reference, *, stream: bool = Tru
     case = reference.case
     actual = reply.answer
     expected = sglang_answer(reference)
+    whole = reference.whole.answer
+    if not stream and not case.is_cut and (whole.calls or not case.is_forced):
+        expected = whole
     if case.calls:
         actual = replace(actual, text=actual.text.strip())
         expected = replace(expected, text=expected.text.strip())

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
-from tests.parity.cases import ANSWER, CALL, SEVERAL_CALLS, cases_of
-from tests.parity.clients import APIS, Chat
-from tests.parity.comparison import assert_same_answer, assert_sglang_understood, scheduler_input
+from tests.parity.call_syntax import JSON_LIST
+from tests.parity.cases import ANSWER, CALL, CASES, CORE_CASES, NAMED, SEVERAL_CALLS, STRICT_TOOLS, cases_of
+from tests.parity.clients import APIS, Chat, Messages, Responses
+from tests.parity.comparison import GRAMMARS, assert_same_answer, assert_sglang_understood, scheduler_input
 from tests.parity.families import FAMILIES, GLM_47, KIMI_K3, MAIN_FAMILIES, QWEN_3, QWEN_CODER, UNCHECKED
 
 pytestmark = [pytest.mark.sglang, pytest.mark.asyncio(loop_scope="session")]
+OTHER_CASES = [case for case in CASES if case not in CORE_CASES]
 
 
 async def test_every_parser_has_cases_or_a_reason(rig):
@@ -21,8 +25,22 @@ async def test_every_parser_has_cases_or_a_reason(rig):
 @pytest.mark.parametrize("family", FAMILIES, ids=str)
 async def test_gateway_equals_sglang(rig, family, subtests):
     engine = await rig.start(family)
-    apis = APIS if family in MAIN_FAMILIES else [Chat]
-    for case in cases_of(family):
+    is_main = family in MAIN_FAMILIES
+    await check_cases(rig, engine, CORE_CASES, APIS if is_main else [Chat], subtests)
+    if is_main:
+        await check_cases(rig, engine, OTHER_CASES, [Chat], subtests)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("family", FAMILIES, ids=str)
+async def test_remaining_cases_equal_sglang(rig, family, subtests):
+    apis = [Responses, Messages] if family in MAIN_FAMILIES else [Chat]
+    await check_cases(rig, await rig.start(family), OTHER_CASES, apis, subtests)
+
+
+async def check_cases(rig, engine, cases, apis, subtests):
+    family = engine.model.family
+    for case in cases_of(family, cases):
         with subtests.test(case.name):
             if case.name in family.refused_cases:
                 for url in (engine.record.url, rig.stage.cluster.url):
@@ -30,13 +48,16 @@ async def test_gateway_equals_sglang(rig, family, subtests):
                 continue
             reference = await rig.ask_sglang(engine, case)
             assert_sglang_understood(reference)
+            if case.is_forced and family.tool_parser != "muse":  # no grammar forces its calls
+                await check_forced_call(rig, engine, reference, apis)
+                continue
             for api in apis:
                 await check_streamed_and_whole(rig, engine, reference, api)
                 if case.name in (ANSWER.name, CALL.name):
                     await check_streams_as_early(rig, engine, reference, api)
 
 
-@pytest.mark.parametrize("frame_tokens", [3, 50])
+@pytest.mark.parametrize("frame_tokens", [pytest.param(3, marks=pytest.mark.long), 50])
 @pytest.mark.parametrize("family", [QWEN_3, QWEN_CODER, GLM_47, KIMI_K3], ids=str)
 async def test_larger_frames_change_nothing(rig, family, frame_tokens, subtests):
     engine = await rig.start(family)
@@ -46,6 +67,22 @@ async def test_larger_frames_change_nothing(rig, family, frame_tokens, subtests)
                 reference = await rig.ask_sglang(engine, case)
                 await engine.repeat(reference, frame_tokens=frame_tokens)
                 await check_streamed_and_whole(rig, engine, reference, Chat)
+
+
+async def check_forced_call(rig, engine, reference, apis):
+    """The prompt is SGLang's for the request, and the grammar is SGLang's for strict tools."""
+    tools = STRICT_TOOLS[:1] if reference.case.name == NAMED.name else STRICT_TOOLS
+    await rig.ask(reference.request | {"tools": tools}, stream=False, url=engine.record.url)
+    scheduled = (await engine.requests())[-1] | {"prompt": reference.scheduled["prompt"]}
+    if any(map(scheduled.get, GRAMMARS)):
+        for api in apis:
+            await check_streamed_and_whole(rig, engine, replace(reference, scheduled=scheduled), api)
+    else:
+        await engine.dictate(reference.case.output(replace(reference.family, calls=JSON_LIST)))
+        for stream in (True, False):
+            assert_same_answer(await rig.ask(reference.request, stream=stream), reference, stream=stream)
+    request = (await engine.requests())[-1]
+    assert any("seconds" in str(request.get(name)) for name in GRAMMARS), "the grammar lacks the tool's parameters"
 
 
 async def check_streamed_and_whole(rig, engine, reference, api):

@@ -153,7 +153,6 @@ class ParityRun:
         return engine
 
     async def _check_chat(self, servers: _Servers, chat: Chat) -> list[Check]:
-        # SGLang's whole answers come from other parsers than its streams. The gateway follows the streams in both.
         try:
             expected = await self._ask(servers.reference, chat, Progress(), stream=True)
         except RequestFailed as error:
@@ -168,7 +167,12 @@ class ParityRun:
             name = f"{chat.name}, {form}"
             try:
                 actual = await self._ask(servers.gateway, chat, Progress(), stream=stream)
-                checks.append(await _judge(servers, name, expected, actual))
+                check = await _judge(servers, name, expected, actual)
+                if not check.holds and not stream and servers.reference is not servers.gateway:
+                    # SGLang has other parsers for whole answers, which the gateway uses unless the answer was cut.
+                    expected = await self._ask(servers.reference, chat, Progress(), stream=False)
+                    check = await _judge(servers, name, expected, actual)
+                checks.append(check)
             except RequestFailed as error:
                 checks.append(Check(name, False, str(error)))
         return checks

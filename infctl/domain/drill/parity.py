@@ -59,6 +59,8 @@ _WEATHER = {
     },
 }
 _WITH_TOOLS = {"tools": [{"type": "function", "function": _WEATHER}], "max_tokens": 512}
+# Only for a strict tool does SGLang force a call with the same grammar as a gateway.
+_FORCED = {"tools": [{"type": "function", "function": {**_WEATHER, "strict": True}}], "tool_choice": "required"}
 _FORECAST = _user("What is the weather in Zürich for the next 2 days?")
 _CALL_ID = "call00001"  # Mistral's templates require nine letters or digits
 _CALL = {"id": _CALL_ID, "type": "function", "function": {"name": "get_weather", "arguments": '{"city": "Zürich"}'}}
@@ -80,7 +82,7 @@ CHATS = (
     Chat("conversation", {"messages": _CONVERSATION, "max_tokens": 48}),
     Chat("reasoning", {"messages": [_user("What is 17 + 25?")], **_THINKING}, needs_reasoning=True),
     Chat("tool call", {"messages": [_FORECAST], **_WITH_TOOLS}),
-    Chat("forced tool call", {"messages": [_FORECAST], "tool_choice": "required", **_WITH_TOOLS}),
+    Chat("forced tool call", {"messages": [_FORECAST], **_WITH_TOOLS, **_FORCED}),
     Chat("tool result", {"messages": _ROUND_TRIP, **_WITH_TOOLS}),
 )
 MIGRATION = Chat("migration", {"messages": [_user("Explain in detail how to bake bread.")], "max_tokens": 256})

@@ -11,6 +11,9 @@ from infctl.domain.parsing.partial_json import JsonValue
 Delta = tuple[Literal["reasoning", "text", "call", "arguments"], str]
 """`call` has the name of a new tool call, and `arguments` continues the last call."""
 
+StoredDelta = tuple[Literal["reasoning", "text", "call", "arguments", "whole"], str]
+"""As the engine plugin sends it: `whole` holds all the deltas of an answer that is not streamed."""
+
 
 def merged(deltas: list[Delta]) -> list[Delta]:
     """Join neighbours of the same kind."""

@@ -19,7 +19,7 @@ from infctl.domain.request.replay import Sampling
 from infctl_daemon.gateway.errors import invalid
 from infctl_daemon.gateway.request.logprobs import Logprobs
 from infctl_daemon.gateway.request.response_options import ResponseOptions
-from infctl_engine.protocol import Delta, TokenDeltas
+from infctl_engine.protocol import Delta, TokenDeltas, streamed_deltas
 
 MAX_N = 128  # as in OpenAI's API
 MAX_STREAMS = 256  # two hex digits tell the streams of one request apart
@@ -82,7 +82,7 @@ class GenerationJob:
 
     def deltas_between(self, start: int, end: int | None) -> list[Delta]:
         """Return what the engine parsed from these output tokens."""
-        return [delta for entry in self.deltas[start:end] if entry for delta in entry]
+        return streamed_deltas(self.deltas[start:end])
 
     @property
     def prompt_tokens(self) -> int:

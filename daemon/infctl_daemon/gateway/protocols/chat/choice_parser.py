@@ -16,6 +16,7 @@ from infctl.domain.tools.key import ToolKey
 from infctl_daemon.gateway.protocols.chat.reasoning_tokens import ReasoningTokenCounter
 from infctl_daemon.gateway.protocols.chat.remote_parse import WorkerCall, parse_remotely
 from infctl_daemon.gateway.request.generation import GenerationJob
+from infctl_engine.protocol import whole_deltas
 
 
 class ChoiceParser:
@@ -56,10 +57,12 @@ class ChoiceParser:
         return self._parse(ids, text, self._position + len(ids))
 
     def _parse(self, ids: Sequence[int], text: str, end: int | None) -> list[Delta]:
-        if self._job.request.parser_state:
-            deltas = self._output.take(self._job.deltas_between(self._position, end))
-        else:
+        if not self._job.request.parser_state:
             deltas = self._output.feed(text)
+        elif end is None and not self._position:  # nothing was streamed
+            deltas = self._output.take(whole_deltas(self._job.deltas))
+        else:
+            deltas = self._output.take(self._job.deltas_between(self._position, end))
         self._position += len(ids)
         if not self._counter.over:
             self._counter.take(ids)

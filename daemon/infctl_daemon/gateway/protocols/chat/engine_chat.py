@@ -30,7 +30,7 @@ def render_request(chat: ChatRequest, record: EndpointRecord) -> RenderRequest:
         "separate_reasoning": chat.separate_reasoning,
         "stream_reasoning": chat.parsing.stream_reasoning,
     }
-    return RenderRequest(body, parse_calls=_engine_parses_calls(record))
+    return RenderRequest(body, parse_calls=_engine_parses_calls(record), whole=not chat.stream)
 
 
 def _engine_parses_calls(record: EndpointRecord) -> bool:

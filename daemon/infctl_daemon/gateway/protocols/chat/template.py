@@ -17,7 +17,7 @@ from infctl_daemon.gateway.errors import ClientError, engine_message, invalid
 from infctl_daemon.gateway.protocols.chat.engine_chat import engine_batch, render_request
 from infctl_daemon.gateway.protocols.chat.fallback import fallback_batch
 from infctl_daemon.gateway.protocols.chat.image_parts import sources_in
-from infctl_daemon.gateway.protocols.chat.request import ChatRequest
+from infctl_daemon.gateway.protocols.chat.request import ChatRequest, has_grammar
 from infctl_daemon.gateway.protocols.chat.size_check import check_chat
 from infctl_daemon.gateway.protocols.chat.vision import ImageRenderer
 from infctl_daemon.gateway.request.generation import RequestBatch
@@ -56,6 +56,9 @@ async def _build_batch(
         rendered = await _post(rpc, record, RENDER_PATH, body, pin, Rendered)
         if ids is not None:
             rendered.input_ids = ids
+        # SGLang has no grammar to force some formats. A JSON list does it, except inside the channels of `muse`.
+        if chat.parsing.forced and not has_grammar(rendered.sampling_params) and record.tool_call_parser != "muse":
+            return fallback_batch(chat, rendered.input_ids, served)
         return engine_batch(chat, rendered, record)
     if ids is None:
         ids = await render(rpc, record, chat.rendering, pin)
