@@ -168,8 +168,9 @@ class ParityRun:
             try:
                 actual = await self._ask(servers.gateway, chat, Progress(), stream=stream)
                 check = await _judge(servers, name, expected, actual)
-                if not check.holds and not stream and servers.reference is not servers.gateway:
-                    # SGLang has other parsers for whole answers, which the gateway uses unless the answer was cut.
+                # SGLang has other parsers for whole answers, which the gateway uses unless the answer was cut.
+                is_parsed_whole = not stream and actual.finish_reason != "length"
+                if is_parsed_whole and not check.holds and servers.reference is not servers.gateway:
                     expected = await self._ask(servers.reference, chat, Progress(), stream=False)
                     check = await _judge(servers, name, expected, actual)
                 checks.append(check)
