@@ -28,6 +28,7 @@ class Options:
     host: str = "127.0.0.1"
     port: int = 30000
     world: int = 1
+    attn_dp_size: int = 1
     nnodes: int = 1
     node_rank: int = 0
     dist_init_addr: str | None = None
@@ -127,6 +128,7 @@ def _parser() -> argparse.ArgumentParser:
     engine.add_argument("--port", type=int, default=30000)
     engine.add_argument("--tp", "--tp-size", "--tensor-parallel-size", dest="tp", type=int, default=1)
     engine.add_argument("--pp", "--pp-size", "--pipeline-parallel-size", dest="pp", type=int, default=1)
+    engine.add_argument("--attn-dp-size", type=int, default=1, help="ranks to route to; they share one scheduler")
     engine.add_argument("--nnodes", type=int, default=1)
     engine.add_argument("--node-rank", type=int, default=0)
     engine.add_argument("--dist-init-addr", "--nccl-init-addr")
@@ -251,6 +253,7 @@ def parse(argv: Sequence[str]) -> Options:
         host=args.host,
         port=args.port,
         world=world,
+        attn_dp_size=args.attn_dp_size,
         nnodes=args.nnodes,
         node_rank=args.node_rank,
         dist_init_addr=args.dist_init_addr,

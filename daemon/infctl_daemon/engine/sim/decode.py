@@ -10,11 +10,12 @@ from __future__ import annotations
 from typing import Any
 
 from infctl_daemon.engine.sim.request import Finish, Request
+from infctl_daemon.engine.sim.token_fault import TokenFault
 from infctl_daemon.engine.sim.tokens import mix
 
 
 def decode_step(
-    batch: list[Request], steps: int, wrong: bool, drafts: int = 1
+    batch: list[Request], steps: int, wrong: TokenFault | None, drafts: int = 1
 ) -> tuple[list[tuple[Any, ...]], list[Request]]:
     """Run `steps` steps of up to `drafts` tokens; return the updates in order and the requests that finished."""
     updates: list[tuple[Any, ...]] = []

@@ -8,7 +8,7 @@ delay. `"call": true` waits for the next gateway request and counts only its tok
     leave          rank: 0… | "detokenizer"                      exits with code 0
     freeze, thaw   rank: 0… | "main" | "detokenizer"             SIGSTOP, SIGCONT
     refuse         mode: "connection" | "503", seconds (0: until cleared)
-    wrong_token    on: bool        the model generates wrong tokens (a canary notices)
+    wrong_token    on: bool, mode, dp_rank                       the model generates other tokens; see `TokenFault`
     slow           factor: float   each step takes that many times as long
     hold           at: n           requests wait once they have n output tokens, while the scheduler runs on
     wire           do: "cut" | "garbage" | "bad_id" | "taken_back" | "abort_500" | "abort_503"
@@ -34,6 +34,7 @@ from typing import Any
 from aiohttp import web
 
 from infctl_daemon.engine.sim.argv import PLUGIN_MODES
+from infctl_daemon.engine.sim.token_fault import TOKEN_FAULT_MODES
 from infctl_daemon.engine.sim.wire_faults import KINDS as WOUNDS
 from infctl_daemon.engine.sim.wire_faults import Call, WireFaults
 
@@ -139,7 +140,11 @@ class Faults:
             raise BadFault(f"unknown wound {wanted.get('do')!r}, expected one of {', '.join(WOUNDS)}")
         if kind == "plugin" and wanted.get("mode") not in PLUGIN_MODES:
             raise BadFault(f"unknown mode {wanted.get('mode')!r}, expected one of {', '.join(PLUGIN_MODES)}")
+        if kind == "wrong_token" and wanted.setdefault("mode", "weights") not in TOKEN_FAULT_MODES:
+            raise BadFault(f"unknown mode {wanted['mode']!r}, expected one of {', '.join(TOKEN_FAULT_MODES)}")
         try:
+            if "dp_rank" in wanted:
+                wanted["dp_rank"] = int(wanted["dp_rank"])
             wait = Wait(wanted, int(wanted.pop("tokens", 0)), float(wanted.pop("after", 0.0)))
             float(wanted.get("factor", 1.0)), float(wanted.get("seconds", 0.0))
             int(wanted.get("count", 1)), int(wanted.get("at", 0))
@@ -167,7 +172,7 @@ class Faults:
         elif kind == "refuse":
             await self._refuse(str(fault.get("mode", "connection")), float(fault.get("seconds", 0.0)))
         elif kind == "wrong_token":
-            self.notify(("wrong", on))
+            self.notify(("wrong", fault["mode"] if on else "", fault.get("dp_rank")))
         elif kind == "slow":
             self.notify(("slow", float(fault.get("factor", 1.0))))
         elif kind == "hold":
@@ -185,7 +190,7 @@ class Faults:
             self._waiting.clear()
             self._expecting.clear()
             self.wire_faults.clear()
-            self.notify(("wrong", False))
+            self.notify(("wrong", "", None))
             self.notify(("slow", 1.0))
             self.notify(("hold", 0))
             await self.listen(True)

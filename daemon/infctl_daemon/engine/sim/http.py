@@ -108,6 +108,8 @@ class HttpApi:
             memory=options.max_total_tokens,
             reserved=options.reserved_tokens,
             speculative=options.speculative_algorithm is not None,
+            refuses_logprobs=options.speculative_algorithm == "UNO",
+            dp_ranks=options.attn_dp_size,
             strict_thinking=options.strict_thinking,
             plugin=lambda: switches().plugin or options.plugin,
         )

@@ -66,13 +66,16 @@ def loads(
         },
         "queues": {"waiting": now.waiting, "grammar": 0, "paused": 0, "retracted": 0, "prealloc_ready": 0},
     }
+    # rank 0 reports all the work
+    idle = load | {name: 0 for name in load if name.startswith(("num_", "total_"))} | {"decode_moments": None}
+    other_ranks = [idle | {"dp_rank": rank} for rank in range(1, options.attn_dp_size)]
     return {
         "timestamp": datetime.now(UTC).isoformat(timespec="microseconds"),
         "version": VERSION,
         "accelerator": None,
         "num_accelerators": options.world,
         "process_start_time": _STARTED,
-        "loads": [load] if now.timestamp else [],
+        "loads": [load, *other_ranks] if now.timestamp else [],
     }
 
 

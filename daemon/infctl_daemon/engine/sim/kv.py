@@ -76,7 +76,7 @@ class Memory:
 
     def remember(self, request: Request) -> None:
         """Keeps what was computed for a request so far."""
-        if not self._keep:
+        if not self._keep or not request.cacheable:
             return
         kept = self._kept
         ids = (*request.ids, *request.out)[: request.held_tokens - request.to_prefill]

@@ -22,8 +22,8 @@ from infctl_daemon.engine.sim.argv import Options
 from infctl_daemon.engine.sim.engine import Engine, Live
 from infctl_daemon.engine.sim.request import by_length
 from infctl_daemon.engine.sim.stream import Whole
+from infctl_daemon.engine.sim.validation import FAKE_HOST
 
-FAKE_HOST = "2.2.2.2"
 """SGLang's name for nobody: a half that is given it transfers nothing, and a decode engine says what it will."""
 
 _ROOM = struct.Struct("!Q")

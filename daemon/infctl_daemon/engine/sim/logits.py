@@ -16,6 +16,7 @@ from infctl_daemon.engine.sim.tokens import Vocabulary, mix
 _LIKELY = 8
 _FLOOR = -6.0
 _REST = 0.05
+_NEAR_TIE = 0.4
 _UNIT = 1.0 / (1 << 64)
 
 Entry = tuple[float, int]
@@ -103,6 +104,11 @@ class Distribution:
         if self._pool[token] > _FLOOR:
             return token
         return self._whole(1)[0][1]
+
+    def flip_near_tie(self, token: int) -> int:
+        """Return the second most likely token if `token` is only just ahead of it, and otherwise `token`."""
+        (best_logprob, best), (second_logprob, second) = self.top(2)
+        return second if token == best and best_logprob - second_logprob < _NEAR_TIE else token
 
     def log_probability(self, token: int) -> float:
         if self._log_sum is None:

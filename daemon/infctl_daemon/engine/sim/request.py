@@ -6,12 +6,14 @@ be the start of a stop string. As with the engine plugin, the last `carried` inp
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from infctl_daemon.engine.sim.constraint import Constraint
 from infctl_daemon.engine.sim.logits import Distribution, LogitAdjustments, LogprobRequest, best_of
+from infctl_daemon.engine.sim.token_fault import TokenFault
 from infctl_daemon.engine.sim.tokens import Vocabulary, fold
 
 Finish = dict[str, Any]
@@ -52,7 +54,9 @@ class Request:
         "adapter",
         "asked",
         "cache_salt",
+        "cacheable",
         "cached",
+        "dp_rank",
         "every",
         "features",
         "ids",
@@ -96,6 +100,8 @@ class Request:
         self.every: int = params["every"]
         self.adapter: str | None = params["adapter"]
         self.cache_salt: str | None = params.get("cache_salt")
+        self.cacheable: bool = params.get("cacheable", True)
+        self.dp_rank: int = params.get("dp_rank", 0)
         self.space: int = params["space"]
         self.trim = (params["skip_special"], params["no_stop_trim"])
         self._vocab = vocab
@@ -160,12 +166,14 @@ class Request:
             return self._finish(token)
         return None
 
-    def step(self, wrong: bool) -> Finish | None:
+    def step(self, wrong: TokenFault | None) -> Finish | None:
         """Says one more token; the reason when it was the last one."""
         if self._max_new == 0:
             return by_length(0)
         banned = self._banned if len(self.out) < self._min_new else ()
-        salt = self._salt ^ (0x5EED if wrong else 0)
+        fault = wrong.mode_at(self.dp_rank, len(self.out)) if wrong else ""
+        damage = 0x5EED if fault == "weights" else 0
+        salt = self._salt ^ damage
         first = self._forced(self.state) if not banned else None
         adjust = self._adjust
         if self._constraint and (allowed := self._constraint.allowed(may_end=not (banned or self._ignore_eos))):
@@ -179,9 +187,19 @@ class Request:
                 self._vocab, self.state, self._missing, salt=salt, banned=banned, first=first, adjust=adjust
             )
             token = odds.best()
-        if self.asked is not None:
-            odds = Distribution(self._vocab, self.state, self._missing, banned=banned, first=first, adjust=adjust)
-            self.output_logs.append(self.asked.entry(odds, token))
+        if fault in ("nan", "flat"):
+            token = 0
+            if self.asked is not None:
+                logprob = None if fault == "nan" else -math.log(self._vocab.size)
+                self.output_logs.append((logprob, token, [(logprob, top) for top in range(self.asked.top)], None))
+        elif fault == "rounding" or self.asked is not None:
+            odds = Distribution(
+                self._vocab, self.state, self._missing, salt=damage, banned=banned, first=first, adjust=adjust
+            )
+            if fault == "rounding":
+                token = odds.flip_near_tie(token)
+            if self.asked is not None:
+                self.output_logs.append(self.asked.entry(odds, token))
         self._count(token)
         self.out.append(token)
         self._missing = self._vocab.after(token, self._missing)

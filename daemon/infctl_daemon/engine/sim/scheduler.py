@@ -25,6 +25,7 @@ from infctl_daemon.engine.sim.load_snapshot import Loads, LoadSnapshot
 from infctl_daemon.engine.sim.rank import Collective
 from infctl_daemon.engine.sim.recite import recital
 from infctl_daemon.engine.sim.request import Request
+from infctl_daemon.engine.sim.token_fault import TokenFault
 from infctl_daemon.engine.sim.tokens import Vocabulary, origin
 
 log = logging.getLogger("sim")
@@ -61,7 +62,7 @@ class Scheduler:
         self._compiled: set[str] = set()
         self._deferred: list[tuple[Any, ...]] = []
         self._slow = 1.0
-        self._wrong = False
+        self._wrong: TokenFault | None = None
         self._hold = 0  # output tokens at which requests wait; 0: they do not
         self._steps = 0
         self._prefill_steps = 0
@@ -163,8 +164,8 @@ class Scheduler:
                 self._slow = factor
             case ("hold", at):
                 self._hold = at
-            case ("wrong", on):
-                self._wrong = on
+            case ("wrong", mode, dp_rank):
+                self._wrong = TokenFault(mode, dp_rank) if mode else None
             case ("leave",):
                 self._leaving = True
 
@@ -182,7 +183,7 @@ class Scheduler:
             self._probed = True  # answered after the next step, past the detokenizer: it may hang unnoticed
             return
         limit = self._options.max_queued_requests if self._options.mode == "null" else None
-        if limit is not None and len(self._waiting) >= limit:
+        if limit is not None and len(self._waiting) >= limit * self._options.attn_dp_size:  # each rank has a queue
             full = {"type": "abort", "status_code": 503, "message": "The request queue is full."}
             self._output.send([(rid, [], full, (0, 0, 0), None, None)])
             return

@@ -22,6 +22,8 @@ from infctl_daemon.engine.sim.logprobs import LogprobOptions
 from infctl_daemon.engine.sim.lora import Adapters, LoraError
 from infctl_daemon.engine.sim.patterns import GRAMMARS, pattern_of
 
+FAKE_HOST = "2.2.2.2"
+
 
 class Refused(Exception):
     """A well-formed request that the engine will not run (SGLang's ValueError)."""
@@ -40,6 +42,8 @@ class Limits:
     memory: int
     reserved: int = 0  # tokens that speculative decoding sets aside in every request
     speculative: bool = False
+    refuses_logprobs: bool = False
+    dp_ranks: int = 1
     strict_thinking: bool = False
     plugin: Callable[[], str] = lambda: "working"  # its current mode
 
@@ -108,6 +112,10 @@ def admit(body: dict[str, Any], limits: Limits) -> Generate:
             raise Refused(str(error)) from error
     made.params["adapter"] = adapter or None
     made.params["cache_salt"] = body.get("cache_salt")
+    made.params["cacheable"] = body.get("bootstrap_host") != FAKE_HOST
+    made.params["dp_rank"] = dp_rank = body.get("routed_dp_rank") or 0
+    if dp_rank not in range(limits.dp_ranks):
+        raise Refused(f"routed_dp_rank={dp_rank} out of range [0, {limits.dp_ranks})")
     space = [body.get("extra_key"), body.get("cache_salt")]
     made.params["space"] = zlib.crc32(repr(space).encode()) if any(space) else 0
     made.params["budget"] = budget = body.get("max_thinking_tokens")
@@ -152,6 +160,8 @@ def _logs(body: dict[str, Any], limits: Limits) -> LogprobOptions | None:
             )
     if not body.get("return_logprob"):
         return None
+    if limits.refuses_logprobs:
+        raise Refused("UNO speculative decoding does not support returned logprobs.")
     start, top = body.get("logprob_start_len"), body.get("top_logprobs_num") or 0
     if isinstance(top, list) or not 0 <= top <= limits.vocab:
         raise Refused(f"top_logprobs must be an integer in [0, {limits.vocab}], got {top!r}.")

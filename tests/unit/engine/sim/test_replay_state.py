@@ -52,7 +52,7 @@ class Model:
         request, steps, done = self.request(*args, **more), [], False
         assert request.restore()
         while not done:
-            updates, done = decode_step([request], 1, False, drafts)
+            updates, done = decode_step([request], 1, None, drafts)
             steps += [update[1] for update in updates]
         return steps
 
