@@ -14,6 +14,6 @@ spec:
     disruptions: 1                  # how many groups may be drained at once
     recoveryTokens: 0               # tokens that may be replayed at once; 0: the largest group's load
   canary:                           # every new launch must answer this prompt correctly before it serves
-    prompt: The quick brown fox jumps over
+    prompt: Aa Bb Cc Dd Ee Ff Gg
     tokens: 8
     # answer: [464, 16931]          # expected token ids; if omitted, two groups must agree

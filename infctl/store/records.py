@@ -60,6 +60,10 @@ class NodeSpec(Record, frozen=True, kw_only=True):
     drain: str = ""
 
 
+CANARY_PROMPT = "Aa Bb Cc Dd Ee Ff Gg"  # no near ties follow it, yet damage shows sooner than in counting
+LEGACY_CANARY_PROMPT = "The quick brown fox jumps over"  # the default of 0.2.0 and earlier
+
+
 class PoolSpec(Record, frozen=True, kw_only=True):
     """`pools/<p>/spec`: `model` is the name that clients request.
 
@@ -73,7 +77,7 @@ class PoolSpec(Record, frozen=True, kw_only=True):
     min_ready: int = 1
     disruptions: int = 1
     recovery_tokens: int = 0
-    canary_prompt: str = "The quick brown fox jumps over"
+    canary_prompt: str = LEGACY_CANARY_PROMPT
     canary_tokens: int = 8
     canary_answer: list[int] = msgspec.field(default_factory=list)
     canary_revision: str = ""

@@ -33,6 +33,26 @@ def stored(endpoint: str, key: str, value: bytes | None = None) -> KeyValue | No
     return asyncio.run(ask())
 
 
+def test_default_canary_prompt_changes_no_existing_pool(infctl: Run, endpoint: str) -> None:
+    def apply(name: str, **canary: object) -> str:
+        document = {
+            "apiVersion": "infctl/v1",
+            "kind": "Pool",
+            "metadata": {"name": name},
+            "spec": {"model": name, "canary": canary},
+        }
+        assert infctl("apply", "-f", "-", stdin=json.dumps(document), INFCTL_CLUSTER="prompts").returncode == 0
+        return json.loads(stored(endpoint, Keys("prompts").pool_spec(name)).value)["canary_prompt"]
+
+    legacy = "The quick brown fox jumps over"
+    default = apply("new")
+    assert default.startswith("Aa Bb")
+    assert apply("answered", answer=[1, 2]) == legacy
+    apply("old", prompt=legacy)
+    assert apply("old") == legacy
+    assert apply("old", prompt=default) == default
+
+
 def test_created_unchanged_configured(infctl: Run, tmp_path: Path) -> None:
     env = {"INFCTL_CLUSTER": "apply1"}
     # the group comes first in the folder: pools are written first all the same

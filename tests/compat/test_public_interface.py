@@ -8,6 +8,8 @@ import pytest
 from tests.compat.interface import SECTIONS, breaks
 from tests.compat.release import TODAY, describe
 
+# Only a new pool without `canary.answer` gets another prompt.
+CANARY_DEFAULT = ("configuration", "Pool.spec.canary.prompt", 'default "The quick brown fox jumps over"')
 # The known differences of docs/reference/compatibility.md, as (section, subject, fact).
 WITHDRAWN = {
     "0.1.0": [
@@ -19,7 +21,9 @@ WITHDRAWN = {
         ("sdk", "Settings.__init__", "deadline=600.0"),
         # Input of the rule that ADR 12 replaced. Recordings that have it open, and it is ignored.
         ("recorded_types", "Polled", "field busy"),
+        CANARY_DEFAULT,
     ],
+    "0.2.0": [CANARY_DEFAULT],
 }
 
 SCRIPTS = {

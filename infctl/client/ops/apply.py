@@ -22,7 +22,7 @@ from infctl.ports.store import Compare, KeyValue, Put, Store
 from infctl.store.codec import BadRecord, Stored, decode_stored, encode
 from infctl.store.keys import Keys
 from infctl.store.notifications import notify_hosts
-from infctl.store.records import EventRecord, GroupSpec, PoolSpec
+from infctl.store.records import CANARY_PROMPT, LEGACY_CANARY_PROMPT, EventRecord, GroupSpec, PoolSpec
 from infctl.store.stamp import event_id, now_text
 
 _TRIES = 4
@@ -83,10 +83,11 @@ async def _apply(store: Store, keys: Keys, spec: Spec, reason: str, dry_run: boo
         have = await store.get(key)
         try:
             stored = _stored(spec, have)
-            spec = _keep_stored(spec, stored)
+            spec = _fill_canary_prompt(_keep_stored(spec, stored), stored)
             applied = _outcome(spec, stored)
         except BadRecord as error:
             stored = None
+            spec = _fill_canary_prompt(spec, None)
             applied = replace(_outcome(spec, None), outcome=ApplyOutcome.CONFIGURED, unreadable=error.message)
         if dry_run or applied.outcome is ApplyOutcome.UNCHANGED:
             return applied
@@ -119,6 +120,16 @@ def _keep_stored(spec: Spec, stored: Stored[Spec] | None) -> Spec:
             hint="change the pool's template, or give this group another name",
         )
     return msgspec.structs.replace(spec, created_at=getattr(before, "created_at", "") if stored else now_text())
+
+
+def _fill_canary_prompt(spec: Spec, stored: Stored[Spec] | None) -> Spec:
+    """Choose the prompt of a pool whose document has none, so that a file written for 0.2.0 changes nothing."""
+    if not isinstance(spec, PoolSpec) or spec.canary_prompt:
+        return spec
+    before = stored.record if stored else None
+    has_legacy_prompt = isinstance(before, PoolSpec) and before.canary_prompt == LEGACY_CANARY_PROMPT
+    prompt = LEGACY_CANARY_PROMPT if has_legacy_prompt or spec.canary_answer else CANARY_PROMPT
+    return msgspec.structs.replace(spec, canary_prompt=prompt)
 
 
 def _outcome(spec: Spec, stored: Stored[Spec] | None) -> ApplyResult:

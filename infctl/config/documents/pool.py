@@ -22,7 +22,7 @@ _CANARY = ("spec", "canary")
 class CanaryPart(Part):
     """The test prompt that every launch must answer correctly; `answer` optionally gives the expected token ids."""
 
-    prompt: Annotated[PlainText, Field(min_length=1)] = "The quick brown fox jumps over"
+    prompt: PlainText = ""  # `apply` chooses the default
     tokens: int | None = Field(default=None, ge=1, le=64)
     answer: list[Annotated[int, Field(ge=0)]] = Field(default_factory=list, max_length=64)
     revision: str = ""

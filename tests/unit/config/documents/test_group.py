@@ -167,7 +167,7 @@ def test_a_pool_that_cannot_hold_is_refused(spec: dict[str, Any], says: str) -> 
 def test_defaults_of_documents_are_those_of_the_records() -> None:
     bare = GroupSpec(name="a", pool="p", node="n", python="/py", model_path="/m", max_running=4, max_queued=8)
     assert group() == bare
-    assert pool() == PoolSpec(name="a", model="m")
+    assert pool() == PoolSpec(name="a", model="m", canary_prompt="")
 
 
 def test_one_host_has_one_form_however_it_is_written() -> None:

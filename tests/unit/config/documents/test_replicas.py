@@ -47,7 +47,9 @@ def role(**template: Any) -> dict[str, Any]:
 
 def test_the_defaults_are_those_of_the_records() -> None:
     template = GroupSpec(name="", pool="", node="", engine="sim", model_path="/m", max_running=4, max_queued=8)
-    assert stored(ROLE) == PoolSpec(name="p", model="m", roles={"unified": RoleSpec(replicas=2, template=template)})
+    assert stored(ROLE) == PoolSpec(
+        name="p", model="m", canary_prompt="", roles={"unified": RoleSpec(replicas=2, template=template)}
+    )
     assert [one.template.role for one in stored(PAIR).roles.values()] == ["prefill", "decode"]
     autoscaled = stored({"template": TEMPLATE, "autoscale": {"minReplicas": 3, "maxReplicas": 4}})
     assert autoscaled.roles["unified"].replicas == 3
