@@ -19,23 +19,28 @@ from infctl.store.keys import Keys
 from infctl.store.records import GroupSpec, KnownAnswer, PoolSpec
 from infctl_daemon.engine import identity
 from infctl_daemon.engine.canary import Canary, WrongAnswer, arithmetic
-from infctl_daemon.engine.client import EngineClient, GenerateResult
+from infctl_daemon.engine.client import EngineClient, GenerateResult, SchedulerLoads
 from infctl_daemon.engine.identity import ModelIdentity
 from tests.support.etcd import BINARIES, LiveEtcd, live_etcd, store_on
 from tests.support.noded import model
 
 KEYS = Keys("default")
-RIGHT, WRONG, ODD = ((n,) * 8 for n in (1, 2, 3))
+RIGHT, WRONG, ODD, ROUNDED = ((n,) * 8 for n in (1, 2, 3, 4))
 
 
 class Says(EngineClient):
-    """An engine that answers what it is told to."""
+    """An engine that answers what it is told to. The tokens of RIGHT and ROUNDED are nearly tied."""
 
     def __init__(self, ids: tuple[int, ...]) -> None:
         self.ids = ids
 
-    async def generate(self, input_ids: list[int], tokens: int, rid: str, timeout: float) -> GenerateResult:
-        return GenerateResult(self.ids, "", "")
+    async def loads(self, timeout: float) -> SchedulerLoads:
+        return SchedulerLoads((1.0,), 0, 0)
+
+    async def generate(self, input_ids: list[int], tokens: int, rid: str, timeout: float, **_: Any) -> GenerateResult:
+        logprob = -0.8 if self.ids in (RIGHT, ROUNDED) else -6.0
+        top_logprobs = {RIGHT[0]: logprob, ROUNDED[0]: logprob} | {self.ids[0]: -0.7}
+        return GenerateResult(self.ids[:tokens], "", "", top_logprobs=top_logprobs)
 
 
 @dataclass
@@ -129,12 +134,11 @@ async def test_two_that_agree_outvote_a_wrong_first_whose_next_checked_canary_fa
     first = world.canary("a", WRONG)
     assert await first.check(world.store, KEYS, 5.0) is None
     assert await world.check("b", RIGHT) is not None
-    assert await first.answer(5.0) == first.expected  # not outvoted yet: it serves on
+    assert await first.recheck(5.0) is None  # not outvoted yet: it serves on
     third = world.canary("c", RIGHT)
     assert await third.check(world.store, KEYS, 5.0) is None
     assert third.confirmed
-    assert await first.answer(5.0) != first.expected
-    assert first.differs(WRONG) == (
+    assert await first.recheck(5.0) == WrongAnswer(
         f"group/a answered {list(WRONG)}, the pool's known answer is {list(RIGHT)}, agreed by group/b and group/c"
     )
     assert await world.check("a", WRONG) is not None
@@ -153,6 +157,42 @@ async def test_of_two_that_differ_and_start_at_once_one_is_refused(world: World)
     found = await asyncio.gather(world.check("a", RIGHT), world.check("b", WRONG))
     assert sorted(wrong is None for wrong in found) == [False, True]
     assert world.kinds == ["answer.recorded", "answer.differs"]
+
+
+async def test_near_ties_at_once_confirm_one_answer(world: World) -> None:
+    assert await asyncio.gather(world.check("a", RIGHT), world.check("b", ROUNDED)) == [None, None]
+    assert world.kinds == ["answer.recorded", "answer.confirmed"]
+
+
+async def test_near_ties_outvote_a_wrong_first(world: World) -> None:
+    await world.check("a", WRONG)
+    assert await world.check("b", RIGHT) is not None
+    assert await world.check("c", ROUNDED) is None
+    assert (await world.known()).output_ids == list(RIGHT)
+
+
+async def test_near_ties_match_stored_and_operator_answers(world: World) -> None:
+    await put_legacy_answer(world)
+    assert await world.check("a", ROUNDED) is None
+    assert (await world.known()).output_ids == list(RIGHT)
+    world.pool = PoolSpec(name="p", model="tiny", canary_answer=list(ROUNDED))
+    assert await world.check("a", RIGHT) is None
+
+
+@pytest.mark.parametrize(
+    "change", [{"canary_prompt": "Another"}, {"canary_answer": list(ODD)}], ids=["prompt", "answer"]
+)
+async def test_both_sides_of_a_rollout_keep_their_answers(world: World, change: dict[str, Any]) -> None:
+    def replica(group: str, ids: tuple[int, ...], **settings: Any) -> Canary:
+        return replace(world.canary(group, ids), arithmetic="same", pool=PoolSpec(name="p", model="tiny", **settings))
+
+    old = replica("a", RIGHT)
+    for canary in (old, replica("b", ODD, **change), replica("c", ODD, **change)):
+        assert await canary.check(world.store, KEYS, 5.0) is None
+    assert await old.recheck(5.0) is None
+    assert await replica("d", WRONG).check(world.store, KEYS, 5.0) is not None
+    assert await replica("d", RIGHT).check(world.store, KEYS, 5.0) is None
+    assert await replica("e", WRONG, **change).check(world.store, KEYS, 5.0) is not None
 
 
 async def test_the_operators_answer_needs_no_vote(world: World) -> None:
@@ -251,7 +291,7 @@ async def test_a_store_that_does_not_answer_neither_passes_nor_fails_anyone(worl
     try:
         with pytest.raises(StoreUnavailable):
             await world.check("b", RIGHT)
-        assert await running.answer(5.0) == running.expected
+        assert await running.recheck(5.0) is None
     finally:
         world.etcd.thaw()
     assert await world.check("b", RIGHT) is None

@@ -2,7 +2,7 @@
 
 An endpoint is published only after its engine gives the answer that the pool's groups agree on (R2). The first answer
 is provisional until a second group confirms it, and a group serving on a provisional answer rechecks whether it was
-outvoted. A store outage changes nothing (R5).
+outvoted. A store outage changes nothing (R5). Answers that differ only at near ties are the same answer (ADR 18).
 
 A prefill worker generates one token, which is compared within its role. A decode worker has no KV cache on its own, so
 it only has to respond. Templates that differ in their arithmetic, such as the dtype, each have their own answer.
@@ -15,7 +15,7 @@ import contextlib
 import hashlib
 import os
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from infctl.domain.engine.flags import value_of
 from infctl.domain.errors import InfctlError, Rejected, StoreError
@@ -26,12 +26,13 @@ from infctl.store.keys import Keys
 from infctl.store.records import GroupSpec, PoolSpec
 from infctl.store.stamp import now_text
 from infctl_daemon.engine import identity, known_answer
+from infctl_daemon.engine.canary_run import CanaryRun
 from infctl_daemon.engine.client import EngineClient
 from infctl_daemon.engine.identity import ModelIdentity
 from infctl_daemon.engine.known_answer import CanaryRequest
 
 LOOKUP_TIMEOUT = 1.0
-# Flags that may change correct output. If any other changes it, the template is broken, and its rollout fails.
+# Flags that may change correct output by more than rounding. If any other does, the template is broken.
 _ARITHMETIC = (
     "--dtype", "--quantization", "--kv-cache-dtype", "--torchao-config", "--modelopt-quant", "--attention-backend",
     "--prefill-attention-backend", "--decode-attention-backend", "--moe-runner-backend", "--device",
@@ -48,10 +49,14 @@ class WrongAnswer:
     why: str
 
 
+def _short_hash(value: object) -> str:
+    return hashlib.sha256(repr(value).encode()).hexdigest()[:8]
+
+
 def arithmetic(spec: GroupSpec) -> str:
     """Return a hash of the template's settings that may change correct output; "" for a hand-written group."""
     settings = [value_of(spec.engine_args, flag) for flag in _ARITHMETIC], spec.tp, spec.ep, spec.deterministic
-    return hashlib.sha256(repr(settings).encode()).hexdigest()[:8] if spec.template_hash else ""
+    return _short_hash(settings) if spec.template_hash else ""
 
 
 @dataclass(slots=True)
@@ -70,6 +75,11 @@ class Canary:
     source: str = ""
     role: Role = Role.UNIFIED
     arithmetic: str = ""
+    dp: int = 1
+    use_logprobs: bool = True
+    dummy_weights: bool = False  # for benchmarks; their logits may be flat
+    # one for the launch, so that an engine that caches canaries after all holds them only once
+    _salt: str = field(default_factory=lambda: os.urandom(16).hex())
     _known: tuple[Store, str] | None = None
 
     async def _prompt(self) -> list[int]:
@@ -78,14 +88,18 @@ class Canary:
             self.input_ids = [i for i in ids if not self.model.vocab_size or i < self.model.vocab_size] or [1]
         return self.input_ids
 
-    async def _generate(self, timeout: float) -> tuple[int, ...]:
-        # must not share a prefix with any stream's id: the engine aborts by prefix
-        rid = f"canary-{os.urandom(8).hex()}"
-        answer = await self.engine.generate(await self._prompt(), self.tokens, rid, timeout)
-        if answer.weight_version and answer.weight_version != self.model.revision:
-            why = f"weight version {answer.weight_version!r}, expected {self.model.revision!r}"
-            raise Rejected(why, reason="WrongRevision")
-        return answer.ids
+    async def _new_run(self, timeout: float) -> CanaryRun:
+        loads = await self.engine.loads(timeout)
+        return CanaryRun(
+            engine=self.engine,
+            revision=self.model.revision,
+            prompt=await self._prompt(),
+            tokens=self.tokens,
+            ranks=max(self.dp, len(loads.stamps)),  # --attn-dp-size adds some
+            salt=self._salt,
+            timeout=timeout,
+            use_logprobs=self.use_logprobs,
+        )
 
     @property
     def tokens(self) -> int:
@@ -96,7 +110,10 @@ class Canary:
     def _question(self) -> CanaryRequest:
         model, ids = self.model, tuple(self.input_ids or ())
         if self.arithmetic:
-            return CanaryRequest(f"{model.published}+{self.arithmetic}", ids, self.tokens)
+            revision = f"{model.published}+{self.arithmetic}"
+            if operator_ids := self._operators():
+                revision += f"+{_short_hash(operator_ids)}"  # it must not bind the other side of a rollout
+            return CanaryRequest(revision, ids, self.tokens)
         return CanaryRequest(model.published, ids, self.tokens, model.legacy, model.legacy_exact)
 
     def _operators(self) -> tuple[int, ...]:
@@ -107,17 +124,25 @@ class Canary:
     async def check(self, store: Store, keys: Keys, timeout: float) -> WrongAnswer | None:
         """Return None if the answer matches the pool's. Raises StoreError, or NotReady if the engine is silent."""
         try:
-            ids = await self._generate(timeout)
+            return await self._check(await self._new_run(timeout), store, keys)
         except Rejected as error:
             return WrongAnswer(error.message)
+
+    async def _check(self, run: CanaryRun, store: Store, keys: Keys) -> WrongAnswer | None:
+        await run.ask_ranks()
+        ids = run.answers[0]
         if len(ids) != self.tokens:
             return WrongAnswer(f"generated {len(ids)} tokens instead of {self.tokens}")
         if self.role is Role.DECODE:
             return None
+        if not self.dummy_weights and await run.has_degenerate_logits():
+            return WrongAnswer(f"answered {list(ids)} from NaN or flat logits; check the weights and the dtype")
+        if (rank := await run.find_wrong_rank(ids)) is not None:
+            return WrongAnswer(f"data-parallel rank {rank} answered {list(run.answers[rank])}, rank 0 {list(ids)}")
         key = keys.pool_answer(self.pool.name, self.role)
         voice = Vote(self.group or self.node, ids, now_text())
         verdict = await known_answer.record_vote(
-            store, key, self._question, voice, self._operators(), f"node/{self.node}"
+            store, key, self._question, voice, self._operators(), f"node/{self.node}", run.matches
         )
         self._announce(verdict, voice)
         if not verdict.right:
@@ -174,16 +199,19 @@ class Canary:
             if known is not None and known.confirmed:
                 self._adopt(known)
 
-    async def answer(self, timeout: float) -> tuple[int, ...]:
-        """Generate an answer to compare with `expected`.
+    async def recheck(self, timeout: float) -> WrongAnswer | None:
+        """Return None if every rank of a serving launch gives `expected`, or responds if there is no such answer.
 
         Raises NotReady, or Rejected with reason `Shed` (the engine is full) or `WrongRevision` (other weights).
         """
-        ids = await self._generate(timeout)
-        if self.expected and not self.confirmed:
+        run = await self._new_run(timeout)
+        if not self.expected:
+            await run.ask_ranks()
+            return None
+        if not self.confirmed:
             await self._refresh()
-        return ids
-
-    def differs(self, ids: tuple[int, ...]) -> str:
-        """Describe how `ids` differs from the known answer."""
-        return self._differs(ids, self.expected, self.source)
+        rank = await run.find_wrong_rank(self.expected)
+        if rank is None:
+            return None
+        where = f" (data-parallel rank {rank})" if run.ranks > 1 else ""
+        return WrongAnswer(self._differs(run.answers[rank], self.expected, self.source) + where)

@@ -19,6 +19,7 @@ import msgspec
 
 from infctl.domain.errors import NotReady, Rejected
 from infctl.domain.tls_failure import explain
+from infctl_daemon.engine.answer_check import TopLogprobs, read_top_logprobs
 from infctl_daemon.engine.http_pool import HttpPool
 from infctl_daemon.engine.tls import unverified_context
 from infctl_engine.protocol import GENERATE_PATH, OPTIONS_FIELD, RENDER_PATH, Rendered, WireFrame
@@ -60,6 +61,7 @@ class GenerateResult:
     weight_version: str
     finish: str = ""
     receipt: int | None = None
+    top_logprobs: TopLogprobs | None = None  # of the first token
 
 
 class EngineClient:
@@ -268,6 +270,7 @@ class EngineClient:
             str(meta.get("weight_version", "")),
             str(finish.get("type", "")) if isinstance(finish, dict) else "",
             receipt[0] if isinstance(receipt, list) and receipt else None,
+            read_top_logprobs(meta),
         )
 
 

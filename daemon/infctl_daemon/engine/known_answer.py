@@ -1,17 +1,18 @@
 """Stores the pool's known canary answer. Each group's vote is counted once, by compare-and-swap.
 
-Every revision has its own answer, so a model and its fine-tune can share a pool. A new prompt or length starts over.
-Unknown fields are preserved.
+Every revision has its own answer, so a model and its fine-tune can share a pool. So has every prompt and length, so
+both sides of a rollout keep theirs. Unknown fields are preserved.
 """
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from msgspec.structs import replace
 
 from infctl.domain.errors import EngineError
-from infctl.domain.group.canary_quorum import Quorum, Vote, VoteEffect, VoteResult, count_vote
+from infctl.domain.group.canary_quorum import Quorum, Vote, VoteEffect, VoteResult, candidate_answers, count_vote
 from infctl.ports.store import Compare, Get, Put, Store
 from infctl.store.codec import BadRecord, Stored, decode_stored, encode
 from infctl.store.records import KnownAnswer
@@ -19,7 +20,10 @@ from infctl.store.records import Voice as VoiceRecord
 from infctl.store.stamp import now_text
 
 _TRIES = 8
-MAX_REVISIONS = 8
+MAX_ANSWERS = 16
+
+# checks whether the voting engine gives this answer, apart from near ties
+Matches = Callable[[tuple[int, ...]], Awaitable[bool]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,16 +61,24 @@ def to_record(answers: Quorum, question: CanaryRequest, by: str, at: str) -> Kno
     )
 
 
+def _entry_key(entry: KnownAnswer) -> tuple[str, tuple[int, ...], int]:
+    return entry.revision, tuple(entry.input_ids), len(entry.output_ids)
+
+
+def _put_first(first: KnownAnswer, entries: list[KnownAnswer]) -> list[KnownAnswer]:
+    return [first, *(entry for entry in entries if _entry_key(entry) != _entry_key(first))]
+
+
 def _entries(record: KnownAnswer | None) -> list[KnownAnswer]:
-    """List a record's answers, one for each revision, the newest first. An older daemon rewrites only the first."""
+    """List a record's answers, the newest first. An older daemon rewrites only the first."""
     if record is None:
         return []
-    return [replace(record, revisions=[]), *(one for one in record.revisions if one.revision != record.revision)]
+    return _put_first(replace(record, revisions=[]), record.revisions)
 
 
 def _find(entries: list[KnownAnswer], revision: str, question: CanaryRequest) -> KnownAnswer | None:
-    asked = (revision, question.input_ids, question.tokens)
-    return next((one for one in entries if (one.revision, tuple(one.input_ids), len(one.output_ids)) == asked), None)
+    wanted = (revision, question.input_ids, question.tokens)
+    return next((entry for entry in entries if _entry_key(entry) == wanted), None)
 
 
 def _inherited(entries: list[KnownAnswer], question: CanaryRequest, voice: Vote) -> KnownAnswer | None:
@@ -75,10 +87,24 @@ def _inherited(entries: list[KnownAnswer], question: CanaryRequest, voice: Vote)
     return legacy if legacy and (question.legacy_exact or tuple(legacy.output_ids) == voice.ids) else None
 
 
+async def _align(vote: Vote, candidates: list[tuple[int, ...]], matches: Matches | None) -> Vote:
+    """Turn the vote into one for the first candidate from which it differs only at near ties."""
+    for ids in candidates:
+        if ids == vote.ids or (matches and await matches(ids)):
+            return Vote(vote.group, ids, vote.at)
+    return vote
+
+
 async def record_vote(
-    store: Store, key: str, question: CanaryRequest, voice: Vote, operator: tuple[int, ...], by: str
+    store: Store,
+    key: str,
+    question: CanaryRequest,
+    voice: Vote,
+    operator: tuple[int, ...],
+    by: str,
+    matches: Matches | None = None,
 ) -> VoteResult:
-    """Count a group's answer and store what that changed. Raises StoreError."""
+    """Count a group's answer and store what that changed. Raises StoreError, and whatever `matches` raises."""
     kv = await store.get(key)
     for _ in range(_TRIES):
         stored = _stored(kv.value, kv.mod_revision) if kv is not None else None
@@ -86,15 +112,15 @@ async def record_vote(
         own = _find(entries, question.revision, question)
         before = own or _inherited(entries, question, voice)
         known = from_record(before) if before else None
-        verdict = count_vote(known, voice, operator)
+        vote = await _align(voice, candidate_answers(known, voice.group, operator), matches)
+        verdict = count_vote(known, vote, operator)
         if own and verdict.answers == known:
             return verdict
         by_then, at = by, now_text()
         if before and tuple(before.output_ids) == verdict.answers.ids:
             by_then, at = before.recorded_by, before.recorded_at  # the answer is unchanged
         entry = to_record(verdict.answers, question, by_then, at)
-        others = [one for one in entries if one.revision != question.revision]
-        record = replace(entry, revisions=[entry, *others][:MAX_REVISIONS])
+        record = replace(entry, revisions=_put_first(entry, entries)[:MAX_ANSWERS])
         value = stored.encode(record) if stored is not None else encode(record)
         compare = Compare.unchanged(key, kv.mod_revision if kv else 0)
         result = await store.txn([compare], [Put(key, value)], [Get(key)])

@@ -60,6 +60,17 @@ class VoteResult:
     right: bool
 
 
+def candidate_answers(known: Quorum | None, group: str, operator: tuple[int, ...]) -> list[tuple[int, ...]]:
+    """List the answers with which the group would pass, the expected one first."""
+    if operator:
+        return [operator]
+    if known is None or known.by_operator:
+        return []
+    if known.confirmed:
+        return [known.ids]
+    return [known.ids, *(vote.ids for vote in known.refused if vote.group != group)]
+
+
 def count_vote(known: Quorum | None, voice: Vote, operator: tuple[int, ...] = ()) -> VoteResult:
     """Count a vote. `operator` is the answer in the pool spec, which overrides all votes."""
     new = False

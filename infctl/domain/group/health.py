@@ -226,7 +226,7 @@ def kill_deadline(health: Health, now: float) -> float | None:
 def _canary(health: Health, event: ev.CanaryAnswered, now: float) -> Step:
     right = event.agreed >= event.length
     if not right and event.agreed > 0 and not health.policy.exact and _lately(health, health.busy_at, now):
-        # batch-dependent kernels can flip near ties; garbage differs from the first token
+        # only in older recordings (see `CanaryAnswered`), which must replay to the same effects
         return _answered(health, Layer.CANARY)
     if right:
         needed = CONFIRMING if health.wrong else health.policy.canary.successes

@@ -79,7 +79,10 @@ class ModelSeen:
 
 @dataclass(frozen=True, slots=True)
 class CanaryAnswered:
-    """The first `agreed` of `length` tokens matched the pool's expected answer."""
+    """`agreed` is `length` for a right answer and 0 for a wrong one.
+
+    In recordings of 0.2.0 and earlier, it counts the tokens before the first difference, which may be a near tie.
+    """
 
     agreed: int
     length: int

@@ -2,7 +2,7 @@
 
 The known answer is what the prefill worker generates on its own, a token at a time and without any transfer. A pair
 that does not answer is the last resort. One that answers wrongly gets no requests (R9). Both are checked again until
-they pass. Pairs that are older than this gateway serve while they are checked.
+they pass. Pairs that are older than this gateway serve while they are checked. Near ties are no wrong answers.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import os
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import aiohttp
@@ -21,6 +22,7 @@ import structlog
 from infctl.domain.model import EndpointState
 from infctl.domain.routing.pairs import PairState, possible_pairs
 from infctl.store.records import EndpointRecord
+from infctl_daemon.engine.answer_check import SCORE_FIELDS, TokenIds, TopLogprobs, matches_known, read_top_logprobs
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.errors import INTERNAL_ERROR, engine_message, first_line
 from infctl_daemon.gateway.journal.records import RecordPublisher
@@ -34,7 +36,6 @@ from infctl_daemon.gateway.upstream.request import NO_TRANSFER, bootstrap_fields
 log = structlog.get_logger()
 TICK = 0.2
 TOKENS = 5  # of one answer; the first comes from the prefill worker, the others depend on the transferred KV
-PROMPTS = 3  # that must all get a wrong answer: two workers may round a near tie differently
 PER_WORKER = 4  # checks at once
 TIMEOUT, LONGEST_TIMEOUT = 10.0, 160.0  # it doubles with each failure, because a canary queues like any request
 LONGEST_PAUSE = 30.0
@@ -44,6 +45,10 @@ Pair = tuple[str, str]  # the prefill launch and the decode launch
 
 class _NoAnswer(Exception):
     """A worker refused the canary, or did not finish it."""
+
+
+class _BadRequest(_NoAnswer):
+    """The worker does not serve such a request, however often it is asked."""
 
 
 @dataclass(slots=True)
@@ -177,38 +182,59 @@ class PairCanary:
         self._records.announce(kind, f"group/{decode.group}", decode.launch, message, {"prefill": prefill.launch})
 
     async def _wrong_answer(self, prefill: EndpointRecord, decode: EndpointRecord) -> str:
-        """Describe the pair's wrong answer, or return "". Each further prompt includes the last known answer."""
-        prompt, why = self._prompt(prefill), ""
-        for start in range(0, PROMPTS * TOKENS, TOKENS):
-            known = await self._known_answer(prefill, prompt, start + TOKENS)
-            answer = await self._generate(prompt + known[:start], TOKENS, prefill, decode)
-            if answer == known[start:]:
-                return ""
-            why = why or f"it answered {answer}, the known answer is {known[start:]}"
-        return why
+        """Describe the pair's wrong answer, or return ""."""
+        prompt = self._prompt(prefill)
+
+        async def generate(prefix: TokenIds) -> TokenIds:
+            return tuple(await self._generate([*prompt, *prefix], TOKENS - len(prefix), prefill, decode))
+
+        known = await self._known_answer(prefill, prompt)
+        answer = await generate(())
+        if await matches_known(answer, tuple(known), generate, partial(self._score, prefill, prompt)):
+            return ""
+        return f"it answered {list(answer)}, the known answer is {known}"
+
+    async def _score(self, prefill: EndpointRecord, prompt: list[int], prefix: TokenIds) -> TopLogprobs | None:
+        """Return the prefill worker's own top log probabilities for the next token, if it gives any."""
+        try:
+            raw = await self._request([*prompt, *prefix], 1, SCORE_FIELDS, prefill)
+        except _BadRequest:
+            return None
+        return read_top_logprobs(msgspec.json.decode(raw).get("meta_info") or {})
 
     def _prompt(self, prefill: EndpointRecord) -> list[int]:
         tokenizer, pool = self._table.tokenizer(prefill.tokenizer_digest), self._table.pool(prefill.pool)
         ids = tokenizer.encode(pool.canary_prompt, add_special_tokens=False).ids if tokenizer and pool else []
         return [token for token in ids if token < prefill.vocab_size] or [1]
 
-    async def _known_answer(self, prefill: EndpointRecord, prompt: list[int], tokens: int) -> list[int]:
-        """Return the prefill worker's own first `tokens` tokens after the prompt."""
+    async def _known_answer(self, prefill: EndpointRecord, prompt: list[int]) -> list[int]:
+        """Return the prefill worker's own first tokens after the prompt."""
         known = self._known[prefill.launch]
         async with known.lock:
             if known.ids[: len(prompt)] != prompt:  # the first use, or the pool has a new prompt
                 known.ids = list(prompt)
-            while len(known.ids) < len(prompt) + tokens:
+            while len(known.ids) < len(prompt) + TOKENS:
                 known.ids += await self._generate(known.ids, 1, prefill)
-            return known.ids[len(prompt) : len(prompt) + tokens]
+            return known.ids[len(prompt) : len(prompt) + TOKENS]
 
     async def _generate(
         self, ids: list[int], tokens: int, prefill: EndpointRecord, decode: EndpointRecord | None = None
     ) -> list[int]:
-        """Generate greedily on a pair, or on its prefill worker alone. Raises _NoAnswer."""
+        raw = await self._request(ids, tokens, {}, prefill, decode)
+        return (read_cumulative(raw).output_ids or [])[:tokens]
+
+    async def _request(
+        self,
+        ids: list[int],
+        tokens: int,
+        fields: dict[str, Any],
+        prefill: EndpointRecord,
+        decode: EndpointRecord | None = None,
+    ) -> bytes:
+        """Generate greedily on a pair, or on its prefill worker alone, and return the response. Raises _NoAnswer."""
         rid = f"canary-{os.urandom(8).hex()}"
         sampling = {"temperature": 0, "max_new_tokens": tokens, "ignore_eos": True}
-        body: dict[str, Any] = {"rid": rid, "input_ids": ids, "sampling_params": sampling}
+        body: dict[str, Any] = {"rid": rid, "input_ids": ids, "sampling_params": sampling, **fields}
         body |= bootstrap_fields(prefill, bind(rid, prefill, decode, len(ids)).room) if decode else NO_TRANSFER
         posts = {worker.launch: asyncio.create_task(self._post(worker, body)) for worker in (prefill, decode) if worker}
         try:
@@ -218,9 +244,9 @@ class PairCanary:
                 post.cancel()
                 self._engines.abort(launch, rid, lambda: None)
             raise
-        return answers[-1][:tokens]
+        return answers[-1]
 
-    async def _post(self, worker: EndpointRecord, body: dict[str, Any]) -> list[int]:
+    async def _post(self, worker: EndpointRecord, body: dict[str, Any]) -> bytes:
         headers = {"authorization": f"Bearer {self._table.api_key(worker.launch)}"}
         if worker.cache_salt:
             body = {**body, "cache_salt": worker.cache_salt}
@@ -228,11 +254,12 @@ class PairCanary:
             async with self._http.post(f"{worker.url}/generate", json=body, headers=headers) as response:
                 raw = await response.read()
             if response.status != 200:
-                raise _NoAnswer(f"group/{worker.group} answered {response.status}: {engine_message(raw)}")
+                failure = _BadRequest if response.status == 400 else _NoAnswer
+                raise failure(f"group/{worker.group} answered {response.status}: {engine_message(raw)}")
             answer = read_cumulative(raw)
         except (aiohttp.ClientError, OSError, ValueError, msgspec.MsgspecError) as error:
             raise _NoAnswer(f"group/{worker.group} did not answer: {type(error).__name__}") from None
         reason = (answer.meta_info.finish_reason if answer.meta_info else None) or {}
         if reason.get("type") == "abort" or not answer.output_ids:
             raise _NoAnswer(f"group/{worker.group} aborted it: {first_line(str(reason.get('message', '')))}")
-        return answer.output_ids
+        return raw

@@ -283,8 +283,9 @@ class GroupExecutor:
         """Warm the engine up, and return the names of the steps that it skips as unsafe."""
         if not launch.spec.health.warmup or launch.ending:
             return []
-        assert launch.engine is not None
+        assert launch.engine is not None and launch.canary is not None
         if skipped := [step.name for step in self._warmup.plan(launch.spec)]:
+            launch.canary.use_logprobs = "logprobs" not in skipped
             names = ", ".join(skipped)
             self._warn(launch, "warmup.skipped", f"an earlier launch failed during warm-up; skipping {names}")
         if why := await self._warmup.run(launch.engine, launch.spec, self._time_left(), self._wait):

@@ -19,6 +19,7 @@ from infctl.domain.group.health_events import HealthEvent, Layer, Reason
 from infctl.domain.model import Role
 from infctl.store.stamp import now_ms, text_of
 from infctl_daemon.engine import roles
+from infctl_daemon.engine.canary_run import WRONG_REVISION
 from infctl_daemon.engine.client import SHED
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch import hosts
@@ -180,23 +181,20 @@ class HealthWatch:
         canary = self._launch.canary
         assert canary is not None
         try:
-            ids = await canary.answer(timeout)
+            wrong = await canary.recheck(timeout)
         except NotReady as error:
             return ev.CanarySilent(error.message)
         except Rejected as error:
             if error.reason == SHED:
                 return ev.CanaryShed()
-            if error.reason == "WrongRevision":
+            if error.reason == WRONG_REVISION:
                 return ev.CanaryAnswered(0, 1, error.message)
             return ev.CanarySilent(error.message)
         if canary.role is Role.DECODE:
             return ev.CanaryAnswered(1, 1)  # it responded; without a KV cache its output cannot be judged
-        known = canary.expected
-        if not known:
+        length = len(canary.expected)
+        if not length:
             return ev.CanaryShed()  # no known answer yet
-        agreed = next(
-            (i for i, (a, b) in enumerate(zip(ids, known, strict=False)) if a != b), min(len(ids), len(known))
-        )
-        if ids == known:
-            return ev.CanaryAnswered(len(known), len(known))
-        return ev.CanaryAnswered(min(agreed, len(known) - 1), len(known), canary.differs(ids))
+        if wrong:
+            return ev.CanaryAnswered(0, length, wrong.why)
+        return ev.CanaryAnswered(length, length)

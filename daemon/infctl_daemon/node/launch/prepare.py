@@ -198,7 +198,8 @@ def attach_engine(context: NodeContext, launch: Launch, model: ModelIdentity) ->
     launch.engine = EngineClient(context.http, context.kept, launch.url, launch.api_key, tls, half=half)
     launch.canary = Canary(
         launch.engine, model, launch.pool, context.node, group=launch.spec.name, emit=context.events.emit, role=role,
-        arithmetic=arithmetic(launch.spec),
+        arithmetic=arithmetic(launch.spec), dp=launch.spec.dp,
+        dummy_weights=value_of(launch.spec.engine_args, "--load-format") == "dummy",
     )  # fmt: skip
     return launch.canary
 

@@ -15,10 +15,12 @@ from infctl_daemon.node.launch.health import HealthWatch
 async def answered(role: Role) -> HealthEvent:
     """By an engine of which no right answer is known."""
 
-    async def answer(timeout: float) -> tuple[int, ...]:
-        return (5, 6)
+    async def recheck(timeout: float) -> None:
+        return None
 
-    watch: Any = SimpleNamespace(_launch=SimpleNamespace(canary=SimpleNamespace(answer=answer, expected=(), role=role)))
+    watch: Any = SimpleNamespace(
+        _launch=SimpleNamespace(canary=SimpleNamespace(recheck=recheck, expected=(), role=role))
+    )
     return await HealthWatch._canary(watch, 1.0)
 
 

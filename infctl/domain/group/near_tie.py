@@ -1,0 +1,33 @@
+"""Tells rounding from damage where a canary's token differs from the known one (ADR 18).
+
+Rounding can only swap tokens that are almost equally likely. So both tokens must be close to the most likely one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+TOLERANCE = 1.5  # in log probability; docs/concepts/health.md has the measurements
+TOP_TOKENS = 20
+
+
+def is_degenerate(top_logprobs: Mapping[int, float]) -> bool:
+    """Check for NaN or flat logits, which would pass for a tie. `top_logprobs` holds only the finite values."""
+    is_flat = len(top_logprobs) >= TOP_TOKENS and len(set(top_logprobs.values())) == 1
+    return is_flat or not top_logprobs
+
+
+def is_near_tie(top_logprobs: Mapping[int, float], token: int, known_token: int) -> bool:
+    """Check whether rounding can explain that an engine chose `token` instead of `known_token`."""
+    if is_degenerate(top_logprobs) or token not in top_logprobs or known_token not in top_logprobs:
+        return False
+    margin = max(top_logprobs.values()) - min(top_logprobs[token], top_logprobs[known_token])
+    return margin <= TOLERANCE
+
+
+def allowed_unscored(tokens: int) -> int:
+    """Return how many tokens may differ on an engine that gives no log probabilities.
+
+    Broken decode steps change every second token, because the one after a difference comes from a prefill.
+    """
+    return tokens // 4

@@ -1,0 +1,48 @@
+"""Which differences from the known answer count as rounding."""
+
+import math
+
+import pytest
+
+from infctl.domain.group.near_tie import TOP_TOKENS
+from infctl_daemon.engine.answer_check import matches_known, read_top_logprobs
+
+KNOWN = (1,) * 8
+TIE = {2: -0.7, 1: -0.8}
+
+
+async def judge(flips, top_logprobs):
+    """Judge an engine that gives the token `flips[position]`, and garbage for the rest of that request."""
+
+    async def generate(prefix):
+        ids = list(prefix)
+        for position in range(len(prefix), len(KNOWN)):
+            ids.append(flips.get(position, 1) if set(ids) <= {1} else 99)
+        return tuple(ids[len(prefix) :])
+
+    async def score(prefix):
+        if top_logprobs is None:
+            return read_top_logprobs({})
+        row = [[logprob, token, None] for token, logprob in top_logprobs.items()]
+        return read_top_logprobs({"output_top_logprobs": [row]})
+
+    return await matches_known(await generate(()), KNOWN, generate, score)
+
+
+@pytest.mark.parametrize(
+    ("flips", "top_logprobs", "is_right"),
+    [
+        pytest.param(dict.fromkeys(range(8), 2), TIE, True, id="ties everywhere"),
+        pytest.param({0: 2}, {1: -0.7, 2: -0.7}, True, id="exact tie"),
+        pytest.param({0: 2, 5: 3}, TIE, False, id="damage behind a tie"),
+        pytest.param({3: 2}, {2: -0.1, 1: -4.0}, False, id="known token unlikely"),
+        pytest.param({3: 2}, {1: -0.1, 2: -4.0}, False, id="own token unlikely"),
+        pytest.param({3: 2}, {3: -0.1, 1: -4.0, 2: -4.0}, False, id="both unlikely"),
+        pytest.param({0: 2}, dict.fromkeys(range(TOP_TOKENS), -10.8), False, id="flat"),
+        pytest.param({0: 2}, {1: None, 2: math.nan}, False, id="nan"),
+        pytest.param({0: 2, 4: 2}, None, True, id="two flips without logprobs"),
+        pytest.param({1: 2, 3: 2, 5: 2}, None, False, id="three flips without logprobs"),
+    ],
+)
+async def test_rounding_or_damage(flips, top_logprobs, is_right):
+    assert await judge(flips, top_logprobs) is is_right
