@@ -6,6 +6,7 @@ import msgspec
 
 from infctl.domain.operations.planner.spec import HostFailure
 from infctl.store.codec import Record
+from infctl.store.kv_store import KvStore
 from infctl.store.records import Host, RoleSpec
 
 CONTROLLER = "controller"  # the actor of its intents and events
@@ -33,7 +34,8 @@ class ControllerPause(Record, frozen=True, kw_only=True):
 class RolloutControl(Record, frozen=True, kw_only=True):
     """`pools/<p>/rollout`, written by infctl. `promoted` is the template hash whose canaries the operator accepted.
 
-    Raising `retries` starts a failed or reverted rollout again.
+    The controller clears it once it is used or its rollout has ended. Raising `retries` starts a failed or reverted
+    rollout again.
     """
 
     paused: bool = False
@@ -61,12 +63,25 @@ class RoleStatus(msgspec.Struct, frozen=True, kw_only=True):
     load_seconds: float = 0.0  # how long the latest group of an autoscaled role took to start
 
 
+class RevisionSettings(msgspec.Struct, frozen=True, kw_only=True):
+    """The fields of `PoolSpec` that decide, with the templates, what a replica is and serves."""
+
+    model: str
+    aliases: list[str]
+    canary_prompt: str
+    canary_tokens: int
+    canary_answer: list[int]
+    canary_revision: str
+    kv_store: KvStore | None
+
+
 class PoolRevision(msgspec.Struct, frozen=True, kw_only=True):
     """One version of a pool's templates and how its rollout ended. `number` only grows."""
 
     number: int
     template_hash: str
     roles: dict[str, RoleSpec]
+    settings: RevisionSettings | None = None  # None: 0.2.0 stored it, and those of the spec apply
     restarted_at: str = ""
     state: str = ""
     message: str = ""

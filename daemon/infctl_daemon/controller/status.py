@@ -12,6 +12,7 @@ from infctl.domain.operations.planner.cluster import Cluster, DrainedBy
 from infctl.domain.operations.planner.plan import Plan
 from infctl.domain.operations.planner.spec import State
 from infctl.store.controller_records import PoolStatus, RoleStatus
+from infctl.store.pool_revisions import record_settings
 from infctl.store.records import EventRecord
 from infctl_daemon.controller.inputs import convert, is_too_old
 from infctl_daemon.controller.snapshot import Snapshot
@@ -22,6 +23,7 @@ TOO_OLD = "its daemon is too old for templates: upgrade it"
 
 def statuses(s: Snapshot, cluster: Cluster, plan: Plan) -> dict[str, PoolStatus]:
     found = {}
+    served_models = {endpoint.model for endpoint in s.endpoints.values()}
     for name, planned in plan.statuses.items():
         status, before = convert(planned, PoolStatus), s.pool_status.get(name)
         # the planner acts on a new goal only once that is stored
@@ -31,6 +33,7 @@ def statuses(s: Snapshot, cluster: Cluster, plan: Plan) -> dict[str, PoolStatus]
             spec_revision=s.revision_of(s.keys.pool_spec(name)),
             control_revision=s.revision_of(s.keys.pool_rollout(name)),
             roles={role: _explained(s, one) for role, one in status.roles.items()},
+            history=record_settings(status.history, s.pools[name], before, served_models),
             may_stop=_may_stop(s, cluster, plan, status) if acting else {},
             updated_at=before.updated_at if before else "",
         )

@@ -14,9 +14,10 @@ from msgspec.structs import replace
 from infctl.domain.causes import Cause
 from infctl.domain.operations.intents import FOR_DAEMONS, IntentKind, State
 from infctl.domain.operations.planner.actions import Action, Create, Drain, Fence, Remove, Update
+from infctl.domain.operations.planner.spec import State as PoolState
 from infctl.ports.store import Compare, Delete, Op, Put, Store
 from infctl.store.codec import decode_stored, encode
-from infctl.store.controller_records import CONTROLLER, PoolStatus
+from infctl.store.controller_records import CONTROLLER, PoolStatus, RolloutControl
 from infctl.store.fence import BY_INFCTL, NOTICE_TTL, fence
 from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.intent_timer import with_timer
@@ -84,7 +85,14 @@ class Writes:
 
     async def status(self, status: PoolStatus, events: Sequence[EventRecord]) -> bool:
         value = encode(replace(status, updated_at=now_text()))
-        return await self._write(status.pool, [], [Put(self._keys.pool_status(status.pool), value)], events)
+        ops: list[Op] = [Put(self._keys.pool_status(status.pool), value)]
+        control = self._s.controls.get(status.pool)
+        if control and control.promoted and not _may_use_promotion(status, control.promoted):
+            # otherwise it would also promote a retry, or a later rollout of the same template
+            key = self._keys.pool_rollout(status.pool)
+            stored = decode_stored(RolloutControl, self._s.kvs[key].value)
+            ops.append(Put(key, stored.encode(replace(control, promoted=""))))
+        return await self._write(status.pool, [], ops, events)
 
     async def forget(self, pool: str) -> bool:
         """Delete the status of a pool without templates, and whatever daemons wrote for a deleted one."""
@@ -158,6 +166,13 @@ class Writes:
                 for executor in s.intent_status.get(name) or (BY_INFCTL,):
                     ops.append(Put(keys.intent_status(name, executor), encode(closed), lease))
         return ops
+
+
+def _may_use_promotion(status: PoolStatus, template_hash: str) -> bool:
+    """Check whether the rollout of this template is still under way, and not promoted yet."""
+    is_newest = bool(status.history) and status.history[0].template_hash == template_hash
+    has_failed = status.state in (PoolState.FAILED, PoolState.REVERTING, PoolState.REVERTED)
+    return is_newest and not has_failed and not status.promoted and status.stable != template_hash
 
 
 def _spec_of(action: Create) -> GroupSpec:

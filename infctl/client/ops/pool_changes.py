@@ -21,6 +21,7 @@ from infctl.ports.store import Compare, Op, Put, Store
 from infctl.store.codec import BadRecord, Stored, decode_stored
 from infctl.store.controller_records import PoolRevision, RolloutControl
 from infctl.store.keys import Keys
+from infctl.store.pool_revisions import apply_settings
 from infctl.store.records import PoolSpec, RoleSpec
 from infctl.store.spec_hash import template_hash
 from infctl.store.stamp import now_text
@@ -115,7 +116,7 @@ def promote(s: Snapshot, name: str) -> PoolChange:
     if not pool.rollout.canary or status is None or status.stable == wanted:
         return PoolChange("has no canaries to promote")
     _refuse_failed(s, name, FAILED)
-    if s.rollouts.get(name, RolloutControl()).promoted == wanted:
+    if s.rollouts.get(name, RolloutControl()).promoted == wanted or (status.promoted and status.target == wanted):
         return PoolChange("rollout is already promoted")
     return PoolChange("rollout promoted", "rollout.promoted", control={"promoted": wanted})
 
@@ -144,7 +145,7 @@ def _refuse_failed(s: Snapshot, name: str, states: tuple[str, ...]) -> None:
 
 
 def undo(s: Snapshot, name: str, number: int) -> PoolChange:
-    """Put an earlier revision's templates back, without a pause or a manual promotion. Counts stay as they are.
+    """Put an earlier revision back, without a pause or a manual promotion. Counts stay as they are.
 
     Raises NotFound, or ConfigError if the templates do not fit the pool's current placement.
     """
@@ -155,23 +156,31 @@ def undo(s: Snapshot, name: str, number: int) -> PoolChange:
     elif status and status.stable != template_hash(pool):
         found = [one for one in history if one.template_hash == status.stable]
     else:
-        found = [one for one in history if one.state == "complete" and _restored(pool, one).roles != pool.roles]
+        found = [one for one in history if one.state == "complete" and _runs_differently(pool, one)]
     if not found:
         which = f"revision {number}" if number else "earlier revision that completed"
         raise NotFound(f"pool/{name} has no {which}", hint=f"infctl rollout history pool/{name}")
     revision = found[0]
-    spec = _restored(pool, revision)
+    spec = _restore(pool, revision)
     if spec == pool:
         return PoolChange(f"already has the template of revision {revision.number}")
     control = {"paused": False, "promoted": template_hash(spec)}
     return PoolChange(f"set back to revision {revision.number}", "rollout.undone", _checked(spec), control, stops=True)
 
 
-def _restored(pool: PoolSpec, revision: PoolRevision) -> PoolSpec:
+def _runs_differently(pool: PoolSpec, revision: PoolRevision) -> bool:
+    """Check whether going back to the revision would be more than a restart."""
+    restored = _restore(pool, revision)
+    return (restored.roles, restored.model, restored.kv_store) != (pool.roles, pool.model, pool.kv_store)
+
+
+def _restore(pool: PoolSpec, revision: PoolRevision) -> PoolSpec:
     roles = dict(revision.roles)
     for name in roles.keys() & pool.roles.keys():
         then, now = roles[name], pool.roles[name]
         roles[name] = replace(now, template=then.template, placement=replace(now.placement, hosts=then.placement.hosts))
+    if revision.template_hash != template_hash(pool):
+        pool = apply_settings(pool, revision.settings)
     return replace(pool, roles=roles, restarted_at=revision.restarted_at)
 
 

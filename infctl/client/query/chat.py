@@ -6,18 +6,23 @@ from infctl.client.connect import ClusterTarget, open_cluster
 from infctl.client.state.read import read_prefixes
 from infctl.config.host_address import dialable
 from infctl.domain.errors import NotFound, UsageError
+from infctl.store.pool_revisions import pool_for_revision
 
 
 async def find_model(place: ClusterTarget, name: str) -> tuple[str, list[str]]:
     """Return the model that `name` stands for, by default the only one, and the gateways' URLs. Raises InfctlError."""
     async with open_cluster(place) as (store, keys):
         state = await read_prefixes(store, keys, ("pools", "gateways"))
-    models = sorted({pool.model for pool in state.pools.values()})
+    pools = dict(state.pools)
+    for pool_name, status in state.pool_status.items():
+        if pool_name in pools:  # after a revert, nothing serves the spec's model
+            pools[pool_name] = pool_for_revision(pools[pool_name], status, status.target)
+    models = sorted({pool.model for pool in pools.values()})
     hint = f"models: {', '.join(models)}" if models else "start one with infctl serve MODEL"
     if not name and len(models) > 1:
         raise UsageError("name the model to chat with", hint=hint)
     name = name or next(iter(models), "")
-    if name not in models and (pool := state.pools.get(name.removeprefix("pool/"))):
+    if name not in models and (pool := pools.get(name.removeprefix("pool/"))):
         name = pool.model
     if name.partition(":")[0] not in models:  # `model:adapter`
         raise NotFound(f"no pool serves {name or 'a model'}", hint=hint)

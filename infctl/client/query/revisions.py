@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from infctl.client.ops.diff import TakesEffect, changes
 from infctl.store.controller_records import PoolRevision
+from infctl.store.pool_revisions import apply_settings
 from infctl.store.records import PoolSpec
 from infctl.view.models.resources import API_VERSION
 from infctl.view.models.specs import role_spec
@@ -38,6 +39,11 @@ def revisions(s: Snapshot, name: str) -> list[RevisionView]:
 
 
 def _changed(pool: PoolSpec, before: PoolRevision, after: PoolRevision) -> list[str]:
-    found = changes(replace(pool, roles=before.roles), replace(pool, roles=after.roles))
+    old_pool = replace(pool, roles=before.roles)
+    new_pool = replace(pool, roles=after.roles)
+    if before.settings and after.settings:
+        old_pool = apply_settings(old_pool, before.settings)
+        new_pool = apply_settings(new_pool, after.settings)
+    found = changes(old_pool, new_pool)
     fields = [one.field for one in found if one.takes_effect is TakesEffect.ROLLOUT]
     return fields or ["restartedAt" if before.restarted_at != after.restarted_at else "model or kvStore"]

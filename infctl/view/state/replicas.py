@@ -8,6 +8,7 @@ import msgspec
 
 from infctl.store.controller_records import CONTROLLER
 from infctl.store.kv_store import KvStore
+from infctl.store.pool_revisions import pool_for_revision
 from infctl.store.records import GroupSpec
 from infctl.store.spec_hash import launch_hash, template_hash
 from infctl.view.redact import GONE
@@ -57,7 +58,7 @@ def runs_old_spec(s: Snapshot, name: str) -> bool:
     spec, status = s.groups.get(name), s.group_status.get(name)
     if spec is None or status is None or not status.launch_hash or spec.pool not in s.pools:
         return False
-    pool = s.pools[spec.pool]
+    pool = pool_for_revision(s.pools[spec.pool], s.pool_status.get(spec.pool), spec.template_hash)
     return _wanted_hash(msgspec.json.encode((spec, pool.model, pool.kv_store))) not in ("", status.launch_hash)
 
 

@@ -19,6 +19,7 @@ import structlog
 from infctl.domain.routing.spares import Spares
 from infctl.store import stamp
 from infctl.store.records import EndpointRecord, FaultNotice, Generation, PoolSpec, Secret
+from infctl_daemon.gateway.routing.served_names import PoolHistory
 from infctl_daemon.proc.state_file import write_durably
 
 log = structlog.get_logger()
@@ -45,6 +46,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     faults: list[FaultNotice]
     pools: dict[str, PoolSpec]
     spares: dict[str, dict[str, Spares]] = {}
+    histories: dict[str, PoolHistory] = {}
 
     def age(self) -> float:
         """Return the seconds since etcd confirmed it."""

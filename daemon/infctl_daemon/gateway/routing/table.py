@@ -29,6 +29,7 @@ from infctl.store.records import EndpointRecord, FaultNotice, Generation, PoolSp
 from infctl_daemon.gateway.routing.lease_grace import FOREVER, UnverifiedLaunches
 from infctl_daemon.gateway.routing.load import ClusterLoad
 from infctl_daemon.gateway.routing.prefix_index import PrefixIndex
+from infctl_daemon.gateway.routing.served_names import PoolHistory, ServedNames, find_names
 from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
 from infctl_daemon.runtime.log import record_fields
 
@@ -62,6 +63,7 @@ class RoutingTable:
         self._generations: dict[str, Generation] = {}
         self._faults: dict[str, FaultNotice] = {}
         self._pools: dict[str, PoolSpec] = {}
+        self._histories: dict[str, PoolHistory] = {}
         self._spares: dict[str, dict[str, Spares]] = {}  # by pool and role
         self.trials: dict[str, TrafficShare] = {}  # by pool, while the controller judges a new template
         self._quarantine: dict[str, str] = {}
@@ -85,10 +87,8 @@ class RoutingTable:
         self.revisions = Revisions()
         self.prefixes = PrefixIndex()
         self.least_loaded_pools: set[str] = set()
-        self.seeded_models: set[str] = set()  # of the pools with `seedRequests`
         self.longest_context = 0  # ever seen, so that body limits do not shrink while a group restarts
-        self._models: list[str] | None = None
-        self._aliases: dict[str, str] | None = None
+        self._names: ServedNames | None = None
 
     # queries
     def candidates(self) -> Candidates:
@@ -122,7 +122,7 @@ class RoutingTable:
 
     def _changed(self) -> None:
         """Invalidate the cached candidates and models."""
-        self._candidates = self._models = self._aliases = None
+        self._candidates = self._names = None
 
     def _routable(self, record: EndpointRecord) -> bool:
         launch = record.launch
@@ -143,23 +143,24 @@ class RoutingTable:
             and self._tokenizers.get(record.tokenizer_digest) is not None
         )
 
+    def _served_names(self) -> ServedNames:
+        if self._names is None:
+            self._names = find_names(self._pools, self._histories, self._records.values())
+        return self._names
+
     def models(self) -> list[str]:
         """Return the models of all pools, ready or not."""
-        if self._models is None:
-            self._models = sorted({p.model for p in self._pools.values()} | {r.model for r in self._records.values()})
-        return list(self._models)
+        return sorted(self._served_names().pools)
 
-    def aliases(self) -> dict[str, str]:
-        """Map aliases to models. A model's own name wins over an alias, and the first pool by name over later ones."""
-        if self._aliases is None:
-            pools, models = sorted(self._pools.items(), reverse=True), set(self.models())
-            self._aliases = {alias: p.model for _, p in pools for alias in p.aliases if alias not in models}
-        return self._aliases
+    def aliases(self) -> dict[str, list[str]]:
+        """Map each alias to its model, or during a rename to its models."""
+        return self._served_names().aliases
+
+    def pools_of(self, model: str) -> Sequence[PoolSpec]:
+        return self._served_names().pools.get(model, ())
 
     def serves(self, model: str) -> bool:
-        return any(p.model == model for p in self._pools.values()) or any(
-            r.model == model for r in self._records.values()
-        )
+        return model in self._served_names().pools or any(pool.model == model for pool in self._pools.values())
 
     def has_adapter(self, model: str, adapter: str) -> bool:
         """Return whether any group of the model was started with the adapter. Engines reject unknown ones."""
@@ -167,7 +168,7 @@ class RoutingTable:
 
     def recovery_tokens(self, model: str) -> int:
         """Return the pool's replay budget in tokens; 0 means the load of the largest group."""
-        return max((p.recovery_tokens for p in self._pools.values() if p.model == model), default=0)
+        return max((pool.recovery_tokens for pool in self.pools_of(model)), default=0)
 
     def pool(self, name: str) -> PoolSpec | None:
         return self._pools.get(name)
@@ -342,6 +343,15 @@ class RoutingTable:
         (self.least_loaded_pools.add if spec.routing == LEAST_LOADED else self.least_loaded_pools.discard)(pool)
         self._pools_changed()
 
+    def put_history(self, pool: str, history: PoolHistory | None) -> None:
+        if history == self._histories.get(pool):
+            return
+        if history is None:
+            del self._histories[pool]
+        else:
+            self._histories[pool] = history
+        self._pools_changed()
+
     def put_spares(self, pool: str, roles: dict[str, Spares]) -> None:
         """Set the warm spares of the pool's roles that have any."""
         if roles == self._spares.get(pool, {}):
@@ -362,7 +372,6 @@ class RoutingTable:
             self.trials[pool] = TrafficShare(template_hash)
 
     def _pools_changed(self) -> None:
-        self.seeded_models = {spec.model for spec in self._pools.values() if spec.seed_requests}
         self._changed()
         self.changed.set()
 

@@ -19,8 +19,10 @@ from infctl.store import stamp
 from infctl.store.codec import BadRecord, decode
 from infctl.store.controller_records import PoolStatus
 from infctl.store.keys import Keys
+from infctl.store.pool_revisions import stored_settings
 from infctl.store.records import EndpointRecord, FaultNotice, Generation, PoolSpec, Secret
 from infctl_daemon.gateway.routing.daemon_probe import DaemonProbe
+from infctl_daemon.gateway.routing.served_names import PoolHistory
 from infctl_daemon.gateway.routing.snapshot import Snapshot, SnapshotFile, SnapshotRejected
 from infctl_daemon.gateway.routing.table import UNREGISTERED_GRACE, RoutingTable, notify
 from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
@@ -92,6 +94,7 @@ class RoutingWatcher(RoutingTable):
             generations=dict(self._generations),
             faults=list(self._faults.values()),
             pools=dict(self._pools),
+            histories=dict(self._histories),
             spares=dict(self._spares),
         )
 
@@ -173,6 +176,8 @@ class RoutingWatcher(RoutingTable):
             self.put_fault(notice)
         for pool, spec in snapshot.pools.items():
             self.put_pool(pool, spec)
+        for pool, history in snapshot.histories.items():
+            self.put_history(pool, history)
         for pool, roles in snapshot.spares.items():
             self.put_spares(pool, roles)
         for group, secret in snapshot.secrets.items():
@@ -295,7 +300,7 @@ class RoutingWatcher(RoutingTable):
         if prefix == self._keys.secrets:
             return {self._keys.secret(g) for g in self._secrets}
         if prefix == self._keys.pools:
-            statuses = {self._keys.pool_status(pool) for pool in (*self._spares, *self.trials)}
+            statuses = {self._keys.pool_status(pool) for pool in (*self._spares, *self._histories)}
             return {self._keys.pool_spec(pool) for pool in self._pools} | statuses
         return set()  # faults and generations outlive their keys
 
@@ -316,6 +321,7 @@ class RoutingWatcher(RoutingTable):
                 case ("pools", pool, "status"):
                     status = decode(PoolStatus, value)
                     self.put_trial(pool, status.target if status.on_trial else "")
+                    self.put_history(pool, PoolHistory(status.stable, stored_settings(status)))
                     roles = status.roles.items()
                     self.put_spares(
                         pool, {name: Spares(r.desired, frozenset(r.spares)) for name, r in roles if r.spares}
@@ -334,6 +340,7 @@ class RoutingWatcher(RoutingTable):
             case ("pools", pool, "spec"):
                 self.delete_pool(pool)
             case ("pools", pool, "status"):
+                self.put_history(pool, None)
                 self.put_spares(pool, {})
                 self.put_trial(pool, "")
 

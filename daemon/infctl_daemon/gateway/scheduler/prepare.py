@@ -43,7 +43,7 @@ async def prepare(
     served: ServedVariant,
 ) -> PreparedRequest:
     """Prepare a request for one variant. `journal` is the default for resumable ones. Raises ClientError."""
-    jobs = await _jobs(batch, served, seed_requests=batch.model in table.seeded_models)
+    jobs = await _jobs(batch, served, seed_requests=any(pool.seed_requests for pool in table.pools_of(batch.model)))
     workers = table.candidates()
     contracts = [
         replayability(

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import random
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from aiohttp import web
 
+from infctl.domain.model import EndpointState
 from infctl.domain.request.events import ErrorType
+from infctl.domain.routing.pairs import answering
 from infctl_daemon.gateway.auth.rate_limit import rate_limiter_of
 from infctl_daemon.gateway.errors import ClientError, invalid
 from infctl_daemon.gateway.request.generation import RequestBatch
@@ -23,7 +27,7 @@ class ResolvedModel:
 
     def apply(self, batch: RequestBatch) -> None:
         """Address every choice to this model. As in SGLang, an adapter in the name overrides `lora_path`."""
-        if self.requested == self.model:
+        if self.requested == self.model == batch.model:
             return
         batch.requested_model = self.requested
         for generation in batch.answers:
@@ -50,7 +54,7 @@ class ModelNames:
         Raises ClientError if the caller may not use it, or if there is no default.
         """
         model, _, adapter = name.partition(":")
-        model = self.table.aliases().get(model, model)
+        model = self._choose(request, self.table.aliases().get(model, [model]))
         if not model or (self.accept_any and model not in self.table.models()):
             model = self._default(request) or model
         if not model:
@@ -63,8 +67,19 @@ class ModelNames:
 
     def _default(self, request: web.Request) -> str:
         """Return the configured default if the caller may use it, else the caller's only model, else ""."""
-        default = self.table.aliases().get(self.default, self.default)
+        default = self._choose(request, self.table.aliases().get(self.default, [self.default]))
         if default and rate_limiter_of(request).limits.allows(default):
             return default
         models = self.allowed(request)
-        return models[0] if len(models) == 1 else ""
+        pools = [self.table.pools_of(model) for model in models]
+        is_renamed = bool(pools) and all(other and other == pools[0] for other in pools)
+        return self._choose(request, models) if len(models) == 1 or is_renamed else ""
+
+    def _choose(self, request: web.Request, models: Sequence[str]) -> str:
+        """Choose between the names of a model that is being renamed, in proportion to their ready groups."""
+        if len(models) == 1:
+            return models[0]
+        allowed = list(filter(rate_limiter_of(request).limits.allows, models)) or models
+        usable = answering(endpoint for endpoint in self.table.endpoints() if endpoint.model in allowed)
+        ready = [endpoint for endpoint in usable if endpoint.state is EndpointState.READY and not endpoint.standby]
+        return random.choice(ready or usable).model if usable else allowed[0]

@@ -61,11 +61,15 @@ class ModelRoutes:
         """Describe each model, followed by its aliases and adapters."""
         endpoints, aliases = self.names.table.endpoints(), self.names.table.aliases()
         cards = []
-        for model in self.names.allowed(request):
+        models = self.names.allowed(request)
+        listed = set(models)
+        for model in models:
             own = [e for e in endpoints if e.model == model]
             card = {"id": model, "object": "model", "created": 0, "owned_by": "infctl", "root": model, "parent": None}
             cards.append(card := card | {"max_model_len": min((e.context_length for e in own), default=None)})
-            cards += [card | {"id": alias} for alias, target in aliases.items() if target == model]
+            own_aliases = [alias for alias, targets in aliases.items() if model in targets and alias not in listed]
+            listed.update(own_aliases)
+            cards += [card | {"id": alias} for alias in own_aliases]
             adapters = sorted({adapter for e in own for adapter in e.adapters})
             cards += [card | {"id": f"{model}:{adapter}", "parent": model} for adapter in adapters]
         return cards

@@ -92,7 +92,18 @@ class ClientRoutes:
         target = self.names.resolve(request, parsed.model)
         if isinstance(parsed, ResponsesBody):
             parsed = await self.responses.translate(parsed, principal_of(request))
-        return await self.pipeline.serve(request, name, self._with_images(parsed), target)
+        parsed = self._with_images(parsed)
+        try:
+            return await self.pipeline.serve(request, name, parsed, target)
+        except ClientError as error:
+            # During a rename, the model's last group may leave while a request for an alias waits for admission.
+            was_admitted = bool(error.headers)
+            if was_admitted or self.pipeline.variants.of(target.model):
+                raise
+            successor = self.names.resolve(request, target.requested)
+            if successor == target:
+                raise
+        return await self.pipeline.serve(request, name, parsed, successor)
 
     async def count_tokens(self, request: web.Request) -> web.Response:
         """Count the prompt of a `/v1/messages` request, as a worker renders it."""

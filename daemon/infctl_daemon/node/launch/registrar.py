@@ -13,8 +13,10 @@ import msgspec
 
 from infctl.domain.group import events as ev
 from infctl.domain.group.events import GroupEvent
-from infctl.store.codec import decode
+from infctl.store.codec import BadRecord, decode
+from infctl.store.controller_records import PoolStatus
 from infctl.store.intent_records import Hold
+from infctl.store.pool_revisions import pool_for_revision
 from infctl.store.records import FaultNotice, Secret
 from infctl.store.stamp import now_ms
 from infctl_daemon.node.cluster.fault_notices import FaultNotices
@@ -57,6 +59,7 @@ class Registrar:
         lease = context.lease()
         crash.point("claim")
         async with asyncio.timeout(STORE_DEADLINE):
+            pool_status = await self._read_pool_status(pool.name) if known[0].template_hash else None
             got = await context.claims.claim_launch(known[0], max(above, state.generation), lease)
         if isinstance(got, ClaimRejected):
             return ev.ClaimRefused("", got.why), None
@@ -71,8 +74,16 @@ class Registrar:
         await asyncio.to_thread(context.state.write, begun)
         # use the latest specification, as the state machine assumes
         spec = context.world.specs.get(self._group, known)[0]
-        pool = context.world.pools.get(spec.pool, pool)
+        pool = pool_for_revision(context.world.pools.get(spec.pool, pool), pool_status, spec.template_hash)
         return ev.LaunchClaimed(got.launch, got.generation), Launch(got.launch, spec, pool, got.generation, lease=lease)
+
+    async def _read_pool_status(self, pool: str) -> PoolStatus | None:
+        """Read the pool's revisions. The status changes with every replica, so nodes do not watch it."""
+        kv = await self._context.store.get(self._context.keys.pool_status(pool))
+        try:
+            return decode(PoolStatus, kv.value) if kv else None
+        except BadRecord:
+            return None  # an unreadable status must not keep the pool's replicas down
 
     async def claim_generation(self, name: str, current: Launch | None, above: int) -> GroupEvent:
         """Claim the next generation for the running launch; `current` is its local state."""
