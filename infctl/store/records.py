@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 
+from infctl.domain.group.restart import LONGEST_LOAD
 from infctl.store.codec import Record
 from infctl.store.gpu_records import FindingRecord, GpuRecord
 from infctl.store.kv_store import KvStore
@@ -134,6 +135,11 @@ class Restart(msgspec.Struct, frozen=True, kw_only=True):
     interval: float = 600.0
     load_deadline: float = 900.0
     canary_deadline: float = 60.0
+
+    @property
+    def longest_load(self) -> float:
+        """`load_deadline` begins again whenever a load advances, up to this many seconds in all."""
+        return LONGEST_LOAD * self.load_deadline
 
 
 class Drain(msgspec.Struct, frozen=True, kw_only=True):
@@ -296,6 +302,7 @@ class RankPart(Record, frozen=True, kw_only=True):
     doubt: str = ""
     finding: str = ""
     drain: bool = False
+    advanced_at: str = ""  # when the load last advanced on this host
     at: str = ""
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -53,6 +53,7 @@ class Warmup:
         self._spec: GroupSpec | None = None
         self._safe = len(STEPS)  # how many steps to run
         self._fallback: int | None = None  # the next value of `_safe`, unless this launch answers its canary
+        self._timeout: asyncio.Timeout | None = None  # of the warm-up that is running
 
     def plan(self, spec: GroupSpec) -> tuple[WarmupStep, ...]:
         """Begin a launch and return the steps that it skips because an earlier launch failed."""
@@ -67,20 +68,26 @@ class Warmup:
         """Record that warm-up did this launch no harm: it answered its canary, or it is stopped on purpose."""
         self._fallback = None
 
+    def set_time_left(self, seconds: float) -> None:
+        """Move the deadline of the warm-up that is running, if any."""
+        if self._timeout is not None and not self._timeout.expired():
+            self._timeout.reschedule(asyncio.get_running_loop().time() + seconds)
+
     async def run(self, engine: EngineClient, spec: GroupSpec, seconds: float, report: Callable[[str], None]) -> str:
         """Run the planned steps on every replica for at most `seconds`. Return why it stopped early, or ""."""
         prefix = f"warmup-{os.urandom(8).hex()}"  # the engine aborts by prefix
         steps, failed = STEPS[: self._safe], False
         self._fallback = 0
+        longest = spec.restart.longest_load
         try:
-            async with asyncio.timeout(seconds):
+            async with self._deadline(seconds):
                 replicas = max(spec.dp, len((await engine.loads(seconds)).stamps))  # --attn-dp-size adds some
                 for number, step in enumerate(steps):
                     report(f"warming up: {step.name} ({number + 1} of {len(steps)})")
                     if not failed:
                         self._fallback = number
                     # An engine that is crashing may still send a refusal, so the first refused step is the suspect.
-                    failed |= not await _run_step(engine, spec, step, replicas, f"{prefix}-{number}", seconds)
+                    failed |= not await _run_step(engine, spec, step, replicas, f"{prefix}-{number}", longest)
         except (TimeoutError, NotReady) as error:
             with contextlib.suppress(NotReady):
                 await engine.abort(prefix)
@@ -88,6 +95,14 @@ class Warmup:
         if not failed:
             self._fallback = 0  # if the launch fails now, no single step can be blamed
         return ""
+
+    @contextlib.asynccontextmanager
+    async def _deadline(self, seconds: float) -> AsyncIterator[None]:
+        try:
+            async with asyncio.timeout(seconds) as self._timeout:
+                yield
+        finally:
+            self._timeout = None
 
 
 async def _run_step(

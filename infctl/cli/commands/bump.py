@@ -84,7 +84,7 @@ async def _bump(group: str, fence_only: bool, given: ConfirmFlags, wait: bool, *
         if away or not wait:
             return
         timers = seen.spec.restart
-        patience = 60.0 if fence_only else 60.0 + timers.max_delay + timers.load_deadline + timers.canary_deadline
+        patience = 60.0 if fence_only else 60.0 + timers.max_delay + timers.longest_load + timers.canary_deadline
         io.err("Ctrl-C stops watching; the bump stays in effect.")
         try:
             wanted = {(Kind.GROUP, group): WaitCondition(READY, generation=generation)}

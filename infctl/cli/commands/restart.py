@@ -137,7 +137,7 @@ async def run_restarts(
             return
         kv = await store.get(keys.group_spec(target.partition("/")[2]))
         start = decode(GroupSpec, kv.value).restart if kv else None
-        load = start.load_deadline + start.canary_deadline if start else 0.0
+        load = start.longest_load + start.canary_deadline if start else 0.0
         await watch_it(store, keys, written, stop + load, "restart", f"infctl undrain {target}")
 
     await run_each(list(plans), one, stop_on=InfctlError)

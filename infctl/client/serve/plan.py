@@ -22,7 +22,6 @@ from infctl.domain.engine.hub import repo_of
 from infctl.domain.errors import ConfigError, UsageError
 
 PORT = 30000  # SGLang's default, where its clients expect it
-LOAD_DEADLINE = 3600  # plain SGLang has none, and the largest models need more than the default
 _QUEUED = 1024
 _CPU_TOKENS = "32768"
 # variables that configure SGLang and its libraries; a daemon passes on only a few basic ones
@@ -88,9 +87,8 @@ def make_plan(
         placement = {}
     cpu = {"SGLANG_USE_CPU_ENGINE": "1", cores.BIND: cores.AUTO} if device == "cpu" else {}
     template = {"engine": engine.value, "python": python, "modelPath": path, **spec, "env": cpu | env}
-    template |= {"restart": {"loadDeadlineSeconds": LOAD_DEADLINE}, "health": {"warmup": warm_up}}
+    template |= {"health": {"warmup": warm_up}}
     pool = {"model": model, "replicas": replicas, "template": template, "placement": placement}
-    pool["rollout"] = {"progressDeadlineSeconds": 2 * LOAD_DEADLINE}
     document = {"apiVersion": "infctl/v1", "kind": "Pool", "metadata": {"name": _pool_name(model)}, "spec": pool}
     if replicas == 1:
         notes.append("with one replica, streams cannot survive a crash of the engine; use --replicas 2")

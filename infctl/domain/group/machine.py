@@ -21,7 +21,7 @@ from infctl.domain.causes import Cause, explains, traits
 from infctl.domain.group import events as ev
 from infctl.domain.group.events import GroupEffect, GroupEvent
 from infctl.domain.group.health_events import MAY_BE_BUSY, Reason
-from infctl.domain.group.restart import Failures, GiveUp, RestartPolicy, verdict, what_clears
+from infctl.domain.group.restart import Failures, GiveUp, RestartPolicy, describe_load_timeout, verdict, what_clears
 from infctl.domain.group.state import ALIVE, Group, Phase
 from infctl.domain.model import EndpointState
 
@@ -403,7 +403,7 @@ def _timer(group: Group, name: str, launch: str, now: float) -> Step:
     if not launch or launch != group.launch:
         return group, ()
     if name == "load" and group.phase in (Phase.SPAWNING, Phase.LOADING):
-        return _end(group, now, Cause.LOAD_TIMEOUT, f"not loaded after {group.policy.load_deadline:g} s")
+        return _end(group, now, Cause.LOAD_TIMEOUT, describe_load_timeout(group.policy.load_deadline))
     if name == "canary" and group.phase is Phase.CANARY:
         return _end(group, now, Cause.CANARY_FAILED, f"no answer within {group.policy.canary_deadline:g} s")
     if name == "recheck" and group.phase is Phase.CANARY:

@@ -18,6 +18,7 @@ from enum import StrEnum
 from infctl.domain.causes import Cause, traits
 from infctl.domain.group import member_events as ev
 from infctl.domain.group.member_events import MemberEffect, MemberEvent
+from infctl.domain.group.restart import describe_load_timeout
 
 STORE_RETRY = 0.5
 PROBE_EVERY = 1.0
@@ -211,7 +212,7 @@ def _probed(member: Member, reached: bool, why: str) -> Step:
 def _timer(member: Member, name: str) -> Step:
     launch, phase = member.launch, member.phase
     if name == "load" and phase in (Phase.SPAWNING, Phase.LOADING):
-        return _end(member, Cause.LOAD_TIMEOUT, f"not loaded after {member.load:g} s")
+        return _end(member, Cause.LOAD_TIMEOUT, describe_load_timeout(member.load))
     if name == "leave" and phase is Phase.LEAVING:
         return _kill(member, member.end_reason)
     if name == "fault" and member.fault_pending:

@@ -11,12 +11,15 @@ from zlib import crc32
 
 from infctl.domain.causes import Recovery, traits
 
+LONGEST_LOAD = 8  # load deadlines, however well the load advances
+
 
 @dataclass(frozen=True, slots=True)
 class RestartPolicy:
     """Allows `attempts` restarts per `interval` seconds, but `change_attempts` for causes that need a change.
 
-    `own_attempts` applies to causes with a separate budget (`Traits.own_budget`).
+    `own_attempts` applies to causes with a separate budget (`Traits.own_budget`). With `count_in_a_row`, failures do
+    not expire while no launch serves; it is off only in the recordings of 0.1.0 and 0.2.0.
     """
 
     first_delay: float = 2.0
@@ -30,6 +33,7 @@ class RestartPolicy:
     own_attempts: int = 5
     jitter: float = 0.2
     good_life: float = 300.0
+    count_in_a_row: bool = False
 
     def delay(self, failures: int, chance: float = 0.5) -> float:
         """Return the backoff after `failures` recent failures: doubling from `first_delay`, up to `max_delay`.
@@ -53,6 +57,8 @@ class Failures:
         what = traits(reason)
         if served >= policy.good_life:
             recent = Failures()
+        elif not served and policy.count_in_a_row:
+            recent = self
         else:
             recent = Failures(
                 tuple(t for t in self.at if now - t < policy.interval),
@@ -83,17 +89,24 @@ def verdict(policy: RestartPolicy, failures: Failures, launch: str, reason: str 
         return GiveUp("an error that a restart would repeat")
     vain = len(failures.vain)
     if vain > min(policy.attempts, policy.change_attempts):
-        return GiveUp(f"{_ends(vain)} within {policy.interval:g} s that a restart does not fix")
+        return GiveUp(f"{_describe(policy, failures.vain)} that a restart does not fix")
     count, own = len(failures.at), len(failures.own)
     if count > policy.attempts:
-        return GiveUp(f"{_ends(count)} within {policy.interval:g} s")
+        return GiveUp(_describe(policy, failures.at))
     if own > policy.own_attempts:
-        return GiveUp(f"{_ends(own)} caused by a GPU within {policy.interval:g} s")
+        return GiveUp(f"{_describe(policy, failures.own)} caused by a GPU")
     return Again(policy.delay(count + own, chance(launch)))
 
 
-def _ends(count: int) -> str:
-    return f"{count} failure" if count == 1 else f"{count} failures"
+def _describe(policy: RestartPolicy, times: tuple[float, ...]) -> str:
+    count = "1 failure" if len(times) == 1 else f"{len(times)} failures"
+    if times and times[-1] - times[0] >= policy.interval:
+        return f"{count} in a row"
+    return f"{count} within {policy.interval:g} s"
+
+
+def describe_load_timeout(deadline: float) -> str:
+    return f"not loaded after {deadline:g} s without progress, or {LONGEST_LOAD * deadline:g} s in all"
 
 
 def what_clears(group: str) -> str:

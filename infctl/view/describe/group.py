@@ -235,7 +235,8 @@ def _advise(
     elif status.phase in _STARTING:
         for_long = ctx.since(status.updated_at) or 0.0
         limit = spec.restart.canary_deadline if status.phase == "canary" else spec.restart.load_deadline
-        page.step(f"Starting: {status.phase} for {duration(for_long)}, timeout {duration(limit)}.", *follow)
+        timeout = duration(limit) if status.phase == "canary" else f"{duration(limit)} without progress"
+        page.step(f"Starting: {status.phase} for {duration(for_long)}, timeout {timeout}.", *follow)
         if for_long > limit / 2:
             page.step(log)
     elif status.phase == "ready" and name not in ctx.snapshot.endpoints:

@@ -80,8 +80,17 @@ async def test_an_engine_that_warm_up_crashes_serves_at_its_next_launch(cluster:
     assert "warmup.skipped" in await until(lambda: warnings(cluster, "b"), 20, "a warning")
 
 
-async def test_warm_up_gives_way_before_the_load_deadline(cluster: Cluster) -> None:
+@pytest.mark.long
+async def test_advancing_warm_up_outlasts_load_deadline(cluster: Cluster) -> None:
     pauses = ["--sim-first-use-seconds", "4"]
+    await cluster.apply_groups(["d"], tp=1, sim=pauses, health=ON, restart={"loadDeadlineSeconds": 15})
+    (endpoint,) = await cluster.ready("d")
+    assert first_uses(cluster, endpoint.launch) == len(FIRST_USES)
+    assert await warnings(cluster, "d") == []
+
+
+async def test_warm_up_gives_way_before_the_load_deadline(cluster: Cluster) -> None:
+    pauses = ["--sim-first-use-seconds", "16"]
     await cluster.apply_groups(["c"], tp=1, sim=pauses, health=ON, restart={"loadDeadlineSeconds": 15})
     await cluster.ready("c")
     assert await restarts(cluster, "c") == 0

@@ -68,6 +68,7 @@ class Options:
     mode: str = "null"
     bootstrap_port: int = 8998
     load_seconds: float = 0.3
+    load_shards: int = 0
     prefill_rate: float = 8000.0
     decode_seconds: float = 0.05
     decode_seconds_each: float = 0.0
@@ -171,6 +172,7 @@ def _parser() -> argparse.ArgumentParser:
     engine.add_argument("--disaggregation-bootstrap-port", type=int, default=8998)
     sim = p.add_argument_group("simulation (times in seconds)")
     sim.add_argument("--sim-load-seconds", type=float, default=0.3, help="load time before the port is bound")
+    sim.add_argument("--sim-load-shards", type=int, default=0, help="steps of the load's progress bar; 0: no bar")
     sim.add_argument("--sim-prefill-rate", type=float, default=8000.0, help="prompt tokens a second")
     sim.add_argument("--sim-decode-seconds", type=float, default=0.05, help="one decode step of the batch")
     sim.add_argument("--sim-decode-seconds-each", type=float, default=0.0, help="extra for each running request")
@@ -293,6 +295,7 @@ def parse(argv: Sequence[str]) -> Options:
         mode=args.disaggregation_mode,
         bootstrap_port=args.disaggregation_bootstrap_port,
         load_seconds=args.sim_load_seconds,
+        load_shards=args.sim_load_shards,
         prefill_rate=args.sim_prefill_rate,
         decode_seconds=args.sim_decode_seconds,
         decode_seconds_each=args.sim_decode_seconds_each,

@@ -33,6 +33,18 @@ from infctl_daemon.engine.sim.scheduler import Scheduler
 log = logging.getLogger("sim")
 
 
+def _load_weights(options: Options) -> None:
+    """Take the load time, and draw SGLang's progress bar, which only rank 0 has."""
+    started = time.monotonic()
+    while (elapsed := time.monotonic() - started) < options.load_seconds:
+        if shards := options.load_shards:
+            done = int(shards * elapsed / options.load_seconds)
+            bar = f"{done / shards:4.0%} Completed | {done}/{shards} [{elapsed // 60:02.0f}:{elapsed % 60:02.0f}<?]"
+            sys.stderr.write(f"\rLoading safetensors checkpoint shards: {bar}")
+            sys.stderr.flush()
+        time.sleep(min(0.5, options.load_seconds - elapsed))
+
+
 def _guarded(body: Callable[[], None]) -> None:
     """A child whose peer is gone, or that finds no place in its group, ends with one line and not a traceback."""
     try:
@@ -117,7 +129,7 @@ class Tree:
         self._close_unused(self._control_far, self._feed, *near)
         options = self.options
         peers = gather(options)
-        time.sleep(options.load_seconds)
+        _load_weights(options)
         await_loaded(peers, options)
         control, feed = Pipe(self._control_far), Outbox(self._feed)
         Scheduler(options, self.board, control, feed, Collective([Pipe(s) for s in near] + peers)).run()

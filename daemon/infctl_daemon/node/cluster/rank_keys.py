@@ -40,6 +40,11 @@ class RankKeys:
         self._gone.discard(key)
         self._work.set()
 
+    def report_progress(self, group: str, launch: str, node: str) -> None:
+        """Tell the launch's other hosts, if it has any, that its load has advanced here."""
+        if part := self._wanted.get(self._key(group, launch, node)):
+            self.publish(msgspec.structs.replace(part, advanced_at=now_text()))
+
     def withdraw(self, group: str, launch: str, node: str) -> None:
         key = self._key(group, launch, node)
         self._wanted.pop(key, None)

@@ -26,6 +26,7 @@ from infctl_daemon.node.launch.adopt import AdoptionFailed, adopt
 from infctl_daemon.node.launch.engine_info import learn_settings
 from infctl_daemon.node.launch.exits import exit_of
 from infctl_daemon.node.launch.health import HealthWatch
+from infctl_daemon.node.launch.load_deadline import extend_on_progress
 from infctl_daemon.node.launch.prepare import learn_special_tokens
 from infctl_daemon.node.launch.registrar import Registrar, fault_fields
 from infctl_daemon.node.launch.state import Launch, digest
@@ -200,6 +201,11 @@ class GroupExecutor:
     def _follow(self, launch: Launch) -> None:
         for work in lifecycle.watches(self._context, launch):
             self._background(work)
+        self._background(extend_on_progress(self._context, launch, lambda left: self._set_load_deadline(launch, left)))
+
+    def _set_load_deadline(self, launch: Launch, seconds: float) -> None:
+        self.start(ev.SetTimer("load", launch.name, seconds))
+        self._warmup.set_time_left(self._time_left())
 
     async def remember(self) -> GroupEvent | None:
         """Adopt the previous run's launch, if any, and return the group's first event."""

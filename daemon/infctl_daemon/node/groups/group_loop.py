@@ -41,6 +41,7 @@ def policy(spec: GroupSpec) -> RestartPolicy:
         load_deadline=r.load_deadline,
         canary_deadline=r.canary_deadline,
         kill_deadline=spec.drain.kill_grace,
+        count_in_a_row=True,
     )
 
 

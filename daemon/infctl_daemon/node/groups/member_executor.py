@@ -23,6 +23,7 @@ from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch import download, exit_record, hosts, lifecycle
 from infctl_daemon.node.launch.adopt import AdoptionFailed, adopt
 from infctl_daemon.node.launch.exits import exit_of
+from infctl_daemon.node.launch.load_deadline import extend_on_progress
 from infctl_daemon.node.launch.registrar import STORE_DEADLINE
 from infctl_daemon.node.launch.state import Launch
 from infctl_daemon.node.launch.stopped_ranks import wait_for_stopped_rank
@@ -167,7 +168,10 @@ class MemberExecutor:
             raise
 
     def _follow(self, launch: Launch) -> None:
-        for work in (*lifecycle.watches(self._context, launch), self._end_if_stopped(launch)):
+        loading = extend_on_progress(
+            self._context, launch, lambda left: self.start(ev.SetTimer("load", launch.name, left))
+        )
+        for work in (*lifecycle.watches(self._context, launch), self._end_if_stopped(launch), loading):
             task = asyncio.get_running_loop().create_task(work)
             self._side.add(task)
             task.add_done_callback(self._side.discard)

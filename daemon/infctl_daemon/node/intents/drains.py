@@ -79,7 +79,7 @@ class GroupDrain:
         self._streams: list[str] = []
         known = context.world.specs.get(loop.name)
         self._pool = known[0].pool if known else ""
-        bound = known[0].restart.load_deadline + known[0].restart.canary_deadline if known else 960.0
+        bound = known[0].restart.longest_load + known[0].restart.canary_deadline if known else 960.0
         self.state = Drain(
             loop.name, order.began, order.instants, restart=order.restart, at_once=order.at_once, relaunch=bound
         )

@@ -7,6 +7,7 @@ when all of them have the model, so that no rank times out waiting for a host th
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -20,6 +21,7 @@ from infctl_daemon.node.launch.state import Launch
 from infctl_daemon.proc.tree import WatchedProcess
 
 POLL = 0.2
+LONGEST_DOWNLOAD = 24 * 3600.0  # seconds, after which progress no longer counts
 
 
 async def start(
@@ -34,7 +36,13 @@ async def start(
     repo = repo_of(launch.spec.model_path, launch.spec.engine_args)
     if repo is None:
         return await lifecycle.start(context, launch, on_exit)
-    download = _Download(context, launch, extend_deadline, show)
+    final_deadline = time.monotonic() + LONGEST_DOWNLOAD
+
+    def extend_within_limit() -> None:
+        if time.monotonic() < final_deadline:
+            extend_deadline()
+
+    download = _Download(context, launch, extend_within_limit, show)
     try:
         await download.run(repo)
     except BaseException:

@@ -68,7 +68,7 @@ def test_a_part_that_cannot_be_started_ends_the_launch_with_its_cause() -> None:
 def test_a_part_that_does_not_load_in_time_ends_the_launch(state: Member) -> None:
     kill, notice = effects(state, ev.TimerFired("load", ONE))
     assert kill == ev.KillPart(ONE, Cause.LOAD_TIMEOUT)
-    assert notice == ev.WriteFault(ONE, Cause.LOAD_TIMEOUT, "not loaded after 60 s")
+    assert notice == ev.WriteFault(ONE, Cause.LOAD_TIMEOUT, "not loaded after 60 s without progress, or 480 s in all")
 
 
 @pytest.mark.parametrize("state", [SERVING, LEAVING, ENDING, ENDED])

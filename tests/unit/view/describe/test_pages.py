@@ -118,7 +118,7 @@ def test_every_phase_of_a_group_says_what_it_means_and_never_that_all_is_well(ph
         ({"phase": "failed", "reason": "canary-failed"}, "revision and engine. $ infctl describe pool/p"),
         ({"phase": "backoff"}, "It restarts automatically"),
         ({"phase": "backoff"}, f"logs/{LAUNCH}.log under the daemon's stateDir on n"),
-        ({"phase": "loading"}, "Starting: loading for 1m00s, timeout 15m00s. $ infctl get events --for group/a"),
+        ({"phase": "loading"}, "Starting: loading for 1m00s, timeout 15m00s without progress. $ infctl get events"),
         ({"phase": "canary"}, "Starting: canary for 1m00s, timeout 1m00s."),
     ],
 )  # fmt: skip
