@@ -25,7 +25,7 @@ from infctl.domain.errors import (
     UsageError,
 )
 from infctl.domain.ids import parse_address
-from infctl.domain.operations.disruption import REPLACE_FIRST
+from infctl.domain.operations.disruption import REPLACE_FIRST, Rule
 from infctl.domain.operations.drain_forecast import Forecast
 from infctl.domain.operations.intents import State
 from infctl.ports.store import Store
@@ -258,6 +258,8 @@ def _print_outcome(target: str, verb: str, status: IntentResult) -> None:
     if status.state == State.FAILED:
         kind = Conflict if status.guarded else InfctlError
         hint = "wait for another group, or pass --allow-below-min" if status.guarded else f"infctl describe {target}"
+        if Rule.BUDGET in status.message:
+            hint = "apply the pool with a higher spec.budgets.disruptions, or wait for its other drains"
         why = f"{target}: the {verb} failed: {status.message}"
         raise kind(why, reason="Guarded" if status.guarded else "Failed", hint=hint)
     io.out(f"{target} {status.outcome}{message}")

@@ -46,10 +46,12 @@ def judge(
     """
     if group not in ready:
         return None
+    if budget <= 0:
+        return DisruptionBlock(Rule.BUDGET, f"pool/{pool} allows no disruption until budgets.disruptions is raised")
     others = disrupted - {group}
-    if len(others) >= max(1, budget):
+    if len(others) >= budget:
         names = ", ".join(f"group/{name}" for name in sorted(others))
-        return DisruptionBlock(Rule.BUDGET, f"pool/{pool} allows {max(1, budget)} disrupted at once: {names}")
+        return DisruptionBlock(Rule.BUDGET, f"pool/{pool} allows {budget} disrupted at once: {names}")
     left = len(ready - others - {group})
     if left < min_ready and not below_min:
         return DisruptionBlock(Rule.MIN_READY, f"pool/{pool} needs {min_ready} ready, {left} would be left")
