@@ -1,4 +1,4 @@
-"""Derives an engine's token limit and cache salt from its resolved settings (SGLang's `/server_info`)."""
+"""Derives an engine's limits and cache salt from its resolved settings (SGLang's `/server_info`)."""
 
 from __future__ import annotations
 
@@ -45,6 +45,16 @@ def token_limit(settings: Settings) -> int:
     # The scheduler rounds a prompt up to whole pages and keeps one page free; it silently cuts the output to fit.
     pool = max(_count(settings, "max_total_num_tokens"), room)
     return max(1, min(limit, pool - 2 * max(0, _count(settings, "page_size") - 1)))
+
+
+def running_limit(settings: Settings, replicas: int) -> int:
+    """Return how many requests the engine runs at once on all its data-parallel ranks; 0 if it does not say.
+
+    SGLang lowers `--max-running-requests` to what its KV pool, or a Mamba model's state cache, can hold. Gateways give
+    each rank an equal share, so the lowest counts. With DP attention there are more ranks than `replicas`.
+    """
+    limits = [_count(rank, "effective_max_running_requests_per_dp") for rank in settings.get("internal_states") or ()]
+    return min(limits, default=0) * max(len(limits), replicas)
 
 
 def _draft_reserve(settings: Settings) -> int:

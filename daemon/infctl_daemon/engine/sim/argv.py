@@ -269,7 +269,7 @@ def parse(argv: Sequence[str]) -> Options:
         weight_version=args.weight_version,
         random_seed=args.random_seed if args.sim_seed is None else args.sim_seed,
         context_length=args.context_length,
-        max_running_requests=args.max_running_requests,
+        max_running_requests=min(args.max_running_requests, args.max_total_tokens // 2),  # as SGLang does
         max_queued_requests=args.max_queued_requests,
         max_total_tokens=args.max_total_tokens,
         chunked_prefill_size=args.chunked_prefill_size,

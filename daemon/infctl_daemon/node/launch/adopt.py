@@ -118,6 +118,7 @@ def _rebuilt(context: NodeContext, state: GroupState) -> Launch:
     launch.bootstrap_port = state.bootstrap_port
     launch.started, launch.key_path = state.started, path
     launch.kv_feed = KvFeed(launch.name, spec.dp) if state.kv_events else None
+    launch.running_limit = state.running_limit
     launch.kv_identity = state.kv_identity
     launch.capabilities, launch.plugin_problem = state.capabilities, state.plugin_problem
     launch.checked = state.stage == "checked"

@@ -32,7 +32,7 @@ def record(context: NodeContext, launch: Launch, generation: int, state: str) ->
         eos_ids=list(model.eos_ids),
         prompt_affixes=model.prompt_affixes,
         sampling_defaults={} if plain_defaults else model.sampling_defaults,
-        max_running=spec.max_running,
+        max_running=min(spec.max_running, launch.running_limit or spec.max_running),
         max_queued=spec.max_queued,
         role=spec.role,
         bootstrap_port=launch.bootstrap_port,

@@ -44,7 +44,7 @@ async def learn_version(launch: Launch) -> None:
 
 
 async def learn_settings(launch: Launch, timeout: float) -> bool:
-    """Set the launch's token limit and cache salt. Return False if the engine did not answer within `timeout`.
+    """Set the launch's limits and cache salt. Return False if the engine did not answer within `timeout`.
 
     An engine that answers with an error can still serve: its limit is then 0, which means that of config.json.
     """
@@ -61,6 +61,7 @@ async def learn_settings(launch: Launch, timeout: float) -> bool:
             launch.engine.cache_salt = engine_settings.cache_salt(settings, contents)
     except (NotReady, TimeoutError):
         return False
+    launch.running_limit = engine_settings.running_limit(settings, launch.spec.dp)
     launch.token_limit = engine_settings.token_limit(settings)
     return True
 

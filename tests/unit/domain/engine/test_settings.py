@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from infctl.domain.engine.settings import cache_salt, token_limit
+from infctl.domain.engine.settings import cache_salt, running_limit, token_limit
 
 EAGLE = {
     "speculative_algorithm": "EAGLE",
@@ -45,3 +45,11 @@ def test_a_setting_that_shapes_kv_changes_the_salt(name: str) -> None:
 @pytest.mark.parametrize("name", ["port", "api_key", "mem_fraction_static", "model_path", "disaggregation_mode"])
 def test_groups_that_differ_in_other_settings_share_their_kv(name: str) -> None:
     assert cache_salt({name: "one"}, ["weights"]) == cache_salt({name: "two"}, ["weights"])
+
+
+@pytest.mark.parametrize(
+    ("per_rank", "replicas", "limit"), [([20], 1, 20), ([20, 18], 2, 36), ([4] * 8, 1, 32), ([None], 1, 0), ([], 1, 0)]
+)
+def test_running_limit_covers_all_ranks(per_rank, replicas, limit):
+    states = [{"effective_max_running_requests_per_dp": count} for count in per_rank]
+    assert running_limit({"internal_states": states}, replicas) == limit
