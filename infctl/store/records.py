@@ -388,6 +388,7 @@ class EndpointRecord(Record, frozen=True, kw_only=True):
     legacy_revision: str = ""
     rank_stopped: bool = False  # a signal has stopped a rank, so the engine is not working on any request
     replicas: int = 1  # data-parallel ones, each with its own prefix cache
+    attention_ranks: int = 1  # likewise; not in `replicas`, or 0.2.0 would send a prefill rank to a decode worker
     kv_feed: bool = False  # `read_api` serves the launch's block hashes
     incremental_output: bool = False  # the group's spec has --incremental-streaming-output, which gateways apply
     # what the launch's plugin was proved to serve (frames, chat) and to restore in a replay (grammar, penalties,

@@ -55,6 +55,7 @@ class Engine:
         for event in (self.flowing, self.rendering, self.reporting):
             event.set()
         self.polls = 0
+        self.loads = [{"num_waiting_reqs": 1, "token_usage": 0.25}]  # by rank
         self.pause_after = 0
         self.full = False
         self.receipts = True  # it confirms a replay as the engine plugin does
@@ -120,7 +121,7 @@ class Engine:
     async def _loads(self, request: web.Request) -> web.Response:
         self.polls += 1
         await self.reporting.wait()
-        return web.json_response({"loads": [{"timestamp": time.time(), "num_waiting_reqs": 1, "token_usage": 0.25}]})
+        return web.json_response({"loads": [{"timestamp": time.time(), **load} for load in self.loads]})
 
     async def _download(self, request: web.Request) -> web.Response:
         self.downloads += 1

@@ -8,7 +8,7 @@ import re
 from importlib.util import find_spec
 from pathlib import Path
 
-from infctl.domain.engine.flags import flag_name
+from infctl.domain.engine.flags import attention_ranks, flag_name
 from infctl.domain.model import Role
 from infctl.domain.routing.policies import LEAST_LOADED
 from infctl.store.records import GroupSpec, PoolSpec
@@ -17,9 +17,14 @@ from infctl_daemon.engine.version import TESTED, Version
 FLAG = "--kv-events-config"
 _LONGEST_PATH = 107  # of a Unix socket, in bytes
 _BACKLOG = 2000  # messages that the engine keeps while the daemon is away
-# With these the group publishes its own events, has no prefix cache, or has caches that gateways cannot address.
-_OWN_ARRANGEMENT = (FLAG, "--disable-radix-cache", "--attn-dp-size")
+# With these the group publishes its own events, or has no prefix cache.
+_OWN_ARRANGEMENT = (FLAG, "--disable-radix-cache")
 _IN_TRACEBACK = re.compile(rb'File "[^"]*/(kv_events\w*|mem_cache/events|native_hash)\.py"')
+
+
+def count_caches(spec: GroupSpec) -> int:
+    """Count the group's prefix caches: one for each replica or attention rank. SGLang refuses more than its ranks."""
+    return spec.dp * min(spec.tp, attention_ranks(spec.engine_args))
 
 
 def sockets(run_dir: Path, launch: str, replicas: int) -> list[Path]:
@@ -28,12 +33,20 @@ def sockets(run_dir: Path, launch: str, replicas: int) -> list[Path]:
     return [run_dir / "kv" / (f"{name}_dp{number}" if number else name) for number in range(replicas)]
 
 
+def remove_sockets(run_dir: Path, launch: str) -> None:
+    (first,) = sockets(run_dir, launch, 1)
+    for socket in first.parent.glob(f"{first.name}*"):
+        socket.unlink(missing_ok=True)
+
+
 def wanted(spec: GroupSpec, pool: PoolSpec, version: Version, paths: list[Path]) -> bool:
     """Check whether the launch should publish events, and can."""
     given = [name for name in map(flag_name, spec.engine_args) if len(name) > len("--")]
+    has_remote_caches = len(spec.placement) > 1 and count_caches(spec) > 1  # the sockets are on the first host
     return (
         pool.routing != LEAST_LOADED
         and spec.role != Role.DECODE
+        and not has_remote_caches
         and (spec.engine == "sim" or version >= TESTED[0])
         and not any(flag.startswith(name) for flag in _OWN_ARRANGEMENT for name in given)
         and len(bytes(paths[-1])) <= _LONGEST_PATH

@@ -17,7 +17,7 @@ from infctl.config.context import state_home
 from infctl.config.host_address import LOOPBACK, only_this_host
 from infctl.domain.engine import cores
 from infctl.domain.engine import env as engine_env
-from infctl.domain.engine.flags import value_of
+from infctl.domain.engine.flags import attention_ranks, value_of
 from infctl.domain.engine.hub import repo_of
 from infctl.domain.errors import ConfigError, UsageError
 
@@ -128,8 +128,7 @@ def _sizes(arguments: SglangArguments, replicas: int, *, cpu: bool) -> dict[str,
     """Return the keys of a group that come from SGLang's flags. Raises UsageError."""
     number, rest = arguments.number, list(arguments.rest)
     dp = number("--dp-size", 1)
-    width = value_of(rest, "--attn-dp-size") or value_of(rest, "--attention-data-parallel-size") or ""
-    attention = int(width) if re.fullmatch("[1-9][0-9]{0,3}", width) else 1
+    attention = attention_ranks(rest)
     if "--enable-dp-attention" in arguments.taken and dp > 1 and attention == 1:
         rest, attention, dp = [*rest, "--attn-dp-size", str(dp)], dp, 1
     if cpu:

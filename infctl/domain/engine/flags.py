@@ -173,6 +173,11 @@ def value_of(arguments: Sequence[str], flag: str) -> str | None:
     return next(iter(values_of(arguments, flag)), "")
 
 
+def attention_ranks(arguments: Sequence[str]) -> int:
+    """Return the number of data-parallel attention ranks."""
+    return max(count_of(arguments, "--attn-dp-size"), count_of(arguments, "--attention-data-parallel-size"))
+
+
 def count_of(arguments: Sequence[str], flag: str) -> int:
     """Return the value of a flag whose default and minimum are 1. The engine reports one that is no number."""
     try:

@@ -22,6 +22,7 @@ async def generate(stage, ids, headers=None, **more):
 
 async def test_a_prompt_returns_to_its_replica_and_a_short_one_is_left_to_the_engine(stage):
     engine = await stage.add(replicas=2)
+    engine.loads = [{"dp_rank": 0}, {"dp_rank": 1}]
     engine.hold(after=1)
     first = asyncio.create_task(generate(stage, ONE))
     await until(lambda: engine.generated, 10, "the first request")
@@ -32,6 +33,29 @@ async def test_a_prompt_returns_to_its_replica_and_a_short_one_is_left_to_the_en
     for ids in (TWO, ONE, [300]):
         await generate(stage, [*ids, 300])
     assert [body.get("routed_dp_rank") for body in engine.generated] == [0, 1, 1, 0, None]
+
+
+async def test_new_prompt_avoids_a_rank_that_others_fill(stage):
+    engine = await stage.add(attention_ranks=3)
+    engine.loads = [{"dp_rank": rank, "num_running_reqs": running} for rank, running in enumerate((2, 2, 0))]
+    engine.hold(after=1)
+    short = asyncio.create_task(generate(stage, [300]))
+    await until(lambda: engine.polls >= 2, 30, "the gateway has the load")
+    engine.flowing.set()
+    await asyncio.gather(short, generate(stage, ONE))
+    assert engine.generated[1]["routed_dp_rank"] == 2
+
+
+async def test_bootstrap_room_selects_the_prefill_rank(stage):
+    prefill = await stage.add(role="prefill", bootstrap_port=1, attention_ranks=7)
+    decode = await stage.add(role="decode")
+    await stage.paired(1)
+    for _ in range(5):
+        await generate(stage, ONE)
+    rooms = {body["bootstrap_room"] for body in decode.generated}
+    assert len(rooms) == 5
+    assert len({room % 7 for room in rooms}) == 1
+    assert not any("routed_dp_rank" in body for body in prefill.generated + decode.generated)
 
 
 @pytest.mark.parametrize("other", [{"cache_salt": "t"}, {"extra_key": "k"}, {"image_data": "data:image/png;base64,AA"}])

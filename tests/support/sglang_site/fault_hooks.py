@@ -130,6 +130,10 @@ def install():
             "qkvzba_split_reshape_cat_contiguous",
         ):
             setattr(torch.ops.sgl_kernel, f"fused_{name}_cpu", None)
+    if "--attn-dp-size" in sys.argv:
+        from sglang.srt.layers.attention.torch_native_backend import TorchNativeAttnBackend
+
+        TorchNativeAttnBackend.get_cpu_graph_seq_len_fill_value = lambda backend: 1
     if "--enable-hierarchical-cache" in sys.argv:
         _hierarchical_cache_on_cpu()
     if os.environ.get(UNPADDED):

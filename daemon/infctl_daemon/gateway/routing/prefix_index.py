@@ -1,6 +1,6 @@
 """The prefix index: for each replica of each launch, what it has cached and how much prefill is waiting for it.
 
-Entries belong to a launch, and so to one revision, and end with it.
+An attention rank counts as a replica. Entries belong to a launch, and so to one revision, and end with it.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ from infctl.domain.request.prefill import PrefillRate
 from infctl.domain.routing.prefix import BLOCK
 from infctl.domain.routing.prefix_cache import PrefixCache
 from infctl_daemon.gateway.routing.engine_load import EngineLoad
+
+LOAD_TTL_SECONDS = 3.0  # a launch is polled only while we have streams on it
 
 
 @dataclass(eq=False, slots=True)
@@ -33,6 +35,14 @@ class Replica:
     rate: float | None = None
     _pace: PrefillRate = field(default_factory=PrefillRate)
     _others_until: float = 0.0  # when the prefill that others had queued at the last poll is done
+    _other_requests: int = 0  # at the last poll: other gateways' requests, and ours with short prompts
+    _polled_at: float = 0.0
+
+    def count_requests(self, now: float) -> int:
+        """Estimate all its running and waiting requests."""
+        if now - self._polled_at > LOAD_TTL_SECONDS:
+            return self.running
+        return self.running + self._other_requests
 
     def queued(self, now: float) -> float:
         """Estimate the tokens that wait for prefill."""
@@ -43,6 +53,8 @@ class Replica:
     def observe(self, load: EngineLoad, now: float) -> None:
         self._pace = self._pace.looked(load.total_prefill_uncached_tokens or 0, (load.total_prefill_busy_us or 0) / 1e6)
         self.rate = self._pace.rate
+        self._other_requests = max(0, load.num_running_reqs + load.num_waiting_reqs - self.running)
+        self._polled_at = now
         others = (load.num_waiting_uncached_tokens or 0) - self.pending
         self._others_until = now + others / self.rate if self.rate else 0.0
         self.cache.capacity = (load.max_total_num_tokens or 0) // BLOCK or self.cache.capacity

@@ -312,7 +312,8 @@ class RoutingTable:
             self._forget_launch(before.launch)
         self._records[record.group] = self._launches[record.launch] = record
         self._views[record.group] = self._view(record)
-        self.prefixes.add(self._views[record.group], max(1, record.replicas), record.cache_salt)
+        caches = max(1, record.replicas * record.attention_ranks)
+        self.prefixes.add(self._views[record.group], caches, record.cache_salt)
         self.longest_context = max(self.longest_context, record.context_length)
         self.revisions.learn(record.revision, record.legacy_revision, record.tokenizer)
         if until == FOREVER:

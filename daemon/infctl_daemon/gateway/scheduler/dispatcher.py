@@ -148,19 +148,19 @@ class Dispatcher(StreamObserver):
         if isinstance(plan, FinishHere):
             return plan
         rid = engine_rid(stream.id, epoch, self.context.incarnation)
+        choice = prompt.choice(route.prefill or worker)
         transfer = None
         if partner is not None:
             if about_prompt:
                 return ev.NoWorker(epoch, ErrorType.INVALID_REQUEST, NOT_BY_PAIRS)
-            transfer = bind(rid, partner, record, cost if prompt.only_ids else 0)
+            transfer = bind(rid, partner, record, cost if prompt.only_ids else 0, choice.replica)
             extra = {**extra, **bootstrap_fields(partner, transfer.room)}
-        choice = prompt.choice(route.prefill or worker)
+        elif choice.replica is not None:
+            extra = {**extra, "routed_dp_rank": choice.replica}
         if not stream.state.no_progress and (
             late := self.replays.too_late(stream, epoch, *prompt.least_work(route.prefill or worker))
         ):
             return late
-        if choice.replica is not None:
-            extra = {**extra, "routed_dp_rank": choice.replica}
         job.tokenizer_path = record.tokenizer
         ids, trace = job.prompt_ids + stream.tokens, self.trace_of(stream, epoch)
 

@@ -137,7 +137,7 @@ class PrefixLookup:
     def _choose(self, replicas: list[Replica], gateways: int) -> Replica:
         """Apply the policy to a data-parallel group. Each replica has its own queue, which must not overflow."""
         free = [one for one in replicas if one.waiting < max(1, one.endpoint.max_queued // gateways)] or replicas
-        load = {one.endpoint.launch: one.running for one in free}
+        load = {replica.endpoint.launch: replica.count_requests(self._now) for replica in free}
         chosen = self._policy_for(_AmongReplicas(self, replicas))([one.endpoint for one in free], load)
         return replicas[int(chosen.launch)]
 

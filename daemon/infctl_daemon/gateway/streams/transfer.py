@@ -12,14 +12,22 @@ from infctl.store.transfer_record import TransferRecord
 from infctl_daemon.gateway.upstream.frames import FrameMeta
 
 
-def bind(rid: str, source: EndpointRecord, destination: EndpointRecord, tokens: int) -> TransferRecord:
-    """Return the transfer of the engine request `rid`, which names the stream and its epoch."""
+def bind(
+    rid: str, source: EndpointRecord, destination: EndpointRecord, tokens: int, rank: int | None = None
+) -> TransferRecord:
+    """Return the transfer of the engine request `rid`, which names the stream and its epoch.
+
+    `rank` is the source's attention rank that should compute the prompt.
+    """
     ends = (source, destination)
     launches = " ".join(f"{end.launch}/{end.generation}" for end in ends)
+    room = room_of(f"{rid} {source.revision} {launches} {tokens}")
+    if rank is not None:  # both workers take the room modulo the number of ranks
+        room -= (room - rank) % source.attention_ranks
     return TransferRecord(
         group=source.group,
         source=source.launch,
-        room=room_of(f"{rid} {source.revision} {launches} {tokens}"),
+        room=room,
         tokens=tokens,
         revisions=tuple(sorted({name for end in ends for name in (end.revision, end.legacy_revision) if name})),
         shared=bool(source.kv_identity),

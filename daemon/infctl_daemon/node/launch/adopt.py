@@ -18,6 +18,7 @@ from infctl.domain.errors import StartFailed
 from infctl.store.records import GroupSpec, LaunchPlan, PoolSpec
 from infctl_daemon.engine import roles
 from infctl_daemon.engine.identity import ModelIdentity
+from infctl_daemon.engine.kv_events import count_caches
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch.kv_feed import KvFeed
 from infctl_daemon.node.launch.lifecycle import found, record, tree_of
@@ -117,8 +118,8 @@ def _rebuilt(context: NodeContext, state: GroupState) -> Launch:
     launch.address, launch.port, launch.encrypted = state.address, state.port, state.encrypted
     launch.bootstrap_port = state.bootstrap_port
     launch.started, launch.key_path = state.started, path
-    launch.kv_feed = KvFeed(launch.name, spec.dp) if state.kv_events else None
     launch.running_limit = state.running_limit
+    launch.kv_feed = KvFeed(launch.name, count_caches(spec)) if state.kv_events else None
     launch.kv_identity = state.kv_identity
     launch.capabilities, launch.plugin_problem = state.capabilities, state.plugin_problem
     launch.checked = state.stage == "checked"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from infctl.domain.engine.flags import INCREMENTAL_OUTPUT, count_of, value_of
+from infctl.domain.engine.flags import INCREMENTAL_OUTPUT, attention_ranks, count_of, value_of
 from infctl.store.records import EndpointRecord
 from infctl.store.stamp import now_text
 from infctl_daemon.node.context import NodeContext
@@ -46,6 +46,7 @@ def record(context: NodeContext, launch: Launch, generation: int, state: str) ->
         published_at=now_text(),
         hang_seconds=spec.health.hang,
         replicas=spec.dp,
+        attention_ranks=attention_ranks(spec.engine_args),
         kv_feed=launch.kv_feed is not None,
         kv_identity=launch.kv_identity,
         incremental_output=value_of(spec.engine_args, INCREMENTAL_OUTPUT) is not None,

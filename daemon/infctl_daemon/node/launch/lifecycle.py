@@ -129,7 +129,7 @@ def watches(context: NodeContext, launch: Launch) -> tuple[Coroutine[Any, Any, N
         found += kv_store.keep_swept(context, launch), kv_store.keep_counting(context, launch)
     if launch.kv_feed is None:
         return tuple(found)
-    sockets = kv_events.sockets(context.run_dir, launch.name, launch.spec.dp)
+    sockets = kv_events.sockets(context.run_dir, launch.name, kv_events.count_caches(launch.spec))
     log = context.log_of(launch.spec.name, launch.name)
     return *found, launch.kv_feed.listen(sockets, log, context.containers.user)
 
@@ -257,8 +257,7 @@ async def end_recorded(context: NodeContext, group: str, on_stuck: Callable[[str
     if state.launch:
         await asyncio.to_thread(remove_temporary, context, state.launch)
         key_path(context, state.launch).unlink(missing_ok=True)
-        for socket in kv_events.sockets(context.run_dir, state.launch, (state.spec or {}).get("dp", 1)):
-            socket.unlink(missing_ok=True)
+        kv_events.remove_sockets(context.run_dir, state.launch)
     await asyncio.to_thread(
         context.state.write,
         GroupState(

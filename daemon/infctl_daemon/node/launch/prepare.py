@@ -112,14 +112,14 @@ def _kv_events(context: NodeContext, launch: Launch, version: Version, warn: Cal
     spec = launch.spec
     if launch.node_rank:
         return kv_events.arguments(None) if launch.plan is not None and launch.plan.kv_events else ()
-    sockets = kv_events.sockets(context.run_dir, launch.name, spec.dp)
+    sockets = kv_events.sockets(context.run_dir, launch.name, kv_events.count_caches(spec))
     if spec.name in context.kv_events_failed:
         warn("starting without KV events, because an earlier launch failed in SGLang's code for them; see its log")
         return ()
     members = (context.world.nodes.get(host.node) for host in spec.placement[1:])
     if not all(one and one.kv_events for one in members) or not kv_events.wanted(spec, launch.pool, version, sockets):
         return ()
-    launch.kv_feed = KvFeed(launch.name, spec.dp)
+    launch.kv_feed = KvFeed(launch.name, len(sockets))
     return kv_events.arguments(sockets[0])
 
 
