@@ -1,6 +1,7 @@
 """Enforces a key's limits against its principal's usage, which all keys of that principal share.
 
-Invariant: quota is reserved before a request reaches an engine, and unused tokens are refunded when it finishes.
+Invariant: quota is reserved before a request reaches an engine, and unused tokens are refunded when it finishes. What
+can be refused without knowing its prompt's tokens is refused before any download, rendering or tokenising.
 """
 
 from __future__ import annotations
@@ -20,13 +21,31 @@ from infctl_daemon.gateway.errors import ClientError, invalid
 DEFAULT_ESTIMATE = 1024  # tokens reserved without `max_tokens`; a whole context would block the next request
 
 
-class PrincipalUsage:
-    """`running` counts choices in flight; `average` is the moving average of tokens per choice, prompt included."""
+@dataclass(frozen=True, slots=True)
+class RequestSize:
+    """What is known before the prompt is prepared. `max_new` is the client's limit, or 0."""
 
-    __slots__ = ("average", "requests", "running", "tokens")
+    body_bytes: int
+    choices: int
+    max_new: int
+
+    def is_at_least(self, other: RequestSize) -> bool:
+        return self.body_bytes >= other.body_bytes and self.choices >= other.choices and self.max_new == other.max_new
+
+
+class PrincipalUsage:
+    """`running` counts choices in flight; `average` is the moving average of tokens per choice, prompt included.
+
+    `preparing` counts the choices whose prompts are being prepared. `last_refusal` is the size of the latest request
+    that lacked tokens, and how many it needed.
+    """
+
+    __slots__ = ("average", "last_refusal", "preparing", "requests", "running", "tokens")
 
     def __init__(self) -> None:
         self.running = 0
+        self.preparing = 0
+        self.last_refusal: tuple[RequestSize, float] | None = None
         self.average = 0.0
         self.requests: TokenBucket | None = None
         self.tokens: TokenBucket | None = None
@@ -54,17 +73,48 @@ class QuotaReservation:
             self.usage.tokens = self.usage.tokens.give(self.tokens - used, time.monotonic())
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(eq=False, slots=True)
 class RateLimiter:
-    """Applies one key's limits. The default is unlimited."""
+    """Applies a key's limits to one request. The default is unlimited."""
 
     limits: KeyLimits = KeyLimits()
     usage: PrincipalUsage = field(default_factory=PrincipalUsage)
+    _size: RequestSize | None = None
+    _preparing: int = 0
 
     def count_request(self) -> None:
         """Count one request. Raises ClientError (429)."""
         if limit := self.limits.requests_per_minute:
             self.usage.requests = _spend(self.usage.requests, limit, 1, "requests")
+
+    def begin_preparing(self, size: RequestSize) -> None:
+        """Hold concurrency slots until `end_preparing`. Raises ClientError (429)."""
+        usage = self.usage
+        limit = self.limits.tokens_per_minute
+        if not (self.limits.concurrent or limit):
+            return
+        self._check_concurrency(size.choices, in_use=usage.running + usage.preparing)
+        if limit and usage.last_refusal is not None:
+            refused_size, tokens = usage.last_refusal
+            if size.is_at_least(refused_size):
+                _spend(usage.tokens, limit, min(limit, tokens), "tokens")  # only a check: the new bucket is dropped
+                usage.last_refusal = None
+        self._size = size
+        self._preparing = size.choices
+        usage.preparing += size.choices
+
+    def end_preparing(self) -> None:
+        """Idempotent."""
+        self.usage.preparing -= self._preparing
+        self._preparing = 0
+
+    def _check_concurrency(self, choices: int, *, in_use: int) -> None:
+        if not (limit := self.limits.concurrent):
+            return
+        if choices > limit:
+            raise invalid(f"{choices} choices exceed this key's concurrency limit of {limit}", "n")
+        if in_use + choices > limit:
+            raise _limited(f"this key's concurrency limit of {limit} is reached; retry later", 1.0)
 
     def reserve(self, choices: Sequence[tuple[int, int, bool]]) -> QuotaReservation | None:
         """Reserve quota for choices, each given as (prompt tokens, max new tokens, whether the client set that limit).
@@ -74,16 +124,17 @@ class RateLimiter:
         limits, usage, count = self.limits, self.usage, len(choices)
         if not (limits.concurrent or limits.tokens_per_minute):
             return None
-        if limits.concurrent:
-            if count > limits.concurrent:
-                raise invalid(f"{count} choices exceed this key's concurrency limit of {limits.concurrent}", "n")
-            if usage.running + count > limits.concurrent:
-                raise _limited(f"this key's concurrency limit of {limits.concurrent} is reached; retry later", 1.0)
+        self._check_concurrency(count, in_use=usage.running)  # a prepared request goes before those that are not
         tokens = 0.0
         if limit := limits.tokens_per_minute:
             # a request larger than the per-minute limit is admitted once the bucket is full
             tokens = min(limit, sum(_expected(*choice, usage.average) for choice in choices))
-            usage.tokens = _spend(usage.tokens, limit, tokens, "tokens")
+            try:
+                usage.tokens = _spend(usage.tokens, limit, tokens, "tokens")
+            except ClientError:
+                if self._size is not None:
+                    usage.last_refusal = (self._size, tokens)
+                raise
         usage.running += count
         return QuotaReservation(usage, count, tokens / count)
 

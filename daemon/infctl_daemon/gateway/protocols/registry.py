@@ -38,6 +38,9 @@ class ParsedRequest(Protocol):
     @property
     def recovery(self) -> str | None: ...
 
+    @property
+    def stream(self) -> bool: ...
+
 
 @dataclass(frozen=True, slots=True)
 class ResponseInfo:

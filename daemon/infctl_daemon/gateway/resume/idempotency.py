@@ -74,7 +74,7 @@ class IdempotencyKeys:
         `restart` is called with the id of a failed request before `named` replaces it, and may refuse.
         """
         key = idempotency_key(self._context, caller.principal.name, caller.options.key)
-        body = hashlib.sha256(request.path.encode() + b"\0" + request[BODY]).hexdigest()
+        body = _hash_body(request)
         mine = IdemRecord(stream=named, body=body, gateway=self._context.name, at=now_text())
         failed: KeyValue | None = None  # the binding of an earlier request that failed
         now = asyncio.get_running_loop().time
@@ -91,8 +91,7 @@ class IdempotencyKeys:
             if earlier is None:
                 continue
             try:
-                options = ResumeOptions(stream=stream)
-                return await self._takeover.reconnect(request, earlier.stream, caller.principal, options)
+                return await self._respond(request, caller, earlier, stream=stream)
             except ClientError as error:
                 log.debug("idempotency.no_answer", request_id=earlier.stream, why=error.message)
                 if error.status != 404:
@@ -105,6 +104,22 @@ class IdempotencyKeys:
                 await restart(earlier.stream)
         message = f"another request with this idempotency key came first, and {outcome}"
         raise ClientError(ErrorType.UNAVAILABLE, message)
+
+    async def repeat(self, request: web.Request, caller: RequestContext, *, stream: bool) -> web.StreamResponse | None:
+        """Respond from an earlier request with the same key and body, or return None. Binds nothing."""
+        if not caller.options.key:
+            return None
+        with contextlib.suppress(ClientError, StoreError):
+            binding = await self._store.get(idempotency_key(self._context, caller.principal.name, caller.options.key))
+            earlier = _read(binding) if binding is not None else None
+            if earlier is not None and earlier.body == _hash_body(request):
+                return await self._respond(request, caller, earlier, stream=stream)
+        return None
+
+    async def _respond(
+        self, request: web.Request, caller: RequestContext, earlier: IdemRecord, *, stream: bool
+    ) -> web.StreamResponse:
+        return await self._takeover.reconnect(request, earlier.stream, caller.principal, ResumeOptions(stream=stream))
 
     async def _bind(self, key: str, mine: IdemRecord, failed: KeyValue | None) -> KeyValue | IdempotencyBinding:
         """Bind the key, or return its current holder. Raises ClientError if etcd is unavailable."""
@@ -129,6 +144,10 @@ class IdempotencyKeys:
     async def _release(self, bound: IdempotencyBinding) -> None:
         with contextlib.suppress(StoreError):
             await self._store.txn([Compare.unchanged(bound.key, bound.revision)], [Delete(bound.key)])
+
+
+def _hash_body(request: web.Request) -> str:
+    return hashlib.sha256(request.path.encode() + b"\0" + request[BODY]).hexdigest()
 
 
 def _read(kv: KeyValue) -> IdemRecord | None:

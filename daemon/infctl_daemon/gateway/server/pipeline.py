@@ -98,6 +98,7 @@ class Pipeline:
         )
         while True:
             prepared = await variants.best()
+            caller.rate_limiter.end_preparing()
             try:
                 return await self._run(request, variants, prepared)
             except ClientError as error:

@@ -14,6 +14,7 @@ from infctl.domain.request import events as ev
 from infctl.domain.request.events import ErrorType
 from infctl_daemon.gateway.auth.middleware import AuthMiddleware
 from infctl_daemon.gateway.auth.principal import principal_of
+from infctl_daemon.gateway.auth.rate_limit import RequestSize, rate_limiter_of
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.delivery.respond import resume_options
 from infctl_daemon.gateway.errors import ERROR_SHAPES, ClientError, json_response, typed_errors
@@ -21,10 +22,11 @@ from infctl_daemon.gateway.metrics import RETURNS
 from infctl_daemon.gateway.protocols.chat.request import ChatRequest
 from infctl_daemon.gateway.protocols.chat.template import render_batch
 from infctl_daemon.gateway.protocols.messages.request import read_count_tokens
-from infctl_daemon.gateway.protocols.registry import APIS
+from infctl_daemon.gateway.protocols.registry import APIS, ParsedRequest
 from infctl_daemon.gateway.protocols.responses.request import ResponsesBody
 from infctl_daemon.gateway.protocols.tokenize import detokenize, read_detokenize, read_tokenize, tokenize
-from infctl_daemon.gateway.request.context import BODY
+from infctl_daemon.gateway.request.context import BODY, context_of
+from infctl_daemon.gateway.request.generation import RequestBatch
 from infctl_daemon.gateway.request.images import ImageLoader, RequestImages
 from infctl_daemon.gateway.request.media import AllowedHosts
 from infctl_daemon.gateway.request.prepared import ServedVariant
@@ -32,7 +34,7 @@ from infctl_daemon.gateway.request.size_limits import body_limits, check_json, t
 from infctl_daemon.gateway.resume.remote_cancel import RemoteCanceller
 from infctl_daemon.gateway.resume.takeover import Takeover
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
-from infctl_daemon.gateway.server.model_names import ModelNames
+from infctl_daemon.gateway.server.model_names import ModelNames, ResolvedModel
 from infctl_daemon.gateway.server.model_routes import ModelRoutes
 from infctl_daemon.gateway.server.pipeline import Pipeline
 from infctl_daemon.gateway.server.readiness import readiness
@@ -90,9 +92,25 @@ class ClientRoutes:
         """Read and parse a request of the API `name`, and hand it to the pipeline."""
         parsed = await self._parse(request, lambda body: APIS[name].parse(body, self.media_hosts))
         target = self.names.resolve(request, parsed.model)
-        if isinstance(parsed, ResponsesBody):
-            parsed = await self.responses.translate(parsed, principal_of(request))
-        parsed = self._with_images(parsed)
+        rate_limiter = rate_limiter_of(request)
+        try:
+            rate_limiter.begin_preparing(_size_of(parsed, len(request[BODY])))
+        except ClientError:
+            # a repeated request takes no quota, and its original may be what fills the limit
+            response = await self.pipeline.idempotency.repeat(request, context_of(request), stream=parsed.stream)
+            if response is None:
+                raise
+            return response
+        try:
+            if isinstance(parsed, ResponsesBody):
+                parsed = await self.responses.translate(parsed, principal_of(request))
+            return await self._serve(request, name, self._with_images(parsed), target)
+        finally:
+            rate_limiter.end_preparing()
+
+    async def _serve(
+        self, request: web.Request, name: str, parsed: ParsedRequest, target: ResolvedModel
+    ) -> web.StreamResponse:
         try:
             return await self.pipeline.serve(request, name, parsed, target)
         except ClientError as error:
@@ -170,6 +188,15 @@ class ClientRoutes:
         except ClientError:
             self.context.metrics.count(RETURNS, "refused")
             raise
+
+
+def _size_of(parsed: ParsedRequest, body_bytes: int) -> RequestSize:
+    if isinstance(parsed, ChatRequest):
+        return RequestSize(body_bytes, parsed.n, parsed.generation.max_new or 0)
+    if isinstance(parsed, ResponsesBody):
+        return RequestSize(body_bytes, 1, parsed.max_output_tokens or 0)
+    assert isinstance(parsed, RequestBatch)
+    return RequestSize(body_bytes, len(parsed.answers), parsed.answers[0].max_new or 0)
 
 
 async def _read_body(request: web.Request, limit: int, seconds: float) -> bytes:
