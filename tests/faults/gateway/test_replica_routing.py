@@ -48,6 +48,7 @@ async def test_new_prompt_avoids_a_rank_that_others_fill(stage):
 
 async def test_bootstrap_room_selects_the_prefill_rank(stage):
     prefill = await stage.add(role="prefill", bootstrap_port=1, attention_ranks=7)
+    prefill.loads = [{"dp_rank": rank} for rank in range(7)]
     decode = await stage.add(role="decode")
     await stage.paired(1)
     for _ in range(5):

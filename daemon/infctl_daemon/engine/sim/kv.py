@@ -9,7 +9,7 @@ from __future__ import annotations
 import zlib
 from bisect import bisect_left
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import reduce
 
 from infctl_daemon.engine.sim.kv_events import KvEvents
@@ -22,18 +22,19 @@ class Memory:
     """`capacity` tokens in all. `origin` is the state of the empty prefix; `keep` turns the prefix cache on."""
 
     def __init__(
-        self, capacity: int, origin: int, *, keep: bool, events: KvEvents | None = None, shared: SharedKv | None = None
+        self, capacity: int, origin: int, *, keep: bool, events: Sequence[KvEvents] = (), shared: SharedKv | None = None
     ) -> None:
         self._shared = shared
-        self.events = events or KvEvents(None)
+        self.events = events or [KvEvents(None)]  # by attention rank
         self._capacity = capacity
         self._origin = origin
         self._keep = keep
-        self._kept: OrderedDict[int, None] = OrderedDict()
+        self._kept: OrderedDict[int, int] = OrderedDict()  # the attention rank of each key
 
     def clear(self) -> None:
         self._kept.clear()
-        self.events.cleared()
+        for events in self.events:
+            events.cleared()
 
     def start(self, request: Request) -> int:
         """State of the empty prefix; an adapter's name makes another model of it."""
@@ -83,11 +84,11 @@ class Memory:
         keys = self._keys(request, ids)
         known = bisect_left(keys, True, key=lambda key: key not in kept)
         for key in reversed(keys):
-            kept[key] = None
+            kept[key] = request.dp_rank
             kept.move_to_end(key)
         if known < len(keys):
             parent = keys[known - 1] if known else None
-            self.events.stored(keys[known:], parent, ids[known:], request.adapter, request.cache_salt)
+            self.events[request.dp_rank].stored(keys[known:], parent, ids[known:], request.adapter, request.cache_salt)
             if self._shared:
                 self._shared.save(keys, request.space, known, "" if request.out or request.to_prefill else request.rid)
 
@@ -105,8 +106,10 @@ class Memory:
     def trim(self, used: int) -> None:
         """Evict prefixes until they fit beside `used` tokens that are not among them."""
         kept = self._kept
-        if gone := [kept.popitem(last=False)[0] for _ in range(min(len(kept), len(kept) + used - self._capacity))]:
-            self.events.removed(gone)
+        evicted = [kept.popitem(last=False) for _ in range(min(len(kept), len(kept) + used - self._capacity))]
+        for rank, events in enumerate(self.events):
+            if keys := [key for key, owner in evicted if owner == rank]:
+                events.removed(keys)
 
 
 def to_retract(running: list[Request], more: int, memory: Memory) -> list[Request]:

@@ -18,7 +18,7 @@ def _signed(keys: Sequence[int]) -> list[int]:
 class KvEvents:
     """Collects the events of one step. `config` is the value of `--kv-events-config`; there is no replay socket."""
 
-    def __init__(self, config: str | None) -> None:
+    def __init__(self, config: str | None, dp_rank: int = 0) -> None:
         self._events: list[dict[str, Any]] = []
         self._sequence = count()
         self._socket: Any = None
@@ -28,6 +28,11 @@ class KvEvents:
             import zmq
 
             endpoint, bind = given.get("endpoint", "tcp://*:5557"), given.get("bind")
+            if dp_rank and endpoint.startswith("tcp://"):
+                address, _, port = endpoint.rpartition(":")
+                endpoint = f"{address}:{int(port) + dp_rank}"
+            elif dp_rank:
+                endpoint += f"_dp{dp_rank}"
             if bind is None:
                 bind = any(mark in endpoint for mark in ("*", "::", "0.0.0.0", "ipc://"))
             self._socket = zmq.Context.instance().socket(zmq.PUB)

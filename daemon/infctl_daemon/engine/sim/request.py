@@ -102,7 +102,7 @@ class Request:
         self.cache_salt: str | None = params.get("cache_salt")
         self.cacheable: bool = params.get("cacheable", True)
         self.dp_rank: int = params.get("dp_rank", 0)
-        self.space: int = params["space"]
+        self.space: int = params["space"] ^ (params.get("dp_rank", 0) << 32)  # each rank has its own cache
         self.trim = (params["skip_special"], params["no_stop_trim"])
         self._vocab = vocab
         self._decode = decode

@@ -52,7 +52,7 @@ class Scheduler:
         self._tokenizer_path = str(folder / "tokenizer.json")
         self._tokenizer: Any = None
         start = origin(options.random_seed, _weights_name(folder, options.weight_version))
-        events = KvEvents(options.kv_events_config)
+        events = [KvEvents(options.kv_events_config, rank) for rank in range(options.attn_dp_size)]
         config = options.kv_store_config or ""
         shared = SharedKv(config, options.prefill_rate) if '"infctl"' in config else None
         self._memory = Memory(options.max_total_tokens, start, keep=options.radix_cache, events=events, shared=shared)
@@ -104,7 +104,8 @@ class Scheduler:
             used += self._chunked.held_tokens - self._chunked.to_prefill
             pending += self._chunked.to_prefill
         self._memory.trim(used - sum(len(request.ids) for request in self._running))  # their prompts are cached
-        self._memory.events.publish()
+        for events in self._memory.events:
+            events.publish()
         queues = len(self._running), len(self._waiting), used, pending
         counters = self._steps, self._prefill_steps, self._prefilled, self._received
         self._board.publish(Loads(time.time(), *queues, *counters))
