@@ -32,6 +32,7 @@ peer: "127.0.0.1:0"                 # for other gateways; with several hosts, us
 #   ca: /etc/infctl/cluster-ca.pem
 # maxBodyBytes: 33554432            # larger bodies get a 413; default: 8 MiB, or 24 bytes a token of the longest context
 mediaUrlHosts: []                   # hosts that media may be fetched from: cdn.example.com, "*.example.com", "*"
+# accessLog: /var/log/infctl-gateway/access.log   # one JSON line for each request; default: none
 # corsOrigins: [https://chat.example.com]   # web pages that may call the gateway; "*": all; default: none
 keepAliveSeconds: 15                # send a keep-alive after this much silence, so that proxies keep the stream open
 streamIds: on-request               # SSE event ids and comments only for clients that ask; if absent: always

@@ -56,7 +56,7 @@ def build() -> LazyGroup:
                 "debug": _in("debug", "Collect diagnostics for a bug report."),
                 "explain": _in("explain", "Explain routing decisions, migrations and faults."),
                 "logs": _in("logs", "Print a group's engine log."),
-                "top": _in("top", "Show the load on nodes, groups, GPUs or gateways."),
+                "top": _in("top", "Show the load by node, group, GPU, gateway or key."),
                 "dashboard": _in("dashboard", "Open the interactive terminal dashboard."),
                 "plan": _in("plan", "Check whether streams would survive losing groups or nodes."),
                 "slo": _in("slo", "Show recovery SLOs and error budgets."),

@@ -13,6 +13,7 @@ import msgspec
 from infctl.domain.group.restart import LONGEST_LOAD
 from infctl.store.codec import Record
 from infctl.store.gpu_records import FindingRecord, GpuRecord
+from infctl.store.key_usage import KeyUsage
 from infctl.store.kv_store import KvStore
 from infctl.store.replica_records import Autoscale, Placement, RolloutPolicy
 from infctl.store.routing_choice import RoutingChoice
@@ -491,6 +492,7 @@ class GatewayRecord(Record, frozen=True, kw_only=True):
     launches: dict[str, LaunchLoad] = msgspec.field(default_factory=dict)
     # by launch: the crash count of each poison suspect on trial there, now or when it ended (R8)
     trials: dict[str, list[int]] = msgspec.field(default_factory=dict)
+    usage: list[KeyUsage] = msgspec.field(default_factory=list)
     started_at: str = ""
     updated_at: str = ""
     stats: dict[str, Any] = msgspec.field(default_factory=dict)

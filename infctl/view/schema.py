@@ -33,7 +33,7 @@ from infctl.view.reports.slo import ObjectiveView
 from infctl.view.reports.tools import ToolExecutionView
 from infctl.view.streams.outcomes import StreamOutcomeView
 from infctl.view.streams.report import StreamReportView
-from infctl.view.top.loads import GatewayLoad, GpuLoad, GroupLoad, NodeLoad
+from infctl.view.top.loads import GatewayLoad, GpuLoad, GroupLoad, KeyLoad, NodeLoad
 
 FOLDER = Path(__file__).parent / "schemas"
 _REF = "#/$defs/"
@@ -76,6 +76,7 @@ def schemas() -> dict[str, dict[str, Any]]:
         "group-loads.json": _list("GroupLoadList", GroupLoad),
         "gpu-loads.json": _list("GpuLoadList", GpuLoad),
         "gateway-loads.json": _list("GatewayLoadList", GatewayLoad),
+        "key-loads.json": _list("KeyLoadList", KeyLoad),
         "xid.json": XidView,
         "kernel-line.json": KernelLineView,
         "host-report.json": HostReportView,

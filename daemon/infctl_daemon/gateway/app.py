@@ -75,12 +75,14 @@ from infctl_daemon.gateway.shutdown import DRAIN, drain_streams, streams_ended
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.streams.request_registry import RequestRegistry
 from infctl_daemon.gateway.streams.stream import Stream
+from infctl_daemon.gateway.telemetry.access_log import AccessLog
 from infctl_daemon.gateway.telemetry.fault_impact import LEASE_EVERY, RETENTION
 from infctl_daemon.gateway.telemetry.load_report import LoadReport
 from infctl_daemon.gateway.telemetry.publishing import PublishWatcher
 from infctl_daemon.gateway.telemetry.stream_info import StreamInfoCache
 from infctl_daemon.gateway.telemetry.stream_metrics import StreamMetrics
 from infctl_daemon.gateway.telemetry.tracer import Tracer
+from infctl_daemon.gateway.telemetry.usage import UsageMeter
 from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
 from infctl_daemon.gateway.tools.ledger import ToolLedger
 from infctl_daemon.gateway.tools.rewind_guard import RewindGuard
@@ -261,6 +263,11 @@ class Gateway:
         self.response_store = ResponseStore(context, store, settings.responses, self.token_log.space)
         responses = self.responses = StoredResponses(context, requests, self.response_store, self.takeover, peers)
         registry.observers.insert(registry.observers.index(requests), responses)
+        self._access_log = AccessLog(settings.access_log) if settings.access_log else None
+        usage = UsageMeter(
+            context=context, table=table, registry=registry, requests=requests, access_log=self._access_log
+        )
+        registry.observers.insert(registry.observers.index(requests), usage)
         auth = self._auth = AuthMiddleware(access, self._log, context.counters)
         routes = ClientRoutes(
             context,
@@ -276,6 +283,7 @@ class Gateway:
             ModelNames(table, settings.default_model, settings.accept_any_model),
             ResponsesRoutes(responses),
             ToolRoutes(ToolLedger(store, context.keys, space)),
+            usage,
         )
         self.client_app = routes.app()
         allow_origins(self.client_app, settings.cors_origins)
@@ -283,7 +291,7 @@ class Gateway:
 
         self.status = GatewayStatus(
             context, table, registry, self.admission, self.replays, self.breakers, self.journal, self.own_lease,
-            self.token_log.space, auth.limiter, self.load, aborts,
+            self.token_log.space, auth.limiter, self.load, aborts, usage,
         )  # fmt: skip
         self.collector = GatewayMetricsCollector(self.status, self.stream_metrics)
         streams = StreamRoutes(context, registry, requests, self.stream_info, self.records, access.knows_operators)
@@ -444,6 +452,8 @@ class Gateway:
         for component in (self._admin_port, self._peer_port, self._client_port, self._exporter, *self._sessions):
             if component is not None:
                 await component.close()
+        if self._access_log is not None:
+            await self._access_log.close()
         self.context.recorder.close()
 
 

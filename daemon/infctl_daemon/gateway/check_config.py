@@ -30,6 +30,7 @@ FLAGS = {
     "defaultModel": "default_model",
     "acceptAnyModel": "accept_any_model",
     "corsOrigins": "cors_origins",
+    "accessLog": "access_log",
     "logLevel": "log_level",
     **cli_tracing.FLAGS,
 }

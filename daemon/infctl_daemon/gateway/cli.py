@@ -97,6 +97,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--cors-origins", metavar="ORIGINS", help="comma-separated web origins that browsers may call from, or '*'"
     )
+    parser.add_argument("--access-log", metavar="FILE", help="append one JSON line for each generation request")
     add_trace_options(parser)
     parser.add_argument("--log-level", choices=["debug", "info", "warning", "error"], help="log level (default: info)")
 
@@ -132,6 +133,7 @@ class GatewaySettings:
     state_dir: Path
     snapshot_max_age: float
     traces: TraceSettings | None
+    access_log: Path | None
 
     def state_file(self, suffix: str) -> Path:
         return self.state_dir / f"{re.sub('[^a-zA-Z0-9.-]', '_', self.name)}.{suffix}"
@@ -155,6 +157,7 @@ def find_settings(arguments: argparse.Namespace) -> GatewaySettings:
             log.set_level(config.log_level)
     listen = address(arguments.listen or (config.listen if config else "127.0.0.1:8080"), "--listen")
     admin = address(arguments.admin or (config.admin if config else "127.0.0.1:8081"), "--admin")
+    access_log = arguments.access_log or (config.access_log if config else "")
     return GatewaySettings(
         etcd=find_etcd(arguments, config),
         cluster=arguments.cluster or (config.cluster if config else "default"),
@@ -183,6 +186,7 @@ def find_settings(arguments: argparse.Namespace) -> GatewaySettings:
         state_dir=Path(arguments.state_dir or (config.state_dir if config else STATE_DIR)).absolute(),
         snapshot_max_age=max_age(arguments, config),
         traces=find_traces(arguments, config),
+        access_log=Path(access_log).expanduser().absolute() if access_log else None,
     )
 
 

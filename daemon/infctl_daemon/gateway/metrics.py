@@ -146,6 +146,19 @@ MODEL_SURVIVES = _gauge(
     "model_survives_largest_loss", "1 if the model could survive the loss of its busiest group.", model=()
 )
 
+# per API key, counted when a request ends
+KEY_REQUESTS = _counter(
+    "key_requests",
+    "Generation requests; each counts once, whatever its choices and migrations.",
+    key=(),
+    model=(),
+    outcome=("completed", "cancelled", "refused", "failed"),
+)
+KEY_PROMPT_TOKENS = _counter("key_prompt_tokens", "Prompt tokens, cached or not.", unit="tokens", key=(), model=())
+KEY_CACHED_TOKENS = _counter("key_cached_tokens", "Prompt tokens that were cached.", unit="tokens", key=(), model=())
+KEY_OUTPUT_TOKENS = _counter("key_output_tokens", "Output tokens of all choices.", unit="tokens", key=(), model=())
+ACCESS_LOG_DROPPED = _counter("access_log_dropped_lines", "Lines that could not be written to the access log.")
+
 # per group; last, so that they are dropped first if there are too many series
 GROUP_STREAMS = _gauge("group_streams", "This gateway's streams on the group.", pool=(), group=())
 GROUP_ATTEMPTS = _counter("group_attempts", "Requests sent to the group's current launch.", pool=(), group=())

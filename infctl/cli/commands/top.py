@@ -14,20 +14,22 @@ if TYPE_CHECKING:
     from infctl.client.query.top import TopSample
     from infctl.view.top.loads import TopKind
 
-HELP = """Show the current load on nodes, groups, GPUs or gateways: streams, tokens per second, latency, memory, power.
+HELP = """Show the current load by node, group, GPU, gateway or API key: streams, tokens, latency, memory, power.
 
 Gateways publish stream counts and latencies every two seconds. Latencies cover the last minute and are those of the
-slowest gateway. GPU figures come from the node daemons.
+slowest gateway. GPU figures come from the node daemons. For keys, the requests that ended in the last minute and their
+tokens are counted.
 
 \b
 Examples:
   infctl top groups
   infctl top gpus -w
+  infctl top keys
   infctl top nodes -o json | jq '.items[].status.gpuMemoryUsedBytes'
 """
 
 EVERY = 2.0
-WHAT = ("nodes", "groups", "gpus", "gateways")
+WHAT = ("nodes", "groups", "gpus", "gateways", "keys")
 
 
 def command() -> Any:
@@ -35,7 +37,7 @@ def command() -> Any:
 
 
 def top(
-    what: Annotated[str, typer.Argument(metavar="nodes|groups|gpus|gateways", show_default=False)],
+    what: Annotated[str, typer.Argument(metavar="nodes|groups|gpus|gateways|keys", show_default=False)],
     watch: Annotated[bool, typer.Option("-w", "--watch", help="Refresh every two seconds.")] = False,
     output: Format = Output.TABLE,
     no_headers: NoHeaders = False,
@@ -106,7 +108,7 @@ def _show(one: TopSample, what: TopKind, output: Output, *, watch: bool, headers
             io.out(f"{what.value[:-1]}/{document['metadata']['name']}")
         return
     if not one.items:
-        io.err(f"no {what}")
+        io.err("no requests in the last minute" if what == "keys" else f"no {what}")
         return
     now = datetime.now().astimezone()
     columns = [column for column in COLUMNS[what] if output is Output.WIDE or not column.wide]

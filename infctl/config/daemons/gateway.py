@@ -92,6 +92,7 @@ class GatewayConfig(Part):
     `default_model` serves requests that name no model, and with `accept_any_model` those that name an unknown one.
     Streams get `stop_grace_seconds` to finish after a stop, and `restart_grace_seconds` after a restart.
     `cors_origins` lists the web origins whose pages may call the gateway; `*` allows all.
+    `access_log` is a file that gets one line for each generation request.
     """
 
     api_version: Literal["infctl/v1"] = "infctl/v1"
@@ -127,6 +128,7 @@ class GatewayConfig(Part):
     default_model: str = ""
     accept_any_model: bool = False
     cors_origins: list[Annotated[str, AfterValidator(origin)]] = Field(default_factory=list)
+    access_log: str = ""
     log_level: LogLevel = "info"
     traces: TracesPart = Field(default_factory=TracesPart)
     limits_: LimitsPart = Field(default_factory=LimitsPart, alias="limits")

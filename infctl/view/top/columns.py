@@ -118,4 +118,15 @@ COLUMNS: dict[TopKind, tuple[Column, ...]] = {
         _plain("JOURNAL LAG", "journalLag"),
         _seconds("DATA AGE", "snapshotAgeSeconds"),
     ),
+    TopKind.KEYS: (
+        _NAME,
+        _plain("MODEL", "model", right=False),
+        _STREAMS,
+        _plain("REQUESTS", "requests"),
+        _plain("REFUSED", "refused"),
+        _plain("FAILED", "failed"),
+        _plain("PROMPT", "promptTokens"),
+        _plain("CACHED", "cachedTokens"),
+        _plain("OUTPUT", "outputTokens"),
+    ),
 }

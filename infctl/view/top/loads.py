@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 from enum import StrEnum
 from typing import Any
 
+from infctl.store.key_usage import KeyUsage
 from infctl.store.stamp import text_of
 from infctl.view.documents.build import Doc, as_document
 from infctl.view.gpu.sample import LiveGpus, format_clock_reasons
@@ -124,11 +125,36 @@ class GatewayLoad(View, frozen=True, kw_only=True, tag_field="kind", tag="Gatewa
     status: GatewayLoadStatus
 
 
+class KeyLoadStatus(View, frozen=True, kw_only=True):
+    """`streams` are running now; the rest counts the requests that ended in the last minute. `model` is null for
+    requests that were refused without a known model.
+    """
+
+    model: str | None
+    streams: int
+    requests: int
+    refused: int
+    failed: int
+    prompt_tokens: int
+    cached_tokens: int
+    output_tokens: int
+
+
+class KeyLoad(View, frozen=True, kw_only=True, tag_field="kind", tag="KeyLoad"):
+    """An API key's use of one model, summed over all gateways."""
+
+    api_version: ApiVersion
+    metadata: Metadata
+    spec: None
+    status: KeyLoadStatus
+
+
 class TopKind(StrEnum):
     NODES = "nodes"
     GROUPS = "groups"
     GPUS = "gpus"
     GATEWAYS = "gateways"
+    KEYS = "keys"
 
 
 NEEDS: dict[TopKind, tuple[str, ...]] = {
@@ -136,6 +162,7 @@ NEEDS: dict[TopKind, tuple[str, ...]] = {
     TopKind.GROUPS: ("nodes", "groups", "endpoints", "gateways"),
     TopKind.GPUS: ("nodes",),
     TopKind.GATEWAYS: ("gateways",),
+    TopKind.KEYS: ("gateways",),
 }
 ASKS_DAEMONS = frozenset({TopKind.NODES, TopKind.GPUS})
 Live = Mapping[str, LiveGpus]  # by node
@@ -262,6 +289,27 @@ def _gateways(s: Snapshot, live: Live) -> list[View]:
     return made
 
 
+def _keys(s: Snapshot, live: Live) -> list[View]:
+    reports: dict[tuple[str, str], list[KeyUsage]] = {}
+    for gateway in s.gateways.values():
+        for usage in gateway.usage:
+            reports.setdefault((usage.key, usage.model), []).append(usage)
+    documents: list[View] = []
+    for (key, model), usages in sorted(reports.items()):
+        status = KeyLoadStatus(
+            model=model or None,
+            streams=sum(usage.streams for usage in usages),
+            requests=sum(usage.requests for usage in usages),
+            refused=sum(usage.refused for usage in usages),
+            failed=sum(usage.failed for usage in usages),
+            prompt_tokens=sum(usage.prompt_tokens for usage in usages),
+            cached_tokens=sum(usage.cached_tokens for usage in usages),
+            output_tokens=sum(usage.output_tokens for usage in usages),
+        )
+        documents.append(KeyLoad(api_version=API_VERSION, metadata=_meta(key), spec=None, status=status))
+    return documents
+
+
 def _number(value: Any) -> float | None:
     return float(value) if isinstance(value, int | float) else None
 
@@ -271,4 +319,5 @@ _MAKERS: dict[TopKind, Callable[[Snapshot, Live], list[View]]] = {
     TopKind.GROUPS: _groups,
     TopKind.GPUS: _gpus,
     TopKind.GATEWAYS: _gateways,
+    TopKind.KEYS: _keys,
 }

@@ -77,6 +77,7 @@ class GatewayMetricsCollector:
             of.JOURNAL_LAG: journal.lag,
             of.JOURNAL_WRITTEN: journal.written,
             of.JOURNAL_DROPPED: journal.dropped,
+            of.ACCESS_LOG_DROPPED: status.usage.access_log.dropped_lines if status.usage.access_log else 0,
         }
 
     def _by_label(self) -> dict[Metric, Rows]:

@@ -26,6 +26,7 @@ from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.server.readiness import store_state
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.telemetry.load_report import LoadReport
+from infctl_daemon.gateway.telemetry.usage import UsageMeter
 from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
 
 PUBLISH_EVERY = 2.0
@@ -48,6 +49,7 @@ class GatewayStatus:
     clients: ConnectionLimiter
     load: LoadReport
     aborts: AbortCheck
+    usage: UsageMeter
     _incarnation: str = field(default_factory=lambda: base32(os.urandom(5), 8))
     _started: str = ""
 
@@ -111,6 +113,7 @@ class GatewayStatus:
             replaced_by=context.replaced_by,
             launches=self.load.loads(),
             trials=self.replays.trials(),
+            usage=self.usage.list_recent(),
             started_at=self._started,
             updated_at=stamp.now_text(),
             stats={

@@ -29,6 +29,7 @@ from infctl_daemon.gateway.journal.renewal import idempotency_key
 from infctl_daemon.gateway.journal.wait import wait_for_change
 from infctl_daemon.gateway.request.context import BODY, RequestContext
 from infctl_daemon.gateway.resume.takeover import Takeover
+from infctl_daemon.gateway.telemetry.usage import IS_REPEAT
 
 FRESH = 3.0
 log = structlog.get_logger()
@@ -119,7 +120,13 @@ class IdempotencyKeys:
     async def _respond(
         self, request: web.Request, caller: RequestContext, earlier: IdemRecord, *, stream: bool
     ) -> web.StreamResponse:
-        return await self._takeover.reconnect(request, earlier.stream, caller.principal, ResumeOptions(stream=stream))
+        options = ResumeOptions(stream=stream)
+        request[IS_REPEAT] = True
+        try:
+            return await self._takeover.reconnect(request, earlier.stream, caller.principal, options)
+        except ClientError:
+            request[IS_REPEAT] = False
+            raise
 
     async def _bind(self, key: str, mine: IdemRecord, failed: KeyValue | None) -> KeyValue | IdempotencyBinding:
         """Bind the key, or return its current holder. Raises ClientError if etcd is unavailable."""

@@ -89,7 +89,7 @@ class Restorer:
             APIS[prompt_record.api].encoder, ResponseInfo(named, prompt_record.created, batch, served, self.rpc)
         )
         client_request = ClientRequest(
-            named, streams[0].caller.principal, batch, encoder, headers, streams, retained=True
+            named, streams[0].caller.principal, batch, encoder, headers, streams, retained=True, api=prompt_record.api
         )
         return RestoredRequest(client_request, records, prompt_record.sync)
 

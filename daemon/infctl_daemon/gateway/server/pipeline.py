@@ -41,6 +41,7 @@ from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.server.model_names import ResolvedModel
 from infctl_daemon.gateway.streams.request_registry import ClientRequest, RequestRegistry
 from infctl_daemon.gateway.streams.stream import Stream
+from infctl_daemon.gateway.telemetry.usage import CLIENT_REQUEST
 from infctl_daemon.gateway.tools.rewind_guard import REPLACES, RewindGuard
 
 log = structlog.get_logger()
@@ -152,6 +153,7 @@ class Pipeline:
             )
             client_request.switch = partial(self._switch, variants, created)
             self.requests.add(client_request)
+            request[CLIENT_REQUEST] = client_request
             for stream in streams:
                 if stream.attempt is None and stream.error is None:  # otherwise it is recorded, or about to end
                     self.records.state_changed(stream)

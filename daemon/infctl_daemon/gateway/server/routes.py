@@ -41,6 +41,7 @@ from infctl_daemon.gateway.server.readiness import readiness
 from infctl_daemon.gateway.server.responses_routes import ResponsesRoutes
 from infctl_daemon.gateway.server.unserved import UNSERVED, refuse
 from infctl_daemon.gateway.streams.registry import StreamRegistry
+from infctl_daemon.gateway.telemetry.usage import MODEL, UsageMeter
 from infctl_daemon.gateway.tools.routes import ToolRoutes
 
 T = TypeVar("T")
@@ -65,9 +66,10 @@ class ClientRoutes:
     names: ModelNames
     responses: ResponsesRoutes
     tools: ToolRoutes
+    usage: UsageMeter
 
     def app(self) -> web.Application:
-        app = web.Application(middlewares=[typed_errors, self.auth.check])
+        app = web.Application(middlewares=[typed_errors, self.usage.measure, self.auth.check])
         app[ERROR_SHAPES] = {api.path: api.error_shape for api in APIS.values() if api.error_shape}
         for name, api in APIS.items():
             app.router.add_post(api.path, partial(self.generate, name))
@@ -92,6 +94,7 @@ class ClientRoutes:
         """Read and parse a request of the API `name`, and hand it to the pipeline."""
         parsed = await self._parse(request, lambda body: APIS[name].parse(body, self.media_hosts))
         target = self.names.resolve(request, parsed.model)
+        request[MODEL] = target.model
         rate_limiter = rate_limiter_of(request)
         try:
             rate_limiter.begin_preparing(_size_of(parsed, len(request[BODY])))

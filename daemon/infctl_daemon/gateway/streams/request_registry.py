@@ -43,6 +43,7 @@ class ClientRequest:
     headers: dict[str, str]
     streams: list[Stream]
     retained: bool = False
+    api: str = ""  # set after a takeover
     responses: list[OpenResponse] = field(default_factory=list)
     switch: Callable[[ClientRequest, Variant], None] | None = None
 
