@@ -7,7 +7,7 @@ nothing. No text that a client chose reaches a label or the log.
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, defaultdict
+from collections import Counter, defaultdict, deque
 
 import msgspec
 from aiohttp import web
@@ -26,7 +26,6 @@ from infctl_daemon.gateway.streams.registry import StreamObserver, StreamRegistr
 from infctl_daemon.gateway.streams.request_registry import ClientRequest, RequestRegistry
 from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.telemetry.access_log import AccessLog
-from infctl_daemon.gateway.telemetry.recent_counts import RecentCounts
 
 # What handlers note on an HTTP request, as far as it gets.
 MODEL = web.RequestKey("model", str)
@@ -35,6 +34,8 @@ IS_REPEAT = web.RequestKey("is_repeat", bool)
 
 MAX_LABELLED = 200  # pairs of key and model in the metrics, with up to seven series each
 MAX_PUBLISHED = 50  # and in the gateway's record
+WINDOW_SECONDS = 60
+STEP_SECONDS = 5  # recent counts expire in steps of this length
 OTHER_KEYS = "_other"  # not a valid name of a key
 _API_BY_PATH = {api.path: name for name, api in APIS.items()}
 _OUTCOMES = {
@@ -45,6 +46,8 @@ _OUTCOMES = {
     ErrorType.OVERLOADED: "refused",
     ErrorType.UNAUTHORIZED: "refused",
 }
+
+UsageRows = dict[tuple[str, str], Counter[str]]  # the fields of `KeyUsage`, by key and model
 
 
 class RequestUsage(msgspec.Struct, kw_only=True):
@@ -108,7 +111,7 @@ class UsageMeter(StreamObserver):
         self._requests = requests
         self._running: dict[str, RequestUsage] = {}  # by id: requests that outlast their first response
         self._labelled: set[tuple[str, str]] = set()
-        self._recent: dict[str, RecentCounts] = defaultdict(RecentCounts)  # by field of `KeyUsage`
+        self._steps: deque[tuple[float, UsageRows]] = deque(maxlen=WINDOW_SECONDS // STEP_SECONDS + 1)
 
     @web.middleware
     async def measure(self, request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -172,19 +175,26 @@ class UsageMeter(StreamObserver):
         if not usage.key:
             return
         labels = self._choose_labels(usage)
-        name = f"{usage.key} {usage.model}"
+        count = self._context.metrics.count
+        count(metrics.KEY_REQUESTS, *labels, usage.outcome)
+        count(metrics.KEY_PROMPT_TOKENS, *labels, by=usage.prompt_tokens)
+        count(metrics.KEY_CACHED_TOKENS, *labels, by=usage.cached_tokens)
+        count(metrics.KEY_OUTPUT_TOKENS, *labels, by=usage.output_tokens)
+        self._add_recent(usage)
+
+    def _add_recent(self, usage: RequestUsage) -> None:
         now = self._context.now()
-        self._context.metrics.count(metrics.KEY_REQUESTS, *labels, usage.outcome)
-        self._recent["requests"].add(name, now)
-        if usage.outcome in ("refused", "failed"):
-            self._recent[usage.outcome].add(name, now)
-        for metric, field, tokens in (
-            (metrics.KEY_PROMPT_TOKENS, "prompt_tokens", usage.prompt_tokens),
-            (metrics.KEY_CACHED_TOKENS, "cached_tokens", usage.cached_tokens),
-            (metrics.KEY_OUTPUT_TOKENS, "output_tokens", usage.output_tokens),
-        ):
-            self._context.metrics.count(metric, *labels, by=tokens)
-            self._recent[field].add(name, now, by=tokens)
+        if not self._steps or now - self._steps[-1][0] >= STEP_SECONDS:
+            self._steps.append((now, defaultdict(Counter)))
+        _, rows = self._steps[-1]
+        rows[usage.key, usage.model].update(
+            requests=1,
+            refused=int(usage.outcome == "refused"),
+            failed=int(usage.outcome == "failed"),
+            prompt_tokens=usage.prompt_tokens,
+            cached_tokens=usage.cached_tokens,
+            output_tokens=usage.output_tokens,
+        )
 
     def _choose_labels(self, usage: RequestUsage) -> tuple[str, str]:
         labels = (usage.key, usage.model)
@@ -195,11 +205,11 @@ class UsageMeter(StreamObserver):
 
     def list_recent(self) -> list[KeyUsage]:
         """Return the usage of the heaviest keys, and the sum of the others for each model."""
-        rows: dict[tuple[str, str], Counter[str]] = defaultdict(Counter)
-        for field, counts in self._recent.items():
-            for name, count in counts.totals(self._context.now()).items():
-                key, _, model = name.partition(" ")
-                rows[key, model][field] = count
+        rows: UsageRows = defaultdict(Counter)
+        for began_at, step_rows in self._steps:
+            if self._context.now() - began_at < WINDOW_SECONDS:
+                for labels, row in step_rows.items():
+                    rows[labels].update(row)
         for stream in self._registry.streams.values():
             rows[stream.caller.principal.name, stream.job.request.model]["streams"] += 1
         heaviest_first = sorted(rows, key=lambda labels: rows[labels].total(), reverse=True)
