@@ -17,6 +17,7 @@ from infctl.ports.store import Delete
 from infctl.store.codec import decode
 from infctl.store.records import EndpointRecord, Secret
 from infctl_daemon.engine.sim.model import write_model
+from infctl_daemon.engine.warmup import PROMPT as WARMUP_PROMPT
 from tests.support.cluster import Cluster, running
 from tests.support.stream_client import until
 
@@ -120,9 +121,8 @@ async def test_shared_kv_is_bound_to_weights_adapters_and_dtype(cluster: Cluster
     first, same, *others, private = (endpoint.cache_salt for endpoint in await cluster.ready(*groups))
     assert first == same and not private
     assert len({first, *others} - {""}) == 4
-    # The canary's prompt is in the prefix cache under the salt, and only there.
-    known = json.loads((await cluster.store.get(cluster.keys.pool_answer("tiny"))).value)
-    body = {"input_ids": known["input_ids"], "sampling_params": {"max_new_tokens": 1}}
+    # The daemon's probes are in the prefix cache under the salt, and only there.
+    body = {"input_ids": WARMUP_PROMPT, "sampling_params": {"max_new_tokens": 1}}
     cached = [await post(cluster, "first", "/generate", body | salt) for salt in ({}, {"cache_salt": first})]
     assert [one["meta_info"]["cached_tokens"] > 0 for one in cached] == [False, True]
 
