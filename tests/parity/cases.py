@@ -99,7 +99,7 @@ SEVERAL_CALLS = Case("several calls", TEXT, (SHELL, ESCAPES))
 LITERAL_STRINGS = Case("literal strings", calls=(LITERALS,))
 LIMIT_IN_ARGUMENTS = Case("limit in arguments", calls=(SHELL,), limit_after=IN_ARGUMENTS)
 NAMED = Case("named", calls=(SHELL,), fields={"tool_choice": {"type": "function", "function": {"name": "shell"}}})
-CORE_CASES = [ANSWER, SEVERAL_CALLS, LIMIT_IN_ARGUMENTS, NAMED]
+CORE_CASES = [ANSWER, SEVERAL_CALLS]
 CASES = [
     Case("plain", TEXT, reasoning="", fields={"tools": None}),
     Case("reasoning", TEXT, fields={"tools": None}),

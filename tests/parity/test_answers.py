@@ -8,12 +8,11 @@ import pytest
 
 from tests.parity.call_syntax import JSON_LIST
 from tests.parity.cases import ANSWER, CALL, CASES, CORE_CASES, NAMED, SEVERAL_CALLS, STRICT_TOOLS, cases_of
-from tests.parity.clients import APIS, Chat, Messages, Responses
+from tests.parity.clients import APIS, Chat
 from tests.parity.comparison import GRAMMARS, assert_same_answer, assert_sglang_understood, scheduler_input
 from tests.parity.families import FAMILIES, GLM_47, KIMI_K3, MAIN_FAMILIES, QWEN_3, QWEN_CODER, UNCHECKED
 
 pytestmark = [pytest.mark.sglang, pytest.mark.asyncio(loop_scope="session")]
-OTHER_CASES = [case for case in CASES if case not in CORE_CASES]
 
 
 async def test_every_parser_has_cases_or_a_reason(rig):
@@ -24,22 +23,23 @@ async def test_every_parser_has_cases_or_a_reason(rig):
 
 @pytest.mark.parametrize("family", FAMILIES, ids=str)
 async def test_gateway_equals_sglang(rig, family, subtests):
-    engine = await rig.start(family)
-    is_main = family in MAIN_FAMILIES
-    await check_cases(rig, engine, CORE_CASES, APIS if is_main else [Chat], subtests)
-    if is_main:
-        await check_cases(rig, engine, OTHER_CASES, [Chat], subtests)
+    cases = CASES if family in (QWEN_3, GLM_47) else CORE_CASES  # the gateway parses one, and the engine the other
+    await check_cases(rig, family, cases, [Chat], subtests)
+
+
+async def test_forced_call_without_a_grammar_from_sglang(rig, subtests):
+    (hunyuan,) = (family for family in FAMILIES if family.tool_parser == "hunyuan")
+    await check_cases(rig, hunyuan, [NAMED], [Chat], subtests)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("family", FAMILIES, ids=str)
-async def test_remaining_cases_equal_sglang(rig, family, subtests):
-    apis = [Responses, Messages] if family in MAIN_FAMILIES else [Chat]
-    await check_cases(rig, await rig.start(family), OTHER_CASES, apis, subtests)
+async def test_all_cases_equal_sglang(rig, family, subtests):
+    await check_cases(rig, family, CASES, APIS if family in MAIN_FAMILIES else [Chat], subtests)
 
 
-async def check_cases(rig, engine, cases, apis, subtests):
-    family = engine.model.family
+async def check_cases(rig, family, cases, apis, subtests):
+    engine = await rig.start(family)
     for case in cases_of(family, cases):
         with subtests.test(case.name):
             if case.name in family.refused_cases:
@@ -57,7 +57,8 @@ async def check_cases(rig, engine, cases, apis, subtests):
                     await check_streams_as_early(rig, engine, reference, api)
 
 
-@pytest.mark.parametrize("frame_tokens", [pytest.param(3, marks=pytest.mark.long), 50])
+@pytest.mark.long
+@pytest.mark.parametrize("frame_tokens", [3, 50])
 @pytest.mark.parametrize("family", [QWEN_3, QWEN_CODER, GLM_47, KIMI_K3], ids=str)
 async def test_larger_frames_change_nothing(rig, family, frame_tokens, subtests):
     engine = await rig.start(family)

@@ -19,13 +19,14 @@ pytestmark = [pytest.mark.sglang, pytest.mark.asyncio(loop_scope="session")]
 FINAL_BRACKET = replace(ANSWER, name="final bracket", text=TEXT + " <")
 QUOTED_TAG = replace(ANSWER, name="quoted tag", text="Use the `<tool_call>` tag.")
 UNKNOWN_TOOL = replace(CALL, name="unknown tool", calls=(Call("sail", {"to": "north"}), SHELL))
+OTHER_PARSERS = [pytest.param(name, marks=pytest.mark.long) for name in ("qwen", "gpt-oss", "llama3", "deepseekv32")]
 
 
 def family_of(tool_parser):
     return next(family for family in FAMILIES if family.tool_parser == tool_parser)
 
 
-@pytest.mark.parametrize("tool_parser", ["qwen", "qwen3_coder", "glm47", "gpt-oss", "llama3", "deepseekv32"])
+@pytest.mark.parametrize("tool_parser", ["qwen3_coder", "glm47", *OTHER_PARSERS])
 async def test_odd_output_equals_sglangs_whole_answer(rig, tool_parser, subtests):
     engine = await rig.start(family_of(tool_parser))
     for case in (FINAL_BRACKET, QUOTED_TAG, UNKNOWN_TOOL):
