@@ -34,7 +34,7 @@ class ControllerPause(Record, frozen=True, kw_only=True):
 class RolloutControl(Record, frozen=True, kw_only=True):
     """`pools/<p>/rollout`, written by infctl. `promoted` is the template hash whose canaries the operator accepted.
 
-    The controller clears it once it is used or its rollout has ended. Raising `retries` starts a failed or reverted
+    The controller clears it once its rollout has ended. Raising `retries` starts a failed or reverted
     rollout again.
     """
 

@@ -169,10 +169,10 @@ class Writes:
 
 
 def _may_use_promotion(status: PoolStatus, template_hash: str) -> bool:
-    """Check whether the rollout of this template is still under way, and not promoted yet."""
+    """Check whether the rollout of this template is still under way."""
     is_newest = bool(status.history) and status.history[0].template_hash == template_hash
     has_failed = status.state in (PoolState.FAILED, PoolState.REVERTING, PoolState.REVERTED)
-    return is_newest and not has_failed and not status.promoted and status.stable != template_hash
+    return is_newest and not has_failed and status.stable != template_hash
 
 
 def _spec_of(action: Create) -> GroupSpec:

@@ -113,10 +113,10 @@ def promote(s: Snapshot, name: str) -> PoolChange:
     """Accept the canaries of the current template, even before they are ready. Raises Conflict if they failed."""
     pool, status = templated(s, name), s.pool_status.get(name)
     wanted = template_hash(pool)
-    if not pool.rollout.canary or status is None or status.stable == wanted:
+    if status is None or status.stable == wanted or not (pool.rollout.canary or status.on_trial):
         return PoolChange("has no canaries to promote")
     _refuse_failed(s, name, FAILED)
-    if s.rollouts.get(name, RolloutControl()).promoted == wanted or (status.promoted and status.target == wanted):
+    if s.rollouts.get(name, RolloutControl()).promoted == wanted:
         return PoolChange("rollout is already promoted")
     return PoolChange("rollout promoted", "rollout.promoted", control={"promoted": wanted})
 

@@ -22,6 +22,7 @@ from infctl.domain.engine.hub import repo_of
 from infctl.domain.errors import ConfigError, UsageError
 
 PORT = 30000  # SGLang's default, where its clients expect it
+LOAD_DEADLINE = 3600  # plain SGLang has none, and a load may advance in ways that nobody can see
 _QUEUED = 1024
 _CPU_TOKENS = "32768"
 # variables that configure SGLang and its libraries; a daemon passes on only a few basic ones
@@ -87,7 +88,7 @@ def make_plan(
         placement = {}
     cpu = {"SGLANG_USE_CPU_ENGINE": "1", cores.BIND: cores.AUTO} if device == "cpu" else {}
     template = {"engine": engine.value, "python": python, "modelPath": path, **spec, "env": cpu | env}
-    template |= {"health": {"warmup": warm_up}}
+    template |= {"restart": {"loadDeadlineSeconds": LOAD_DEADLINE}, "health": {"warmup": warm_up}}
     pool = {"model": model, "replicas": replicas, "template": template, "placement": placement}
     document = {"apiVersion": "infctl/v1", "kind": "Pool", "metadata": {"name": _pool_name(model)}, "spec": pool}
     if replicas == 1:

@@ -30,7 +30,12 @@ def record_spec(pool: Pool, stamp: str) -> PoolStatus:
     if len(history) > MAX_HISTORY:
         history.remove(next(one for one in reversed(history) if one.template_hash != status.stable))
     return replace(
-        status, target=pool.template_hash, promoted=False, retries=pool.control.retries, history=tuple(history)
+        status,
+        target=pool.template_hash,
+        promoted=False,
+        evidence="",
+        retries=pool.control.retries,
+        history=tuple(history),
     )
 
 

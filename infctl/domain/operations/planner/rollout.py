@@ -91,7 +91,10 @@ class _Rollout:
         old = Sample(self._old)
         self._regressions += find_crashes(self._new, self._old, timers, self._key)
         self._regressions += find_worse_service(new, old, timers, self._key)
-        if not self._pool.is_probed or not new.decoders:
+        # gateways that have lost etcd still serve, so their silence must not pass for a cluster without any
+        has_gateway = self._pool.is_probed or timers.recall(("has gateway", self._key), False)
+        timers.remember(("has gateway", self._key), has_gateway)
+        if not has_gateway or not new.decoders:
             return
         self._evidence = describe_evidence(new, old)
         # evidence is gathered for each further group, and stays valid when traffic pauses

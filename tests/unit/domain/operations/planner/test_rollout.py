@@ -285,3 +285,20 @@ def test_a_budget_of_zero_holds_a_rollout_without_a_deadline():
     assert "budgets.disruptions is 0" in cluster.status.message
     cluster.apply("v2", role(4))
     assert cluster.run(300).versions() == {"v2": 4}
+
+
+def test_a_rollout_waits_while_the_gateways_have_lost_etcd():
+    cluster = rolling()
+    cluster.pools["chat"] = replace(cluster.pools["chat"], is_probed=True)
+    cluster.run(10)
+    cluster.pools["chat"] = replace(cluster.pools["chat"], is_probed=False, queued=None)
+    assert cluster.run(300).did(Drain) == []
+
+
+def test_a_promotion_ends_the_wait_for_traffic():
+    cluster = rolling()
+    cluster.pools["chat"] = replace(cluster.pools["chat"], is_probed=True)
+    cluster.load = lambda group: Load(probes=5, attempts=5, served=100 * (group.template_hash == "v1"))
+    assert cluster.run(100).did(Drain) == []
+    cluster.control(promoted="v2")
+    assert cluster.run(300).versions() == {"v2": 4}
