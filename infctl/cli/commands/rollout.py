@@ -71,9 +71,9 @@ Examples:
 
 UNDO = """Put an earlier template back into the pool's spec, and follow its rollout.
 
-The default is the last revision that completed before the current one. Replica counts, `model` and `kvStore` stay as
-they are. An undo ends a pause and needs no promotion. Change your file too, or the next `infctl apply` brings its
-template back.
+The default is the last revision that completed before the current one. Its `model`, `aliases`, `canary` and `kvStore`
+come back too; replica counts stay as they are. An undo ends a pause and needs no promotion. Change your file too, or
+the next `infctl apply` brings its template back.
 
 \b
 Examples:

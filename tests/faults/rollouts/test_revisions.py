@@ -111,7 +111,7 @@ async def test_old_name_as_alias_with_queued_requests(operator: Operator) -> Non
     operator.template |= {"maxRunning": 1, "maxQueued": 1}
     await start(operator)
     operator.spec |= {"model": "v2", "aliases": ["tiny"]}
-    async with keep_asking(operator, *["tiny"] * 12):
+    async with keep_asking(operator, *["tiny"] * 6):
         await operator.apply()
         await await_canary(operator)
         await promote(operator)

@@ -88,6 +88,7 @@ async def test_a_group_is_called_deterministic_only_with_the_version_that_makes_
     asked.rank_stopped, asked.kv_identity = False, ""
     await learn_version(asked)
     context: Any = SimpleNamespace(node="n", read_api="", advertise="h")
+    asked.running_limit = 0
     written = record(context, asked, 1, "ready")
     assert (written.engine_version, written.deterministic) == (version, exact)
 
