@@ -20,7 +20,7 @@ from tests.support.kv_store import (
     published,
     to_engine,
 )
-from tests.support.real_engine import SGLANG_MODEL, fast_python, fast_start, need_sglang
+from tests.support.real_engine import SGLANG_MODEL, fast_python, fast_start, need_sglang, need_sglang_1
 from tests.support.stream_client import body, until, watch
 
 pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.long, pytest.mark.timeout(1800)]
@@ -81,3 +81,16 @@ def test_the_drill_passes_with_two_ranks(tmp_path):
     done = dev.infctl("drill", "run", "lose-kv-store", "--fresh", "--engine", "sglang", "-o", "json", timeout=1700)
     assert done.stdout, done.stderr
     assert (failed(json.loads(done.stdout)), done.returncode) == ([], 0), done.stderr
+
+
+async def test_canary_stores_no_blocks(tmp_path):
+    need_sglang_1()
+    (path := tmp_path / "kv").mkdir()
+    engine = profile(Engine.SGLANG, Layout(tmp_path))
+    spec = {"engine": "sglang", "python": engine.python, "maxRunning": 8, "env": engine.env | fast_start()}
+    pool = pool_with_store(path) | {"canary": {"prompt": "x7 " * 200}}  # several pages
+    async with running(tmp_path, ()) as cluster:
+        await cluster.apply_groups(["a"], tp=1, sim=engine.args, modelPath=engine.model_path, pool=pool, **spec)
+        await cluster.ready("a", timeout=900)
+        _, blocks = await published(cluster, path, "a", prompt_of("client"))
+        assert len(blocks_in(path) - set(blocks)) <= 1  # the daemon's probe of the plugin fills one page
