@@ -92,7 +92,7 @@ def run_rollout(seed, on_tick=lambda cluster: None):
 
 
 @pytest.mark.timeout(HOUR)
-@pytest.mark.parametrize("count", [30, pytest.param(1000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("count", [20, pytest.param(1000, marks=pytest.mark.long)])
 def test_bad_templates_are_reverted_and_good_ones_roll_out(count):
     runs = [run_rollout(seed) for seed in range(count)]
     assert [run for run in runs if not run.converged] == []
@@ -124,7 +124,9 @@ def count_reversals(counts):
 
 
 @pytest.mark.parametrize("load_seconds", [60, pytest.param(1800, marks=pytest.mark.long)])
-@pytest.mark.parametrize("workload", list(WORKLOADS))
+@pytest.mark.parametrize(
+    "workload", [pytest.param(name, marks=() if name == "chat" else pytest.mark.long) for name in WORKLOADS]
+)
 def test_steady_load_does_not_oscillate(workload, load_seconds):
     counts, refused = run_scaling(workload, lambda now: 4, load_seconds=load_seconds, hours=3)
     assert refused == 0

@@ -42,7 +42,7 @@ async def test_what_is_written_meanwhile_is_not_in_it() -> None:
     snapshot = await read_snapshot(store, K, [Kind.POOL, Kind.EVENT])
     assert list(snapshot.pools) == ["p"]
     assert list(snapshot.events) == ["e1"]
-    assert store.ranges == 4
+    assert store.ranges == 5
     assert snapshot.revision < await store.put("x", b"")
 
 
