@@ -99,7 +99,9 @@ def autoscale(
     enough_for = [timers.age("enough groups", key, lower) for lower in enough]
     if count - 1 == last.too_few:
         hold *= last.backoff
-    if not may_shrink or not enough_for or enough_for[0] < hold or timers.now - last.at < rules.down_after:
+    if not may_shrink or any(group.is_starting for group in replicas.new):
+        return count
+    if not enough_for or enough_for[0] < hold or timers.now - last.at < rules.down_after:
         return count
     if count <= last.too_few:
         last = _ScaleDowns()
@@ -149,10 +151,10 @@ class _Window:
     def fits(self, count: int) -> bool:
         """Check whether `count` groups would have carried the window's load, bursts included, with room to spare."""
         mean = self._mean
-        waiting = fmean(max(sample.waiting, sample.streams - count * self._slots) for sample in self._samples)
         return (
             not mean.refused_per_s
-            and waiting <= CALM * self._rules.queue * count
+            and max(sample.streams for sample in self._samples) <= count * self._slots
+            and mean.waiting <= CALM * self._rules.queue * count
             and mean.kv <= CALM * self._rules.kv_usage * count
             and mean.prefill <= MAX_PREFILL_SHARE * count
             and self._survives(count, 1 / CALM)

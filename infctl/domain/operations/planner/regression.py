@@ -74,7 +74,12 @@ def find_worse_service(new: Sample, old: Sample, timers: Timers, rollout: Hashab
             why += f", the old ones {old.failure_rate:.0%}"
         # circuit breakers soon keep requests from a broken group, so a few failures must suffice
         proven = new.failures >= MIN_FAILURES and timers.age("failing", rollout) >= FAILING_FOR
-        yield Regression(why, [group for group in new.groups if group.load.failures], proven)
+        with_failures = [group for group in new.groups if group.load.failures]
+        # a stray failure must not make a second bad host
+        failing = [
+            group for group in with_failures if group.load.failures > max(1, FAILURE_MARGIN * group.load.attempts)
+        ]
+        yield Regression(why, failing or with_failures, proven)
     if _decodes_slower(new, old):
         why = f"the inter-token latency of the new groups is {new.itl_ms:.0f} ms, of the old ones {old.itl_ms:.0f} ms"
         proven = not _is_filling_its_cache(new, old) and timers.age("slow decode", rollout) >= SLOW_FOR
