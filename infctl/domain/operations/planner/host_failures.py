@@ -75,7 +75,8 @@ def why_not_move(status: PoolStatus, group: Group, replicas: Replicas, inventory
     failures = status.host_failures
     failed_hosts = {failure.nodes for failure in failures if failure.template_hash == group.template_hash}
     limit = HOSTS_TO_SERVE_ON if group.ready else HOSTS_TO_START_ON
-    if len(failed_hosts) >= max(limit, len(working_hosts(status, group, replicas))):
+    may_be_one_host = not group.ready and bool(set(group.nodes).intersection(*failed_hosts))
+    if len(failed_hosts) >= max(limit, len(working_hosts(status, group, replicas))) and not may_be_one_host:
         return f"it failed on {len(failed_hosts)} hosts"
     if spec := role_specs(status, group.template_hash).get(group.role):
         placer = Placer(inventory, status.pool, group.role, group.template_hash, spec, failures)

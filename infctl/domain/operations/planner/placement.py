@@ -41,6 +41,21 @@ def _words(model: str) -> frozenset[str]:
     return frozenset(re.findall(r"\w+", model.casefold()))
 
 
+def _find_backing_off(failures: Sequence[HostFailure], template_hash: str) -> dict[str, str]:
+    """Return the nodes that get no group of this template for now, each with the reason."""
+    failures = [failure for failure in failures if failure.template_hash == template_hash]
+    counts = Counter(node for failure in failures for node in failure.nodes)
+    reasons = {}
+    for failure in failures:
+        if not failure.backing_off:
+            continue
+        # One bad host fails a whole group. Leaving out the likeliest finds it, but clients must not pay for the tries.
+        likeliest = min(failure.nodes, key=lambda node: (-counts[node], node))
+        for node in failure.nodes if failure.while_serving else [likeliest]:
+            reasons[node] = failure.why
+    return reasons
+
+
 class Placer:
     """Places groups of `spec`. Where a method takes `gone`, it assumes that those groups have been removed."""
 
@@ -59,12 +74,7 @@ class Placer:
         self.gpus_per_group = spec.template.ranks if spec.placement.use_gpus else 0
         self._gpus = self.gpus_per_group // self._hosts
         self._suspects = {node for failure in failures for node in failure.nodes}
-        self._backing_off = {
-            node: failure.why
-            for failure in failures
-            if failure.backing_off and failure.template_hash == template_hash
-            for node in failure.nodes
-        }
+        self._backing_off = _find_backing_off(failures, template_hash)
         # the hosts of a group must agree on a model; None: each node may use any of its own
         self._models: Sequence[str | None] = [None]
         if self._hosts > 1 and self._gpus and len(inventory.models) > 1:

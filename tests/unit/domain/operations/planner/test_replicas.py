@@ -304,3 +304,20 @@ def test_scaling_counts_the_slots_of_the_running_engine():
     for name in list(cluster.groups):
         cluster.set_group(name, max_running=2)
     assert len(cluster.run(100).groups) == 3
+
+
+@pytest.mark.parametrize(("nodes", "bad_host"), [("abc", "a"), ("abc", "b"), ("abcde", "d")])
+def test_a_group_across_hosts_finds_the_bad_one_with_one_free_host(nodes, bad_host):
+    cluster = ModelCluster(*(node(name, 1) for name in nodes))
+    cluster.bad_hosts = {bad_host}
+    cluster.load_ticks = 24
+    hosts = len(nodes) - 1
+    cluster.apply("v1", role(1, hosts, hosts=hosts))
+    assert cluster.run(2000).status.state == "complete"
+
+
+def test_a_broken_template_across_hosts_is_given_up():
+    cluster = ModelCluster(*(node(name, 1) for name in "abcde"))
+    cluster.apply("broken", role(1, 4, hosts=4))
+    assert cluster.run(1500).status.state == "failed"
+    assert len(cluster.did(Create)) <= 5
