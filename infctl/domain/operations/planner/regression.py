@@ -99,6 +99,9 @@ def find_late_failure(groups: Sequence[Group], timers: Timers, rollout: Hashable
             reasons[group.name] = _regression_of(group, "failed").why
         elif is_failing(load.failures, load.attempts + load.streams):
             reasons[group.name] = f"group/{group.name} failed {load.failures} requests in a minute"
+    failing_hosts = {group.nodes for group in groups if group.name in reasons}
+    if len(failing_hosts) == 1 and any(group.ready and group.nodes not in failing_hosts for group in groups):
+        return ""
     if 2 * len(reasons) <= len(groups) or timers.age("late failure", rollout, groups[0].role) < FAILING_FOR:
         return ""
     return f"{len(reasons)} of {len(groups)} groups fail since the rollout; {next(iter(reasons.values()))}"

@@ -302,3 +302,16 @@ def test_a_promotion_ends_the_wait_for_traffic():
     assert cluster.run(100).did(Drain) == []
     cluster.control(promoted="v2")
     assert cluster.run(300).versions() == {"v2": 4}
+
+
+@pytest.mark.parametrize(("bad_hosts", "final"), [("a", "v2"), ("ab", "v1")])
+def test_one_bad_host_does_not_revert_a_finished_rollout(bad_hosts, final):
+    cluster = ModelCluster(node("a", 4), node("b", 4))
+    cluster.apply("v1", role(3))
+    cluster.run(30).apply("v2", role(3))
+    assert len(cluster.run(200).on("a")) == 2
+    for group in cluster.ready():
+        if group.nodes[0] in bad_hosts:
+            cluster.set_group(group.name, ready=False, phase="failed")
+    cluster.load_ticks = 12
+    assert cluster.run(600).versions() == {final: 3}
