@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
+from infctl.domain.operations.planner.availability import PARTNER
 from infctl.domain.operations.planner.cluster import Group
 from infctl.domain.operations.planner.history import role_specs
 from infctl.domain.operations.planner.inventory import Inventory
@@ -75,6 +76,8 @@ def why_not_move(status: PoolStatus, group: Group, replicas: Replicas, inventory
     failures = status.host_failures
     failed_hosts = {failure.nodes for failure in failures if failure.template_hash == group.template_hash}
     limit = HOSTS_TO_SERVE_ON if group.ready else HOSTS_TO_START_ON
+    if group.ready and group.role in PARTNER:
+        limit += 1  # one bad host fails both halves of a pair
     may_be_one_host = not group.ready and bool(set(group.nodes).intersection(*failed_hosts))
     if len(failed_hosts) >= max(limit, len(working_hosts(status, group, replicas))) and not may_be_one_host:
         return f"it failed on {len(failed_hosts)} hosts"

@@ -315,3 +315,18 @@ def test_one_bad_host_does_not_revert_a_finished_rollout(bad_hosts, final):
             cluster.set_group(group.name, ready=False, phase="failed")
     cluster.load_ticks = 12
     assert cluster.run(600).versions() == {final: 3}
+
+
+@pytest.mark.parametrize(("bad_hosts", "final"), [("c", "v2"), ("d", "v2"), ("abcdefgh", "v1")])
+def test_a_pair_that_cannot_transfer_tries_other_hosts(bad_hosts, final):
+    def load_of(group):
+        good = [peer for peer in cluster.ready() if peer.template_hash == "v2" and peer.nodes[0] not in bad_hosts]
+        is_paired = group in good and any(peer.role != group.role for peer in good)
+        return Load(unpaired=int(group.template_hash == "v2" and not is_paired))
+
+    cluster = ModelCluster(*(node(name, 1) for name in "abcdefgh"))
+    roles = {"prefill": role(1), "decode": role(1)}
+    cluster.apply("v1", roles)
+    cluster.run(30).apply("v2", roles)
+    cluster.load = load_of
+    assert cluster.run(600).versions() == {final: 2}
