@@ -156,7 +156,8 @@ class Steps:
         for group in replicas.leaving:
             self.retire(group, "drained")
         for group in replicas.new + replicas.old:
-            if (owner := group.hosts[0].node) in self._context.nodes.lost and not group.fenced:
+            owner = group.hosts[0].node
+            if owner in self._context.nodes.lost and not group.fenced and group.name not in self._retired:
                 self.actions.append(Fence(group.name, f"node/{owner} is lost"))
                 self._retired.add(group.name)
         if replicas.spec:

@@ -321,3 +321,11 @@ def test_a_broken_template_across_hosts_is_given_up():
     cluster.apply("broken", role(1, 4, hosts=4))
     assert cluster.run(1500).status.state == "failed"
     assert len(cluster.did(Create)) <= 5
+
+
+def test_a_retry_does_not_fence_a_group_that_it_has_removed():
+    cluster = running(role(2))
+    cluster.set_group("chat-0", ready=False, phase="failed")
+    cluster.set_node("a", alive=False)
+    cluster.control(retries=1)
+    assert steps(cluster.run(120)) == [(Remove, "chat-0"), (Create, "chat-0")]
