@@ -9,7 +9,7 @@ import pytest
 from infctl.domain.operations.planner.actions import Create, Drain
 from infctl.domain.operations.planner.cluster import Load
 from infctl.domain.operations.planner.history import MAX_HISTORY
-from tests.support.model_cluster import ModelCluster, node, role
+from tests.support.model_cluster import ModelCluster, Template, node, role
 
 USUAL = {"attempts": 100, "itl_ms": 20.0, "ttft_ms": 300.0, "prompt_tokens": 100_000, "cached_tokens": 80_000}
 
@@ -330,3 +330,12 @@ def test_a_pair_that_cannot_transfer_tries_other_hosts(bad_hosts, final):
     cluster.run(30).apply("v2", roles)
     cluster.load = load_of
     assert cluster.run(600).versions() == {final: 2}
+
+
+def test_long_streams_in_all_of_a_few_slots_are_evidence():
+    spec = replace(role(2), template=Template(max_running=2))
+    cluster = running(spec, 3)
+    cluster.apply("v2", spec)
+    cluster.pools["chat"] = replace(cluster.pools["chat"], is_probed=True)
+    cluster.load = lambda group: Load(streams=2, itl_ms=50.0)
+    assert cluster.run(300).versions() == {"v2": 2}
