@@ -92,7 +92,8 @@ class _Rollout:
         self._regressions += find_crashes(self._new, self._old, timers, self._key)
         self._regressions += find_worse_service(new, old, timers, self._key)
         # gateways that have lost etcd still serve, so their silence must not pass for a cluster without any
-        has_gateway = self._pool.is_probed or timers.recall(("has gateway", self._key), False)
+        had_gateway = timers.recall(("has gateway", self._key), bool(self.status.evidence))
+        has_gateway = self._pool.is_probed or had_gateway
         timers.remember(("has gateway", self._key), has_gateway)
         if not has_gateway or not new.decoders:
             return
@@ -163,7 +164,8 @@ class _Rollout:
         if self._retrying:
             if self._broken():
                 return status
-            status = replace(status, target=pool.template_hash, retries=pool.control.retries, host_failures=())
+            retries = pool.control.retries
+            status = replace(status, target=pool.template_hash, retries=retries, host_failures=(), evidence="")
             return status if status.target == status.stable else history.mark(status, State.PROGRESSING)
         if (changed := self._watch_after_rollout() or self._assign_blame()) is not None:
             return changed

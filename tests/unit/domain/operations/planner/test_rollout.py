@@ -9,6 +9,7 @@ import pytest
 from infctl.domain.operations.planner.actions import Create, Drain
 from infctl.domain.operations.planner.cluster import Load
 from infctl.domain.operations.planner.history import MAX_HISTORY
+from infctl.domain.operations.planner.timers import Memory
 from tests.support.model_cluster import ModelCluster, Template, node, role
 
 USUAL = {"attempts": 100, "itl_ms": 20.0, "ttft_ms": 300.0, "prompt_tokens": 100_000, "cached_tokens": 80_000}
@@ -339,3 +340,13 @@ def test_long_streams_in_all_of_a_few_slots_are_evidence():
     cluster.pools["chat"] = replace(cluster.pools["chat"], is_probed=True)
     cluster.load = lambda group: Load(streams=2, itl_ms=50.0)
     assert cluster.run(300).versions() == {"v2": 2}
+
+
+def test_a_new_leader_waits_for_the_gateways_until_a_retry():
+    cluster = rolling()
+    cluster.pools["chat"] = replace(cluster.pools["chat"], is_probed=True)
+    cluster.run(60).memory = Memory()
+    cluster.pools["chat"] = replace(cluster.pools["chat"], is_probed=False, queued=None)
+    assert cluster.run(300).did(Drain) == []
+    cluster.control(retries=1)
+    assert cluster.run(300).versions() == {"v2": 4}
