@@ -76,7 +76,8 @@ class World(WeightedWorld):
         """Groups that are being replaced because of a fault do not count against the surge."""
         nodes = [self.cluster.nodes[host.node] for host in group.hosts]
         sound = all(one.alive and not one.cordoned and not any(gpu.held for gpu in one.gpus) for one in nodes)
-        return sound and not group.drained_by and group.phase != "failed"
+        is_moving = any(failure.group == group.name for failure in self.cluster.status.host_failures)
+        return sound and not group.drained_by and group.phase != "failed" and not is_moving
 
     @action(12, rounds=st.integers(1, 16))
     def work(self, rounds: int) -> None:
