@@ -58,9 +58,13 @@ def pool_problems(s: Snapshot, name: str, outdated: Sequence[str]) -> Iterator[P
         )
     for failure in status.host_failures if status else ():
         if failure.backing_off:
-            text = f"avoids node/{failure.nodes[0]}: {failure.why}"
+            text = f"avoids node/{' or node/'.join(failure.nodes)}: {failure.why}"
             yield Problem(
-                "placement", pool, text, f"infctl describe node/{failure.nodes[0]}", "repair or cordon the node"
+                "placement",
+                pool,
+                text,
+                f"infctl describe node/{failure.nodes[0]}",
+                "repair or cordon the node at fault",
             )
     for role, one in status.roles.items() if status else ():
         if one.unplaced:

@@ -16,7 +16,7 @@ SIMILAR_LOAD = 0.8
 SMALL_BATCH = 4  # streams, which decode about as fast as one
 LOAD_TIMEOUT = 600.0  # seconds to wait for a similar load
 BASELINE_TIMEOUT = 30.0
-FULL_TIMEOUT = 60.0
+SAMPLE_TIMEOUT = 60.0
 
 
 class Sample:
@@ -73,9 +73,9 @@ def describe_evidence(new: Sample, old: Sample) -> str:
 
 def missing_evidence(new: Sample, old: Sample, *, waited: float, needs_traffic: bool) -> str:
     """Say what the new groups have yet to show after `waited` seconds, or return ""."""
-    # long streams in all of a few slots leave no room for further requests or probes
-    is_full = new.streams >= new.slots and waited >= FULL_TIMEOUT
-    if max(new.served + new.probes, new.streams) < MIN_SAMPLES and not is_full:
+    # a very slow engine, or one whose few slots hold long streams, never gives that many answers in a minute
+    answers_needed = MIN_SAMPLES if waited < SAMPLE_TIMEOUT or new.failures else 1
+    if max(new.served + new.probes, new.streams) < answers_needed:
         return f"the new groups to answer {MIN_SAMPLES} requests or probes"
     # old groups that do not answer must not hold up their replacement
     if old.decoders and old.requests < MIN_SAMPLES and waited < BASELINE_TIMEOUT:

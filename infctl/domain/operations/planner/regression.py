@@ -151,6 +151,8 @@ def _is_filling_its_cache(new: Sample, old: Sample) -> bool:
 def _starts_slower(new: Sample, old: Sample) -> bool:
     if min(new.requests, old.requests) < ENOUGH_REQUESTS or not old.ttft_ms:
         return False
+    if sum(group.load.streams for group in new.decoders) >= new.slots:
+        return False  # requests wait for a slot, which says nothing about prefill
     is_busier = new.per_group(new.requests) > BUSIER * old.per_group(old.requests)
     has_colder_cache = new.uncached_tokens / new.requests > 1.25 * old.uncached_tokens / old.requests
     return new.ttft_ms > RATIO * old.ttft_ms + TTFT_MARGIN_MS and not is_busier and not has_colder_cache

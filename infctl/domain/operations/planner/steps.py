@@ -124,6 +124,10 @@ class Steps:
             return min(wanted, max(gap, len(replicas.new)))
         if stage is Stage.CANARY:
             return min(wanted, max(canaries(replicas, self._spec.rollout.canary), len(replicas.new)))
+        if replicas.old and self._fallback(replicas) and not self._proven(replicas):
+            # a scale-up must not hand most of the pool to a template that has shown nothing yet
+            policy = self._spec.rollout
+            wanted = min(wanted, max(len(replicas.new), len(replicas.old), policy.max_surge + policy.max_unavailable))
         partner = self._roles.get(PARTNER.get(replicas.role, ""))
         if partner is None or not partner.old or not partner.wanted:
             return wanted

@@ -350,3 +350,19 @@ def test_a_new_leader_waits_for_the_gateways_until_a_retry():
     assert cluster.run(300).did(Drain) == []
     cluster.control(retries=1)
     assert cluster.run(300).versions() == {"v2": 4}
+
+
+@pytest.mark.parametrize(("itl_ms", "final", "created"), [(20.0, "v2", 10), (100.0, "v1", 4)])
+def test_a_scale_up_waits_for_the_new_template_to_prove_itself(itl_ms, final, created):
+    cluster = running(role(4), 16)
+    cluster.load = lambda group: Load(**USUAL | ({"itl_ms": itl_ms} if group.template_hash == "v2" else {}))
+    cluster.apply("v2", role(10))
+    assert cluster.run(600).versions() == {final: 10}
+    assert sum(isinstance(action, Create) and action.template_hash == "v2" for action in cluster.log) == created
+
+
+def test_an_engine_that_answers_two_probes_a_minute_rolls_out():
+    cluster = rolling()
+    cluster.pools["chat"] = replace(cluster.pools["chat"], is_probed=True)
+    cluster.load = lambda group: Load(probes=2, attempts=2, itl_ms=1800.0)
+    assert cluster.run(600).versions() == {"v2": 4}
