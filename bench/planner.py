@@ -3,7 +3,8 @@
 `python -m bench.run planner [--quick] [--json]`
 
 Each cluster is planned from empty, when settled, and halfway through a rollout without a free GPU, which is the most
-work. The figures are the median and the longest of five plans. `--quick` uses 40 nodes.
+work. One more has a free GPU on every node, and must move groups to make room for a large one.
+The figures are the median and the longest of five plans. `--quick` uses 40 nodes.
 """
 
 from __future__ import annotations
@@ -61,7 +62,23 @@ def measure(nodes: int, pools: int, ranks: int, hosts: int) -> dict[str, dict[st
     return found
 
 
+def measure_relocation(nodes: int) -> dict[str, float]:
+    cluster = ModelCluster(*(node(f"n{n}", GPUS, "NVIDIA H100") for n in range(nodes)))
+    cluster.apply("v1", role(nodes * (GPUS - 1), gpu_model="H100"))
+    cluster.store(cluster.plan())
+    for new in cluster.plan().actions:
+        assert isinstance(new, Create)
+        cluster.groups[new.group] = Group(new.group, new.pool, new.hosts, new.role, "v1", ready=True, phase="ready")
+    cluster.apply("v1", role(nodes // GPUS, GPUS), name="large")
+    cluster.store(cluster.plan())
+    cluster.now += 10.0
+    figures = timed(cluster)
+    assert cluster.plan().statuses["large"].roles["unified"].reserved
+    return figures
+
+
 async def run(argv: list[str], *, quick: bool) -> dict[str, Any]:
     results = {name: measure(40 if quick else 1000, *shape) for name, shape in CLUSTERS.items()}
+    results["fragmented"] = {"making room": measure_relocation(40 if quick else 1000)}
     slowest = max(one["p50"] for result in results.values() for one in result.values())
     return make_report(results, ["infctl"], {"slowest_by_target": round(slowest / TARGET_MS, 2)})

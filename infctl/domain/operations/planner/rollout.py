@@ -30,6 +30,7 @@ from infctl.domain.operations.planner.report import RETRY_HINT, describe, progre
 from infctl.domain.operations.planner.spec import PoolStatus, RoleStatus, State
 from infctl.domain.operations.planner.steps import Stage, Steps, canaries
 
+MAX_MOVES = 16  # failed groups in one plan; each needs a look at every node
 GOOD_FOR = 10.0
 WATCH_FOR = 600.0  # seconds after a rollout in which failures still revert it
 EVIDENCE_INTERVAL = 15.0  # every gateway and daemon receives each change of a status
@@ -203,22 +204,26 @@ class _Rollout:
         if self._is_judged or not self._on_trial:
             groups += self._new
         regressions = [*find_start_failures(groups, self._context.timers), *self._regressions]
+        status = self.status
         given_up = set()
+        moved: set[str] = set()
         for regression in regressions:
-            if not regression.proven:
+            if not regression.proven or len(moved) >= MAX_MOVES:
                 continue
             group = regression.groups[0]
-            if (group.role, group.template_hash) in given_up:
+            if group.name in moved or (group.role, group.template_hash) in given_up:
                 continue
             replicas = self._roles[group.role]
-            status = host_failures.record(self.status, regression)
-            why_not = host_failures.why_not_move(status, group, replicas, self._context.inventory)
+            blamed = host_failures.record(status, regression)
+            why_not = host_failures.why_not_move(blamed, group, replicas, self._context.inventory)
             if why_not and self._on_trial and group.template_hash == status.target:
                 return self._fail(f"{regression.why} ({why_not})")
-            if not why_not or host_failures.working_hosts(status, group, replicas):
-                return status
-            given_up.add((group.role, group.template_hash))
-        return None
+            if why_not and not host_failures.working_hosts(blamed, group, replicas):
+                given_up.add((group.role, group.template_hash))
+            else:
+                status = blamed
+                moved.update(failed.name for failed in regression.groups)
+        return status if moved else None
 
     def _scale(self, replicas: Replicas) -> RoleStatus:
         status = self.status
