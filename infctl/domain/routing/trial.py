@@ -15,6 +15,7 @@ MIN_SAMPLES = 5  # answers in a minute by which a group can be judged
 SAMPLES_AFTER_FAILURE = 20
 MIN_FAILURES = 5
 FAILING_SHARE = 0.25
+PROBE_TOKENS = 16
 PROBE_INTERVAL = 10.0  # keeps `MIN_SAMPLES` within the last minute
 PROBED_GROUPS = 2  # of the new ones, and as many old ones to compare them with
 

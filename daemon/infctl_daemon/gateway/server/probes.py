@@ -18,7 +18,7 @@ from infctl.domain.ids import stream_id
 from infctl.domain.model import Endpoint, Role
 from infctl.domain.request import events as ev
 from infctl.domain.routing.pairs import answering
-from infctl.domain.routing.trial import PROBE_INTERVAL, PROBED_GROUPS, is_probe_due
+from infctl.domain.routing.trial import PROBE_INTERVAL, PROBE_TOKENS, PROBED_GROUPS, is_probe_due
 from infctl_daemon.gateway.auth.principal import Principal
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.errors import ClientError
@@ -40,7 +40,6 @@ from infctl_daemon.gateway.telemetry.load_report import LoadReport
 log = structlog.get_logger()
 PRINCIPAL = Principal("infctl-probe")
 PROMPT = "Count from 1 to 20."
-TOKENS = 16
 TIMEOUT = 120.0
 POLL_INTERVAL = 0.25
 # The load report does not hold these against a worker, since a client may have caused them. A probe has not.
@@ -121,7 +120,7 @@ class RolloutProbes(StreamObserver):
 
     async def _prepare(self, endpoint: Endpoint, served: ServedVariant) -> PreparedRequest:
         """Prepare a chat, or a completion if no group of the model takes chats. Raises ClientError."""
-        fields = {"model": endpoint.model, "max_tokens": TOKENS, "ignore_eos": True, "stream": True}
+        fields = {"model": endpoint.model, "max_tokens": PROBE_TOKENS, "ignore_eos": True, "stream": True}
         body = msgspec.json.encode({**fields, "messages": [{"role": "user", "content": PROMPT}]})
         api = "chat"
         try:

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from math import ceil
 from statistics import median
 
 from infctl.domain.model import Role
-from infctl.domain.operations.planner.cluster import Group
-from infctl.domain.routing.trial import MIN_SAMPLES
+from infctl.domain.operations.planner.cluster import Group, Load
+from infctl.domain.operations.planner.timers import Timers
+from infctl.domain.routing.trial import MIN_SAMPLES, PROBE_TOKENS
 
 ENOUGH_REQUESTS = 20
 OF_FAIR_SHARE = 1 / 3  # of light traffic; chance and load balancing keep new groups from getting all of it
 SIMILAR_LOAD = 0.8
 SMALL_BATCH = 4  # streams, which decode about as fast as one
-LOAD_TIMEOUT = 600.0  # seconds to wait for a similar load
+LOAD_TIMEOUT = 600.0  # seconds to wait for a similar load, or for a rare request
 BASELINE_TIMEOUT = 30.0
 SAMPLE_TIMEOUT = 60.0
 
@@ -71,8 +72,29 @@ def describe_evidence(new: Sample, old: Sample) -> str:
     return text
 
 
-def missing_evidence(new: Sample, old: Sample, *, waited: float, needs_traffic: bool) -> str:
-    """Say what the new groups have yet to show after `waited` seconds, or return ""."""
+def missing_evidence(new: Sample, old: Sample, timers: Timers, rollout: Hashable, *, needs_traffic: bool) -> str:
+    """Say what the new groups have yet to show, or return "". Each further group has to show it once."""
+    step = (rollout, len(new.groups))
+    waited = timers.age("gathering", step)
+    missing = _missing_now(new, old, waited=waited, needs_traffic=needs_traffic)
+    # Where requests are rare, the last minute forgets that the only one has failed.
+    has_clients = any(
+        load.served or load.tokens > PROBE_TOKENS * load.streams for load in _loads_of_same_model(new, old)
+    )
+    has_served = timers.has_happened(("served a client", rollout), new.served > 0)
+    has_failed = timers.has_happened(("failed a client", step), has_clients and new.failures > 0)
+    if needs_traffic and not has_served and (has_failed or (has_clients and waited < LOAD_TIMEOUT)):
+        missing = missing or "the new groups to serve a client's request"
+    return "" if timers.has_happened(("enough evidence", step), not missing) else missing
+
+
+def _loads_of_same_model(new: Sample, old: Sample) -> list[Load]:
+    """Return the old groups' loads, without requests for a name that the new groups do not have."""
+    models = {group.model for group in new.decoders}
+    return [group.load for group in old.decoders if group.model in models]
+
+
+def _missing_now(new: Sample, old: Sample, *, waited: float, needs_traffic: bool) -> str:
     # a very slow engine, or one whose few slots hold long streams, never gives that many answers in a minute
     answers_needed = MIN_SAMPLES if waited < SAMPLE_TIMEOUT or new.failures else 1
     if max(new.served + new.probes, new.streams) < answers_needed:
@@ -90,9 +112,7 @@ def missing_evidence(new: Sample, old: Sample, *, waited: float, needs_traffic: 
 
 def _requests_needed(new: Sample, old: Sample) -> int:
     """Return how many of a minute's requests the new groups must serve; none if the pool is as good as idle."""
-    models = {group.model for group in new.decoders}
-    # requests for a name that the new groups do not have can never reach them
-    offered = new.served + sum(group.load.served for group in old.decoders if group.model in models)
+    offered = new.served + sum(load.served for load in _loads_of_same_model(new, old))
     fair_share = offered * new.slots / max(1, new.slots + old.slots)
     if fair_share < 1:
         return 0

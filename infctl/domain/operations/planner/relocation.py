@@ -7,7 +7,7 @@ replacement is ready. Invariant: GPUs are reserved only if a trial placement has
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 
 from infctl.domain.operations.planner.cluster import Cluster, Group
 from infctl.domain.operations.planner.history import role_specs
@@ -30,7 +30,7 @@ class Relocation:
         self._inventory = inventory
         self._timers = timers
         self._statuses = {pool.spec.name: pool.status for pool in cluster.pools if pool.status}
-        self._placements_left = max(20, min(200, NODE_VISITS // max(1, len(inventory.nodes))))
+        self._placements_left = max(20, min(1000, NODE_VISITS // max(1, len(inventory.nodes))))
         self._is_moving = bool(inventory.reserved)
 
     def reservations(self, status: PoolStatus, role: str, *, lacks_groups: bool) -> Sequence[Host]:
@@ -49,7 +49,9 @@ class Relocation:
         reserved: list[Host] = []
         trial = self._inventory
         for _ in range(role_status.unplaced):
-            if (found := self._find_room(trial, status, role, MAX_CHAIN)) is None:
+            # with the shortest chain, no two roles keep asking each other to move
+            chains = map(partial(self._find_room, trial, status, role), range(1, MAX_CHAIN + 1))
+            if (found := next(filter(None, chains), None)) is None:
                 break
             hosts, trial = found
             reserved += hosts

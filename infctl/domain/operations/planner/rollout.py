@@ -93,19 +93,14 @@ class _Rollout:
         self._regressions += find_crashes(self._new, self._old, timers, self._key)
         self._regressions += find_worse_service(new, old, timers, self._key)
         # gateways that have lost etcd still serve, so their silence must not pass for a cluster without any
-        had_gateway = timers.recall(("has gateway", self._key), bool(self.status.evidence))
-        has_gateway = self._pool.is_probed or had_gateway
-        timers.remember(("has gateway", self._key), has_gateway)
+        has_gateway = timers.has_happened(
+            ("has gateway", self._key), self._pool.is_probed or bool(self.status.evidence)
+        )
         if not has_gateway or not new.decoders:
             return
         self._evidence = describe_evidence(new, old)
-        # evidence is gathered for each further group, and stays valid when traffic pauses
-        key = (self._key, len(new.groups))
-        if not timers.recall(("enough evidence", key), False):
-            waited = timers.age("gathering", key)
-            is_accepted = self._pool.control.promoted == self.status.target
-            self._awaited = missing_evidence(new, old, waited=waited, needs_traffic=not is_accepted)
-        timers.remember(("enough evidence", key), not self._awaited)
+        is_accepted = self._pool.control.promoted == self.status.target
+        self._awaited = missing_evidence(new, old, timers, self._key, needs_traffic=not is_accepted)
 
     def _find_unproven(self) -> set[str]:
         """Return the ready groups that no other group may leave for."""

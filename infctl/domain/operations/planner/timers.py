@@ -40,6 +40,10 @@ class Timers:
         """Return the value given in the first of the consecutive plans that asked for `key`."""
         return self.remember(key, self.recall(key, value))
 
+    def has_happened(self, key: Hashable, holds_now: bool) -> bool:
+        """Check whether a condition held in any of the consecutive plans that asked for `key`."""
+        return self.remember(key, holds_now or self.recall(key, False))
+
     def window(self, key: Hashable, sample: T, seconds: float) -> list[T]:
         """Add a sample, and return those of the last `seconds`."""
         samples = [(at, value) for at, value in self._before.get(key, ()) if self.now - at < seconds]

@@ -366,3 +366,16 @@ def test_an_engine_that_answers_two_probes_a_minute_rolls_out():
     cluster.pools["chat"] = replace(cluster.pools["chat"], is_probed=True)
     cluster.load = lambda group: Load(probes=2, attempts=2, itl_ms=1800.0)
     assert cluster.run(600).versions() == {"v2": 4}
+
+
+@pytest.mark.parametrize(("failures", "final"), [(0, "v2"), (1, "v1")])
+def test_probes_do_not_outweigh_the_only_client_request(failures, final):
+    cluster = running(role(1), 2)
+    cluster.apply("v2", role(1))
+    cluster.pools["chat"] = replace(cluster.pools["chat"], is_probed=True)
+    loads = {"v1": Load(probes=6, attempts=6, streams=1, tokens=9000), "v2": Load(attempts=1, failures=failures)}
+    cluster.load = lambda group: loads[group.template_hash]
+    cluster.run(60)
+    loads["v2"] = Load(probes=6, attempts=6)
+    assert cluster.run(400).did(Drain) == []
+    assert cluster.run(1600).versions() == {final: 1}
