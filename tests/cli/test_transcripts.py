@@ -336,7 +336,7 @@ async def stream(cluster: Cluster) -> AsyncIterator[str]:
     async def counted() -> bool:
         gateway = await cluster.one(cluster.keys.gateway("gw1"), GatewayRecord)
         loads = gateway.launches.values() if gateway is not None else ()
-        return asked.done() or (len(seen.ids) >= 100 and any(load.ttft_ms is not None for load in loads))
+        return asked.done() or (len(seen.ids) >= 100 and any(load.itl_ms is not None for load in loads))
 
     await until(counted, 60, "a stream runs, and its gateway has said how quickly", every=0.2)
     yield f"stream/{seen.stream}"

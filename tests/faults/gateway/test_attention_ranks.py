@@ -22,6 +22,8 @@ PROMPTS = [list(range(start, start + TOKENS + 1)) for start in range(300, 310)]
 
 async def check_repeated_prompts(cluster):
     other_url, other_admin = await cluster.spawn_gateway("gw2", "gw2")
+    # the first snapshot makes a gateway forget a prompt whose events are still on their way
+    await until(lambda: metric(cluster.admin, "kv_feeds"), 60, "the gateway follows the KV events", every=0.2)
     ranks = []
     for number, prompt in enumerate(PROMPTS):
         _, first = await ask(cluster, prompt, headers={"x-infctl-session": str(number)})  # spreads them over the ranks

@@ -12,7 +12,7 @@ from tests.support.stream_client import Seen, body, until, watch
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 
-POISON = 77
+POISON = 79  # in neither the canary's prompt nor an innocent answer, which a replay makes a prompt
 SIM = ("--sim-decode-seconds", "0.05", "--sim-poison-token", str(POISON))
 QUICK = {"restart": {"firstDelaySeconds": 0.2, "maxDelaySeconds": 0.2, "attempts": 1000}}
 
@@ -28,6 +28,7 @@ async def test_poison_among_fifty_innocents_one_ends(tmp_path: Path) -> None:
 
         await until(routes, 30, "each gateway knows both groups and the other gateway")
         expected = await watch(cluster.url, body(tokens=80))
+        assert POISON not in expected.ids
         seen = [Seen() for _ in range(50)]
         innocent = [
             asyncio.create_task(watch(urls[number % 2], body(tokens=80), one, timeout=200))
