@@ -12,7 +12,7 @@ from tests.support.stream_client import Seen, body, until, watch
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 
-POISON = 79  # in neither the canary's prompt nor an innocent answer, which a replay makes a prompt
+POISON = 79  # in no prompt of a launch's own checks, and in no innocent answer, which a replay makes a prompt
 SIM = ("--sim-decode-seconds", "0.05", "--sim-poison-token", str(POISON))
 QUICK = {"restart": {"firstDelaySeconds": 0.2, "maxDelaySeconds": 0.2, "attempts": 1000}}
 
