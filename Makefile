@@ -61,7 +61,7 @@ test-all: $(STAMP) ## Run the remaining tests that need no SGLang or root: fault
 	$(BIN)/pytest -o testpaths='$(SLOW_TESTS) $(OTHER_TESTS)' -m 'not sglang and not root and not long' $(BY_FILE) $(ARGS)
 
 .PHONY: test-long
-test-long: $(STAMP) sglang mooncake agents ## Run the tests that wait in real time or start many real engines, and the property tests with more examples
+test-long: $(STAMP) sglang mooncake agents clients ## Run the tests that wait in real time or start many real engines, and the property tests with more examples
 	$(BIN)/pytest -m 'long and not root' $(ARGS)
 	INFCTL_HYPOTHESIS=long $(BIN)/pytest tests/property
 

@@ -36,6 +36,7 @@ def test_sglangs_benchmark_runs_with_each_backend(smollm):
     ]
 
 
+@pytest.mark.long
 async def test_every_library_gets_the_uninterrupted_text_over_a_killed_scheduler(smollm):
     need_clients()
     prompts = {"text": "Explain in detail how to bake bread.", "parse": "Describe Paris."}
