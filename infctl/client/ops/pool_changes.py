@@ -156,7 +156,8 @@ def undo(s: Snapshot, name: str, number: int) -> PoolChange:
     elif status and status.stable != template_hash(pool):
         found = [one for one in history if one.template_hash == status.stable]
     else:
-        found = [one for one in history if one.state == "complete" and _runs_differently(pool, one)]
+        completed = (revision for revision in history if revision.state == "complete")
+        found = [revision for revision in completed if _runs_differently(pool, revision)]
     if not found:
         which = f"revision {number}" if number else "earlier revision that completed"
         raise NotFound(f"pool/{name} has no {which}", hint=f"infctl rollout history pool/{name}")
