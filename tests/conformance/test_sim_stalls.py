@@ -34,7 +34,8 @@ async def test_a_long_prefill_advances_by_chunks_while_running_streams_wait(star
     running = asyncio.create_task(stream(sim, body(max_new=4000)))
 
     async def decoding() -> bool:
-        return (await loads(sim))["num_running_reqs"] == 1
+        load = await loads(sim)
+        return load["num_running_reqs"] == 1 and load["decode_moments"] is not None
 
     await until(decoding, 10, "the stream runs")
     before = await loads(sim)

@@ -35,6 +35,7 @@ from infctl_daemon.gateway.delivery.respond import Responder
 from infctl_daemon.gateway.handover import Address, Offer, Predecessor, Released
 from infctl_daemon.gateway.health.detector import FailureDetector
 from infctl_daemon.gateway.health.pair_canary import PairCanary
+from infctl_daemon.gateway.health.stragglers import StragglerMonitor
 from infctl_daemon.gateway.journal.leases import HeldLease, LeasePool, RotatingLease
 from infctl_daemon.gateway.journal.ownership import OwnershipCheck
 from infctl_daemon.gateway.journal.records import Leases, RecordPublisher
@@ -192,6 +193,7 @@ class Gateway:
         self.rpc = WorkerRpc(
             table, self._session(0, 64, self._engine_ssl), router.any_worker, self.detector.quarantine.on_failure
         )
+        self._stragglers = StragglerMonitor(context=context, table=table, engines=self.engines)
         self.tracer = self._tracer()
         trace_of = self.tracer.context_for if self.tracer else lambda stream, epoch: stream.caller.trace
         self.dispatcher = Dispatcher(
@@ -428,7 +430,7 @@ class Gateway:
             self.detector.stalls, self._lease_grace, self.token_log, self._peer_key, self.ownership,
             self._auth.api_keys, self._peer_state, self._peer_tls.client,
             self._engine_tls, self.kv_feeds, self.token_log.space, self.response_store, self.response_store.lease,
-            self.renewal, self.detector.pairs,
+            self.renewal, self.detector.pairs, self._stragglers,
         )  # fmt: skip
         return [
             *(component.run() for component in components if component is not None),

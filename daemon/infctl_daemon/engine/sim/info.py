@@ -52,7 +52,7 @@ def loads(
         "total_prefill_busy_us": int(now.prefilled / options.prefill_rate * 1e6),
         "total_received_reqs": now.received,
         "total_prefill_steps": now.prefill_steps,
-        "decode_moments": [float(now.steps - now.prefill_steps)] * 6,
+        "decode_moments": list(now.decode_moments) if now.decode_moments[0] else None,
         "memory": {"weight_gb": 0.0, "kv_cache_gb": 0.0, "graph_gb": 0.0, "token_capacity": total},
         "disaggregation": {
             "mode": options.mode,

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 _SHM = Path("/dev/shm")
 
-_FORMAT = struct.Struct("=d8q")
+_FORMAT = struct.Struct("=d8q6d")
 _IN_STEP = _FORMAT.size
 
 
@@ -32,6 +32,7 @@ class Loads(NamedTuple):
     prefill_steps: int
     prefilled: int
     received: int
+    decode_moments: tuple[float, ...]
 
 
 class LoadSnapshot:
@@ -61,7 +62,7 @@ class LoadSnapshot:
                     path.unlink(missing_ok=True)
 
     def publish(self, loads: Loads) -> None:
-        self._page[: _IN_STEP + 1] = _FORMAT.pack(*loads) + b"\0"
+        self._page[: _IN_STEP + 1] = _FORMAT.pack(*loads[:-1], *loads.decode_moments) + b"\0"
 
     def begin_step(self) -> None:
         self._page[_IN_STEP] = 1
@@ -72,4 +73,5 @@ class LoadSnapshot:
         return bool(self._page[_IN_STEP])
 
     def read(self) -> Loads:
-        return Loads._make(_FORMAT.unpack(self._page[: _FORMAT.size]))
+        values = _FORMAT.unpack(self._page[: _FORMAT.size])
+        return Loads._make((*values[:-6], values[-6:]))

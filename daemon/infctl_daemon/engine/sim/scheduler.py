@@ -65,6 +65,7 @@ class Scheduler:
         self._wrong: TokenFault | None = None
         self._hold = 0  # output tokens at which requests wait; 0: they do not
         self._steps = 0
+        self._decode_moments: tuple[float, ...] = (0.0,) * 6
         self._prefill_steps = 0
         self._prefilled = 0
         self._received = 0
@@ -107,7 +108,7 @@ class Scheduler:
         for events in self._memory.events:
             events.publish()
         queues = len(self._running), len(self._waiting), used, pending
-        counters = self._steps, self._prefill_steps, self._prefilled, self._received
+        counters = self._steps, self._prefill_steps, self._prefilled, self._received, self._decode_moments
         self._board.publish(Loads(time.time(), *queues, *counters))
 
     # -- messages -------------------------------------------------------------------------------------------
@@ -320,7 +321,13 @@ class Scheduler:
         self._collective.complete()
         hold = self._hold
         batch = [r for r in self._running if r.aborted or len(r.out) < hold] if hold else list(self._running)
+        tokens_before = sum(len(request.out) for request in batch)
         self._emit(batch, steps, self._options.drafts)
+        tokens = sum(len(request.out) for request in batch) - tokens_before
+        size = len(batch)
+        step_us = pace * self._slow * 1e6
+        moments = (1, size, step_us, size * size, size * step_us, tokens)
+        self._decode_moments = tuple(total + more for total, more in zip(self._decode_moments, moments, strict=True))
 
     def _emit(self, batch: list[Request], steps: int = 1, drafts: int = 1) -> None:
         """Says `steps` tokens of each of `batch`; all of them leave in one message."""

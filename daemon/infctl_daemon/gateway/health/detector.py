@@ -58,7 +58,9 @@ class FailureDetector(StreamObserver):
         context, table = self.context, self.table
         self.prefills = PendingPrefill(self.registry.pending_prefill)
         self.quarantine = Quarantine(context, table, self.breakers, self.records, self._heartbeat)
-        self.stalls = StallDetector(context, self._heartbeat, self._stalled, self.last_seen.last)
+        self.stalls = StallDetector(
+            context, self._heartbeat, self._stalled, self.last_seen.last, table.speeds.needs_sample
+        )
         self._handler = StallHandler(
             context, table, self.registry, self.router, self.replays, self.prefills, self._unsent_tokens
         )
@@ -125,4 +127,7 @@ class FailureDetector(StreamObserver):
             self.table.observe_load(launch, kv_pressure=any(one.num_prealloc_ready_tokens for one in loads))
         self._output.observe_load(launch, loads, [a for a in self.registry.attempts_on(launch) if a.launch == launch])
         self._transfers.observe_load(launch, loads)
+        if loads and (record := self.table.record(launch)) is not None:
+            context_length = self.registry.context_tokens(launch) / max(1, len(self.registry.attempts_on(launch)))
+            self.table.speeds.observe_load(record, loads, context_length, self.context.now())
         return max(one.timestamp for one in loads) if loads else None

@@ -28,9 +28,11 @@ class StallDetector:
         probe: Callable[[str, float], Awaitable[float | None]],
         on_stall: Callable[[str, str, float, float], None],
         last: dict[str, float],
+        needs_poll: Callable[[str], bool] = lambda launch: False,
     ) -> None:
         self._context = context
         self._probe = probe
+        self._needs_poll = needs_poll  # at each tick
         self._on_stall = on_stall
         self._activity: dict[str, WorkerActivity] = {}
         self.last = last
@@ -62,7 +64,7 @@ class StallDetector:
                 if activity.check(now, self._context.limits.stall) is StallVerdict.ASK:
                     self._activity[launch] = activity.asked(now)
                     self._start_probe(launch)
-                elif is_poll_due or now - activity.last_token >= TICK:
+                elif is_poll_due or now - activity.last_token >= TICK or self._needs_poll(launch):
                     self._start_probe(launch)
 
     def _start_probe(self, launch: str) -> None:

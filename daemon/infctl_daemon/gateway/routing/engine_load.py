@@ -23,7 +23,8 @@ class EngineLoad(msgspec.Struct):
     timestamp: float
     num_running_reqs: int = 0
     num_waiting_reqs: int = 0
-    decode_moments: list[float] | None = None  # the first one counts decode steps; null before any
+    # sums over decode steps of 1, batch size, microseconds, size squared, size times microseconds, and tokens
+    decode_moments: list[float] | None = None  # null before the first step
     total_prefill_uncached_tokens: float | None = None
     total_prefill_busy_us: float | None = None
     num_waiting_uncached_tokens: float | None = None
@@ -33,3 +34,4 @@ class EngineLoad(msgspec.Struct):
     dp_rank: int | None = None
     disaggregation: PairLoad | None = None
     queues: QueueLoad | None = None
+    num_used_tokens: int = 0

@@ -30,6 +30,7 @@ from infctl_daemon.gateway.routing.lease_grace import FOREVER, UnverifiedLaunche
 from infctl_daemon.gateway.routing.load import ClusterLoad
 from infctl_daemon.gateway.routing.prefix_index import PrefixIndex
 from infctl_daemon.gateway.routing.served_names import PoolHistory, ServedNames, find_names
+from infctl_daemon.gateway.routing.speeds import DecodeSpeeds
 from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
 from infctl_daemon.runtime.log import record_fields
 
@@ -86,6 +87,7 @@ class RoutingTable:
         self._candidates: tuple[object, Candidates] | None = None  # with its time-dependent inputs
         self.revisions = Revisions()
         self.prefixes = PrefixIndex()
+        self.speeds = DecodeSpeeds()
         self.least_loaded_pools: set[str] = set()
         self.longest_context = 0  # ever seen, so that body limits do not shrink while a group restarts
         self._names: ServedNames | None = None
@@ -446,6 +448,7 @@ class RoutingTable:
     def _forget_launch(self, launch: str) -> None:
         self._launches.pop(launch, None)
         self.prefixes.pop(launch, None)
+        self.speeds.forget(launch)
         self._quarantine.pop(launch, None)
         self._silent.discard(launch)
         self._over.discard(launch)
