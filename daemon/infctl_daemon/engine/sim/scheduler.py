@@ -108,8 +108,8 @@ class Scheduler:
         for events in self._memory.events:
             events.publish()
         queues = len(self._running), len(self._waiting), used, pending
-        counters = self._steps, self._prefill_steps, self._prefilled, self._received, self._decode_moments
-        self._board.publish(Loads(time.time(), *queues, *counters))
+        counters = self._steps, self._prefill_steps, self._prefilled, self._received
+        self._board.publish(Loads(time.time(), *queues, *counters, self._decode_moments))
 
     # -- messages -------------------------------------------------------------------------------------------
 
