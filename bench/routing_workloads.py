@@ -12,26 +12,37 @@ SEGMENT = 32  # tokens; a block of 512 in the trace is scaled down to this
 TRACE_SCALE = 512 // SEGMENT
 TRACE_RATE = 25.0  # requests per second
 LONGEST = 120  # segments
+KEY = "bench"
+FLOOD_KEY = "flood"
 
 
 @dataclass(frozen=True)
 class Request:
-    """Sent `at` seconds into the run. Equal `segments` are equal text. `user` is the chat that it belongs to."""
+    """Sent `at` seconds into the run. Equal `segments` are equal text. `user` is the chat that it belongs to.
+
+    A `background` request only makes load, and its latency is left out.
+    """
 
     at: float
     user: int
     segments: tuple[str, ...]
     output: int
+    background: bool = False
+    priority: str = "standard"
+    key: str = KEY
 
 
 @dataclass(frozen=True)
 class Workload:
-    """`cache` is each engine's, in tokens. With `kill`, one engine dies halfway and stays down."""
+    """`cache` (tokens), `slots` and `queue` are each engine's. With `kill`, one engine dies halfway and stays down."""
 
     requests: list[Request]
     cache: int = 24_000
     routers: int = 1
     kill: bool = False
+    slots: int = 64
+    queue: int | None = None  # None: 64 behind infctl, unlimited behind the peers
+    slowdown: float = 1.0  # of the first engine's decode steps
 
 
 def _segments(name: object, tokens: int) -> tuple[str, ...]:
@@ -56,6 +67,40 @@ def hot_prefix(count: int) -> list[Request]:
         Request(at := at + chance.expovariate(25), user, _segments("hot", 1024) + _segments(user, 64), 16)
         for user in range(count)
     ]
+
+
+def _short_requests(per_second: float, seconds: float, priority: str = "standard") -> list[Request]:
+    """Unrelated prompts of 64 tokens, from the second second on."""
+    chance = random.Random(6)
+    times = sorted(chance.uniform(1, seconds) for _ in range(round(per_second * (seconds - 1))))
+    return [Request(at, user, _segments(user, 64), 40, priority=priority) for user, at in enumerate(times)]
+
+
+def flood(times: list[float], priority: str = "standard", key: str = KEY) -> list[Request]:
+    """Background requests for 40 to 120 tokens, which take a simulated engine two seconds on average."""
+    chance = random.Random(7)
+    return [
+        Request(at, -1, _segments(f"flood{number}", 32), chance.randint(40, 120), True, priority, key)
+        for number, at in enumerate(times)
+    ]
+
+
+def batch_flood(seconds: int) -> Workload:
+    """Keeps about three batch requests in the pool for each of its 32 slots, and adds interactive ones."""
+    times = [0.0] * 96 + [number / 14 for number in range(14 * seconds)]
+    return Workload(flood(times, "batch") + _short_requests(2, seconds, "interactive"), slots=8, queue=1024)
+
+
+def key_flood(seconds: int) -> Workload:
+    """One key sends four times what 16 slots can serve. Another needs two of them."""
+    times = [number / 32 for number in range(32 * seconds)]
+    return Workload(flood(times, key=FLOOD_KEY) + _short_requests(2, seconds), slots=4, queue=4)
+
+
+def long_prompts(seconds: int) -> Workload:
+    """Ten short prompts a second, and one of 30,000 tokens every two, which takes an engine almost four."""
+    long = [Request(at, -1, _segments(f"long{at}", 30_016), 16, background=True) for at in range(1, seconds, 2)]
+    return Workload(long + _short_requests(10, seconds), cache=200_000)
 
 
 def trace(file: Path, count: int) -> list[Request]:
