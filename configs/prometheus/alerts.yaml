@@ -60,6 +60,13 @@ groups:
         annotations:
           summary: A group is restarting repeatedly
           description: "{{ $labels.group }} was started {{ $value | humanize }} times in an hour: infctl explain group/{{ $labels.group }}"
+      - alert: InfctlGroupSlow
+        expr: max by (cluster, pool, group) (infctl_gateway_group_slowdown_ratio) > 1
+        for: 15m
+        labels: {severity: warn}
+        annotations:
+          summary: A group decodes much more slowly than its peers
+          description: "{{ $labels.group }} is {{ $value | humanize }} times slower: see docs/operate/runbooks/slow-group.md"
       - alert: InfctlProcessesDoNotDie
         expr: infctl_node_stuck_groups > 0
         for: 1m

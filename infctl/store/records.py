@@ -468,6 +468,7 @@ class LaunchLoad(msgspec.Struct, frozen=True, kw_only=True):
     # in about the last minute: requests that any group could have taken and that got a token here, and probes answered
     served: int = 0
     probes: int = 0
+    slowdown: float | None = None  # of a lasting straggler: how many times slower it decodes than its peers
 
 
 class GatewayRecord(Record, frozen=True, kw_only=True):

@@ -101,6 +101,9 @@ def test_only_pools_in_trouble_raise_alerts(tmp_path: Path) -> None:
             {"series": f'infctl_controller_groups{{pool="{pool}",state="unplaced"}}', "values": unplaced},
         ]
     alerts = {"stuck": "InfctlRolloutStuck", "broken": "InfctlRolloutFailed", "full": "InfctlGroupsUnplaced"}
+    for pool, values in (("slow", "5x45"), ("recovered", "5x30 stale")):
+        series.append({"series": f'infctl_gateway_group_slowdown_ratio{{pool="{pool}",group="a"}}', "values": values})
+    alerts["slow"] = "InfctlGroupSlow"
     expected = [{"labels": f'{{alertname="{alert}",pool="{pool}"}}', "value": 1} for pool, alert in alerts.items()]
     firing = {"expr": 'sum by (alertname, pool) (ALERTS{alertstate="firing"})', "eval_time": "40m"}
     test = {"interval": "1m", "input_series": series, "promql_expr_test": [firing | {"exp_samples": expected}]}

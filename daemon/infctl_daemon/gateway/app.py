@@ -193,7 +193,9 @@ class Gateway:
         self.rpc = WorkerRpc(
             table, self._session(0, 64, self._engine_ssl), router.any_worker, self.detector.quarantine.on_failure
         )
-        self._stragglers = StragglerMonitor(context=context, table=table, engines=self.engines)
+        self._stragglers = StragglerMonitor(
+            context=context, table=table, engines=self.engines, registry=registry, router=router, migrator=self.migrator
+        )
         self.tracer = self._tracer()
         trace_of = self.tracer.context_for if self.tracer else lambda stream, epoch: stream.caller.trace
         self.dispatcher = Dispatcher(

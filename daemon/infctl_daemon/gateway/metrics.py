@@ -160,5 +160,11 @@ KEY_OUTPUT_TOKENS = _counter("key_output_tokens", "Output tokens of all choices.
 ACCESS_LOG_DROPPED = _counter("access_log_dropped_lines", "Lines that could not be written to the access log.")
 
 # per group; last, so that they are dropped first if there are too many series
+GROUP_SLOWDOWN = _gauge(
+    "group_slowdown_ratio",
+    "How many times slower than its peers a straggler decodes; absent for other groups.",
+    pool=(),
+    group=(),
+)
 GROUP_STREAMS = _gauge("group_streams", "This gateway's streams on the group.", pool=(), group=())
 GROUP_ATTEMPTS = _counter("group_attempts", "Requests sent to the group's current launch.", pool=(), group=())

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 
+from infctl.domain.request.replay import Sampling
+
 SLOW = 1.5  # a lower factor may be noise
 RECOVERED = 1.25
 LIKE_LOAD = 1.5  # two loads within this factor are alike
@@ -18,6 +20,8 @@ MIN_SLOW_SECONDS = 0.5
 LASTING_SECONDS = 10.0
 FIRST_RETRY_SECONDS = 10.0
 MAX_RETRY_SECONDS = 160.0
+MIN_GAIN_SECONDS = 1.0
+PREFILL_WEIGHT = 2.0  # a replay's prefill also pauses the streams of its new worker
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,3 +110,12 @@ class Slowness:
             return comparison.factor < SLOW
         has_sped_up = sample.step_seconds * RECOVERED < self.step_seconds
         return comparison.factor < RECOVERED and (comparison.is_like_load or has_sped_up)
+
+
+def is_worth_moving(sampling: Sampling, generated: int, *, saved_per_token: float, prefill_seconds: float) -> bool:
+    """Return whether a stream would end clearly sooner on a faster worker, in spite of the prefill there."""
+    expected_length = sampling.max_new
+    if not sampling.ignore_eos:  # most answers end far below their limit, so assume that this one is halfway
+        expected_length = min(sampling.max_new, max(sampling.min_new, 2 * generated))
+    saved_seconds = (expected_length - generated) * saved_per_token
+    return saved_seconds >= PREFILL_WEIGHT * prefill_seconds + MIN_GAIN_SECONDS

@@ -27,7 +27,7 @@ from infctl.view.state.drains import (
 )
 from infctl.view.state.gpus import Gpu, action_name, every_gpu, finding_view, gpus_of, node_gpu
 from infctl.view.state.hosts import HostPart, host_parts
-from infctl.view.state.load import count_serving
+from infctl.view.state.load import count_serving, find_slowdown
 from infctl.view.state.replicas import awaits_controller, is_managed, is_outdated, is_spare
 from infctl.view.state.snapshot import Snapshot
 
@@ -221,6 +221,7 @@ def _group(s: Snapshot, name: str) -> m.GroupView:
             outdated=is_outdated(s, name),
             managed=is_managed(s, name),
             spare=is_spare(s, name),
+            slow=find_slowdown(s, name) is not None,
             last_fault=FaultView(reason=faults[-1].reason, launch=faults[-1].launch, at=faults[-1].at)
             if faults
             else None,

@@ -15,6 +15,7 @@ from infctl.store.records import GroupSpec
 from infctl.view.documents.build import Doc, documents
 from infctl.view.kinds import Kind
 from infctl.view.state.hosts import running_spec
+from infctl.view.state.load import find_slowdown
 from infctl.view.state.snapshot import Snapshot
 
 Parts = tuple[str, ...]
@@ -24,7 +25,7 @@ NEEDS: dict[Kind, tuple[str, ...]] = {
     Kind.NODE: ("nodes", "groups", "endpoints"),
     Kind.GPU: ("nodes",),
     Kind.POOL: ("pools", "groups", "endpoints", "gateways"),
-    Kind.GROUP: ("groups", "endpoints", "faults", "nodes", "pools"),
+    Kind.GROUP: ("groups", "endpoints", "faults", "nodes", "pools", "gateways"),
     Kind.ENDPOINT: ("endpoints",),
     Kind.STREAM: ("streams",),
     Kind.GATEWAY: ("gateways",),
@@ -144,6 +145,7 @@ class DocumentTracker:
         names: set[str] = set()
         heard: set[str] = set()  # nodes whose lease appeared or expired
         affected: set[str] = set()  # groups whose change affects their nodes
+        has_gateway_report = False
         needed, own = NEEDS[self.kind], f"{self.kind.value}s"
         for parts in changed:
             if parts[0] not in needed:
@@ -156,6 +158,8 @@ class DocumentTracker:
             match self.kind, parts:
                 case Kind.GROUP, ("endpoints" | "faults", group, *_):
                     names.add(group)
+                case Kind.GROUP, ("gateways", *_):
+                    has_gateway_report = True
                 case Kind.GROUP, ("nodes", node, "lease"):
                     heard.add(node)
                 case Kind.GROUP, ("pools", pool, "spec" | "status"):
@@ -176,6 +180,9 @@ class DocumentTracker:
                     pass
                 case _:
                     return None
+        if has_gateway_report:  # those that are slow or were; rebuilding all at each report would be too costly
+            names.update(name for name in s.endpoints if find_slowdown(s, name))
+            names.update(name for (name, _), document in self._reported.items() if document["status"]["slow"])
         if heard:
             names |= _of_nodes(s, heard)
         if affected:

@@ -102,7 +102,7 @@ def _pool_message(status: Doc) -> str:
 
 
 def group_notes(status: Doc) -> list[str]:
-    return [note for note in ("outdated", "spare", "managed") if status.get(note)]
+    return [note for note in ("slow", "outdated", "spare", "managed") if status.get(note)]
 
 
 AGE = Column("AGE", lambda d, now: age(d["metadata"]["createdAt"], now), sort_by=lambda d: d["metadata"]["createdAt"])

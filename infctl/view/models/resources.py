@@ -178,7 +178,8 @@ class GroupStatusView(View, frozen=True, kw_only=True):
     `processes` refer to the owner's host. `killAt`: when a stalled launch will be terminated.
 
     `outdated`: it is known to run an older spec or template. `managed`: the controller made it from its pool's
-    template. `spare`: it gets requests only while too few other groups are ready.
+    template. `spare`: it gets requests only while too few other groups are ready. `slow`: a gateway reports it as a
+    straggler.
     """
 
     phase: str | None
@@ -199,6 +200,7 @@ class GroupStatusView(View, frozen=True, kw_only=True):
     outdated: bool
     managed: bool
     spare: bool
+    slow: bool
     last_fault: FaultView | None
     kill_at: str | None
     updated_at: str | None

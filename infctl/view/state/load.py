@@ -59,6 +59,14 @@ def group_traffic(s: Snapshot, group: str) -> GroupTraffic:
     return found
 
 
+def find_slowdown(s: Snapshot, group: str) -> float | None:
+    """Return how many times slower than its peers the group decodes, if any gateway reports it as a straggler."""
+    if (endpoint := s.endpoints.get(group)) is None:
+        return None
+    loads = (gateway.launches.get(endpoint.launch) for gateway in s.gateways.values())
+    return max((load.slowdown for load in loads if load and load.slowdown), default=None)
+
+
 def failing_groups(s: Snapshot, pool: str) -> list[str]:
     """Return the pool's ready groups that have failed many of their requests in the last minute."""
     failing = []

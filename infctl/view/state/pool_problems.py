@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from infctl.view.humanize import some_of
-from infctl.view.state.load import failing_groups
+from infctl.view.state.load import failing_groups, find_slowdown
 from infctl.view.state.replicas import REVERTED, has_old_template, outdated_by_pool
 from infctl.view.state.snapshot import Snapshot
 
@@ -50,12 +50,17 @@ def controller_problems(s: Snapshot) -> Iterator[Problem]:
 
 
 def pool_problems(s: Snapshot, name: str, outdated: Sequence[str]) -> Iterator[Problem]:
-    """Yield the pool's failing and unplaced groups, a rollout that needs an operator, and its `outdated` groups."""
+    """Yield the pool's failing, slow, unplaced and `outdated` groups, and a rollout that needs an operator."""
     pool, status = f"pool/{name}", s.pool_status.get(name)
     if failing := failing_groups(s, name):
         yield Problem(
             "requests", pool, f"requests fail on {some_of(failing)}", f"infctl logs group/{failing[0]}", bad=True
         )
+    for group, endpoint in s.endpoints.items():
+        if endpoint.pool == name and (slowdown := find_slowdown(s, group)):
+            text = f"{group} decodes {slowdown:g} times slower than its peers"
+            hint = "check its GPUs and its host (docs/operate/runbooks/slow-group.md)"
+            yield Problem("stragglers", pool, text, f"infctl describe node/{endpoint.node}", hint)
     for failure in status.host_failures if status else ():
         if failure.backing_off:
             text = f"avoids node/{' or node/'.join(failure.nodes)}: {failure.why}"

@@ -76,6 +76,7 @@ items:
     outdated: false
     managed: false
     spare: false
+    slow: false
     lastFault:
       reason: process-exited
       launch: a-old
@@ -144,6 +145,7 @@ items:
     outdated: false
     managed: false
     spare: false
+    slow: false
     lastFault: null
     killAt: null
     updatedAt: null

@@ -41,7 +41,7 @@ class GatewayMetricsCollector:
         known: dict[Metric, Rows] = {metric: {(): value} for metric, value in self._now(usage).items()}
         known |= self._by_label() | _by_model(usage)
         for metric in of.GATEWAY:
-            if metric not in (of.GROUP_STREAMS, of.GROUP_ATTEMPTS):
+            if metric not in (of.GROUP_SLOWDOWN, of.GROUP_STREAMS, of.GROUP_ATTEMPTS):
                 yield (
                     metric,
                     {**metric.began(), **known[metric]} if metric in known else context.metrics.rows(metric),
@@ -94,6 +94,8 @@ class GatewayMetricsCollector:
         """Yield the metrics of the groups in the routing table."""
         table = self._status.table
         records = sorted(table.records(), key=lambda record: record.group)
+        stragglers = table.speeds.stragglers()
+        yield of.GROUP_SLOWDOWN, {(r.pool, r.group): stragglers[r.launch] for r in records if r.launch in stragglers}
         yield of.GROUP_STREAMS, {(r.pool, r.group): table.load.get(r.launch, 0) for r in records}
         yield of.GROUP_ATTEMPTS, {(r.pool, r.group): table.dispatched.get(r.launch, (0, 0.0))[0] for r in records}
 

@@ -1,18 +1,31 @@
-"""Keeps the decode speeds of idle launches current. Launches with streams are polled by the stall detector."""
+"""Moves long streams away from lasting stragglers, and polls the idle launches whose speed matters.
+
+Invariants: a move is a planned migration, which counts against neither the stream nor the worker. A stream moves for
+speed at most once. Nothing here stops or withdraws a worker (R6).
+"""
 
 from __future__ import annotations
 
 import asyncio
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
-from infctl.domain.model import Role
+from infctl.domain.model import CONTINUED, Role
+from infctl.domain.request.prefill import PrefillRate
+from infctl.domain.request.replay import preferred
+from infctl.domain.routing.decode_speed import is_worth_moving
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.routing.engine_client import EngineClient
 from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.scheduler.migration import Migrator
+from infctl_daemon.gateway.scheduler.router import Router
+from infctl_daemon.gateway.streams.registry import StreamRegistry
+from infctl_daemon.gateway.streams.stream import Stream
 
 TICK_SECONDS = 0.5
 MAX_POLLS = 4  # in one tick
+MAX_MOVES = 8  # streams considered in one tick
+MAX_QUEUED_SECONDS = 0.5  # of prefill on a target, so that its own streams get tokens between replays
 
 
 @dataclass(eq=False, kw_only=True)
@@ -20,12 +33,69 @@ class StragglerMonitor:
     context: GatewayContext
     table: RoutingTable
     engines: EngineClient
+    registry: StreamRegistry
+    router: Router
+    migrator: Migrator
+    _moved_ids: set[str] = field(default_factory=set, init=False)
 
     async def run(self) -> None:
         while True:
             await asyncio.sleep(TICK_SECONDS)
             self.table.speeds.expire(self.context.now())
+            self._move_streams()
             await asyncio.gather(*map(self._poll, self._choose_idle_launches()))
+
+    def _move_streams(self) -> None:
+        speeds = self.table.speeds
+        stragglers = speeds.stragglers()
+        slow_launches = (*stragglers, *speeds.slowdown)
+        self._moved_ids = {stream_id for stream_id in self._moved_ids if stream_id in self.registry.streams}
+        streams = [
+            stream
+            for launch in stragglers
+            if launch in speeds.slowdown and not self._is_on_trial(launch)
+            for stream in self.registry.streams_on(launch)
+            if stream.decoding and stream.contract in CONTINUED
+            if not stream.caller.pin and stream.id not in self._moved_ids
+        ]
+        for stream in random.sample(streams, min(len(streams), MAX_MOVES)):
+            group = self._choose_faster_group(stream, slow_launches)
+            if group and self.migrator.move(stream, "the straggler check", group) is None:
+                self._moved_ids.add(stream.id)
+
+    def _is_on_trial(self, launch: str) -> bool:
+        """Return whether a rollout judges the launch's template, which it does by these streams."""
+        record = self.table.record(launch)
+        if record is None or record.pool not in self.table.trials:
+            return False
+        return self.table.trials[record.pool].template_hash == record.template_hash
+
+    def _choose_faster_group(self, stream: Stream, slow_launches: tuple[str, ...]) -> str:
+        """Return a group with a free slot to which it pays to move the stream, or ""."""
+        route = self.router.alternative(stream, slow_launches, urgent=False)
+        if route is None:
+            return ""
+        target = route.speaker
+        has_free_slot = self.table.cluster_load.load.get(target.launch, 0) < target.max_running
+        if not has_free_slot or not preferred(stream.job.sampling) <= target.capabilities:
+            return ""
+
+        prefill_launch = (route.prefill or target).launch
+        prefill_rate = self.table.prefixes[prefill_launch][0].rate or 1 / PrefillRate().each
+        queued_seconds = self.registry.pending_prefill(prefill_launch) / prefill_rate
+        if queued_seconds > MAX_QUEUED_SECONDS:
+            return ""
+
+        speeds = self.table.speeds
+        token_seconds = speeds.token_seconds[stream.placement.launch]
+        normal_seconds = token_seconds / speeds.slowdown[stream.placement.launch]
+        is_worthwhile = is_worth_moving(
+            stream.job.sampling,
+            len(stream.tokens),
+            saved_per_token=token_seconds - speeds.token_seconds.get(target.launch, normal_seconds),
+            prefill_seconds=queued_seconds + (stream.job.prompt_tokens + len(stream.tokens)) / prefill_rate,
+        )
+        return target.group if is_worthwhile else ""
 
     def _choose_idle_launches(self) -> list[str]:
         """An idle engine still decodes its daemon's canaries, which show a peer's speed and a straggler's recovery."""

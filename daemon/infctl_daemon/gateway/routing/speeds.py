@@ -75,7 +75,7 @@ class DecodeSpeeds:
 
     def stragglers(self) -> dict[str, float]:
         """Return the slowdown of the launches that stay slow, also while routing tries them again."""
-        return {launch: slowness.factor for launch, slowness in self._slowness.items() if slowness.is_lasting}
+        return {launch: round(slowness.factor, 1) for launch, slowness in self._slowness.items() if slowness.is_lasting}
 
     def needs_sample(self, launch: str) -> bool:
         """Return whether the launch's speed is unknown or in doubt."""

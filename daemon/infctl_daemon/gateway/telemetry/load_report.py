@@ -75,7 +75,8 @@ class LoadReport(StreamObserver):
         served = self.served.totals(now)
         probes = self.probes.totals(now)
         unpaired = self.unpaired()
-        recent = filter(self.table.record, (*self.hits.recent(now), *attempts, *unpaired))
+        stragglers = self.table.speeds.stragglers()
+        recent = filter(self.table.record, (*self.hits.recent(now), *attempts, *unpaired, *stragglers))
         for launch in {**running, **latencies, **dict.fromkeys(recent)}:
             streams = [attempt.stream for attempt in self.registry.attempts_on(launch)]
             waits = [attempt.stream.waited() for attempt in self.registry.attempts_on(launch) if attempt.silent]
@@ -103,6 +104,7 @@ class LoadReport(StreamObserver):
                 probes=probes[launch],
                 kv_usage=self.prefills.kv_usage.get(launch),
                 unpaired=int(launch in unpaired),
+                slowdown=stragglers.get(launch),
             )
         return found
 

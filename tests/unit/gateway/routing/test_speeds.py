@@ -3,6 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
+from infctl.domain.request.replay import Sampling
+from infctl.domain.routing.decode_speed import is_worth_moving
 from infctl.store.records import EndpointRecord
 from infctl_daemon.gateway.routing.engine_load import EngineLoad
 from infctl_daemon.gateway.routing.speeds import DecodeSpeeds
@@ -95,3 +97,11 @@ def test_larger_batch_is_no_recovery():
     assert "a" in pool.speeds.stragglers()
     pool.speeds.forget("a")
     assert not pool.speeds.stragglers() and not pool.speeds.slowdown and not pool.speeds.token_seconds
+
+
+@pytest.mark.parametrize(
+    ("limit", "generated", "prefill_seconds", "moves"),
+    [(30_000, 2000, 1, True), (2010, 2000, 1, False), (30_000, 150, 15, False), (30_000, 5, 0, False)],
+)
+def test_move_must_save_more_than_its_prefill(limit, generated, prefill_seconds, moves):
+    assert is_worth_moving(Sampling(limit), generated, saved_per_token=0.08, prefill_seconds=prefill_seconds) is moves
