@@ -33,5 +33,7 @@ def test_they_pass(tmp_path_factory: pytest.TempPathFactory, names: list[str]) -
     reports = {one["spec"]["drill"]: one for one in map(json.loads, done.stdout.splitlines())}
     wrong = {name: failed(reports[name]) if name in reports else "no report" for name in names}
     assert not any(wrong.values()), f"{wrong}\n{done.stderr}"
+    if "burst" in names:
+        assert json.dumps(reports["burst"]).count("served, ahead of") == 2  # neither check was skipped
     assert done.returncode == 0, done.stderr
     assert living(tmp_path) == []

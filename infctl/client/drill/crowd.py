@@ -18,10 +18,13 @@ from typing import Any
 import httpx
 
 from infctl.client.drill.load_client import LoadClient, LoadOptions
+from infctl.domain.drill.verdict import Sender
 
 PROMPTS = 4
 BUCKET_S = 0.25
 TICK_S = 0.05
+BURST_ARRIVAL_S = 1.5  # for a burst to fill the queues
+OVERTAKERS = 2  # requests of each kind that must overtake a burst
 _FLOWING = 3  # streams with tokens
 
 
@@ -75,9 +78,9 @@ class LoadGenerator:
                 due += self._every
             await asyncio.sleep(max(0.0, due - time.monotonic()))
 
-    def _begin(self) -> None:
+    def _begin(self, sender: Sender = Sender.USUAL) -> None:
         number, self._number = self._number, self._number + 1
-        client = LoadClient(self._wish, number, _prompt(number % PROMPTS), self._count)
+        client = LoadClient(self._wish, number, _prompt(number % PROMPTS), self._count, sender)
         task = asyncio.create_task(self._serve(client, self._references[number % PROMPTS]))
         self._running[task] = client
         task.add_done_callback(lambda done: self._running.pop(done, None))
@@ -111,11 +114,19 @@ class LoadGenerator:
                 case {"do": "leave", "count": count}:
                     self._leaving += count
                 case {"do": "burst", "count": count}:
-                    for _ in range(count):
-                        self._begin()
+                    await self._burst(count)
                 case {"do": "end", "patience": patience}:
                     return float(patience)
         return 0.0
+
+    async def _burst(self, count: int) -> None:
+        for _ in range(count):
+            self._begin()
+        await asyncio.sleep(BURST_ARRIVAL_S)
+        senders = [Sender.INTERACTIVE, Sender.OTHER_KEY] if self._wish.other_key else [Sender.INTERACTIVE]
+        for sender in senders:
+            for _ in range(OVERTAKERS):
+                self._begin(sender)
 
     def _leave(self) -> None:
         """Disconnect the streaming clients with the fewest tokens. If too few are streaming, later ones follow."""

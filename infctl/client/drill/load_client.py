@@ -16,7 +16,7 @@ from typing import Any
 import httpx
 
 from infctl.client.token_check import Received, compare
-from infctl.domain.drill.verdict import RequestResult
+from infctl.domain.drill.verdict import RequestResult, Sender
 from infctl.sdk.errors import Unreachable
 from infctl.sdk.events import Reader
 
@@ -45,6 +45,7 @@ class LoadOptions:
     exact: bool = True
     headers: dict[str, str] = field(default_factory=dict)
     ca: str = ""
+    other_key: str = ""  # the API key of a second tenant, if the gateways know one
 
     def body(self, prompt: str) -> dict[str, Any]:
         return {
@@ -68,7 +69,15 @@ class _Ended(Exception):
 class LoadClient:
     """One request. `on_tokens` receives the token count of each frame."""
 
-    def __init__(self, options: LoadOptions, number: int, prompt: str, on_tokens: Callable[[int], None]) -> None:
+    def __init__(
+        self,
+        options: LoadOptions,
+        number: int,
+        prompt: str,
+        on_tokens: Callable[[int], None],
+        sender: Sender = Sender.USUAL,
+    ) -> None:
+        self._sender = sender
         self._options = options
         self._number = number
         self._prompt = prompt
@@ -122,6 +131,10 @@ class LoadClient:
         """Read from one connection until it breaks, or raise _Ended when the response ends."""
         options, address = self._options, self._options.gateways[self._at]
         headers = options.headers | {"x-infctl-stream-ids": "on"}
+        if self._sender is Sender.INTERACTIVE:
+            headers["x-infctl-priority"] = "interactive"
+        elif self._sender is Sender.OTHER_KEY:
+            headers["authorization"] = f"Bearer {options.other_key}"
         if self._stream:
             headers |= {"last-event-id": self._mark} if self._mark else {}
             call = http.stream("GET", f"{address}/v1/streams/{self._stream}", headers=headers)
@@ -210,4 +223,5 @@ class LoadClient:
             pauses=tuple(self._pauses[:50]),
             recomputed=self._recomputed,
             came_back=self._came_back,
+            sender=self._sender,
         )

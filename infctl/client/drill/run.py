@@ -20,6 +20,7 @@ from infctl.client.drill.kv_store import left_in_store
 from infctl.client.drill.leftovers import KV_TOKENS, busy, left_of
 from infctl.client.drill.target import DrillTarget
 from infctl.client.local.observer import Observer
+from infctl.client.local.plan import DRILL_KEY
 from infctl.client.query.slo import read_slo
 from infctl.client.state.read import read_prefixes
 from infctl.domain.drill.abort import DrillState, EndedLaunch, stop
@@ -149,6 +150,7 @@ class DrillRun:
             "exact": self._drill.promise.exact,
             "headers": dict(target.headers),
             "ca": target.ca,
+            "other_key": DRILL_KEY if target.cluster and target.cluster.layout.drill_keys.exists() else "",
             "resume": any(fault.part is Part.GATEWAY for fault in self._faults),
             "prompt_words": traffic.prompt_words,
             "group": min(self._standing.launches, default="") if traffic.one_group else "",

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import json
 import os
 import shlex
@@ -29,6 +30,7 @@ from infctl.client.local.containers import remove_containers
 from infctl.client.local.group_watch import GroupWatch, tail
 from infctl.client.local.paired import paired_documents
 from infctl.client.local.plan import (
+    DRILL_KEY,
     GATEWAY,
     GROUPS,
     NODE,
@@ -81,6 +83,7 @@ class DaemonOptions:
     node: tuple[str, ...] = ()
     cwd: Path | None = None
     any_port: bool = True
+    has_drill_key: bool = True
 
 
 class LocalCluster:
@@ -242,6 +245,10 @@ class LocalCluster:
             argv = [*program("infctl-gateway", "infctl_daemon.gateway.main"), *common(process), "--name", name]
             argv += ["--listen", self._address(process), "--admin", "127.0.0.1:0", *self._options.gateway]
             argv += ["--state-dir", str(state.with_name(state.name + name.removeprefix(GATEWAY)))]
+            if self._options.has_drill_key:
+                entry = {"name": DRILL_KEY, "sha256": hashlib.sha256(DRILL_KEY.encode()).hexdigest()}
+                write_json(self.layout.drill_keys, {"keys": [entry]})
+                argv += ["--keys-file", str(self.layout.drill_keys), "--anonymous"]
             self.book.spawn(process, argv, self.layout.logs / f"{process}.log", self._options.cwd)
 
     def _state(self, process: str) -> Path:

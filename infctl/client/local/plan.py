@@ -21,6 +21,7 @@ POOL = "demo"
 MODEL = "demo"
 NODE = "local"
 GATEWAY = "local"
+DRILL_KEY = "drill"  # a second tenant for drills; no secret, since these gateways also accept requests without a key
 GROUPS = ("a", "b")
 RANKS = 2
 
@@ -57,6 +58,10 @@ class Layout:
     @property
     def gateway_state(self) -> Path:
         return self.root / "gateway"
+
+    @property
+    def drill_keys(self) -> Path:
+        return self.root / "drill-keys.json"
 
     @property
     def sim_model(self) -> Path:

@@ -207,7 +207,7 @@ def _options(plan: ServePlan, layout: Layout, cors_origins: str, *, gpus: bool) 
         write_json(layout.root / "node.json", settings)
         node = ("--config", str(layout.root / "node.json"))
     # in this directory, relative paths in the engine's flags mean what they would to plain SGLang
-    return DaemonOptions(tuple(gateway), node, plan.directory, any_port=False)
+    return DaemonOptions(tuple(gateway), node, plan.directory, any_port=False, has_drill_key=False)
 
 
 async def _forget_last_run(store: Store, keys: Keys, layout: Layout, pool: str) -> None:

@@ -8,9 +8,21 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from enum import StrEnum
 
 from infctl.domain.drill.model import Act, Expectations, Part
 from infctl.domain.drill.plan import Hit
+
+MIN_WAITING = 8  # with fewer requests in the queue, their order proves nothing
+MIN_OVERTAKEN = 0.2  # of the waiting requests; many others start in the same batch, and some are on the engine already
+
+
+class Sender(StrEnum):
+    """How a request differs from the drill's other ones."""
+
+    USUAL = "usual"
+    INTERACTIVE = "interactive"
+    OTHER_KEY = "other-key"
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +52,7 @@ class RequestResult:
     pauses: tuple[tuple[float, float], ...] = ()
     recomputed: int = 0
     came_back: int = 0
+    sender: str = Sender.USUAL
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +115,31 @@ def judge(promise: Expectations, facts: Observations) -> list[Check]:
         *_times(promise, facts),
         *_after(promise, facts),
     ]
+    if any(hit.fault.act is Act.BURST for hit in facts.hits):
+        checks.append(_check_overtaking("interactive requests overtake the burst", Sender.INTERACTIVE, facts.answers))
+        checks.append(_check_overtaking("another key's requests overtake the burst", Sender.OTHER_KEY, facts.answers))
     return checks
+
+
+def _check_overtaking(name: str, sender: Sender, answers: Sequence[RequestResult]) -> Check:
+    """Check that the sender's requests were served, and before others that were already waiting."""
+    requests = [answer for answer in answers if answer.sender == sender]
+    if not requests:
+        return skipped_check(name, "none was sent; restart the dev cluster, or use --fresh")
+    if unserved := sum(request.ended != "done" for request in requests):
+        return Check(name, False, f"{unserved} of {len(requests)} were not served")
+    waiting = 0
+    overtaken = 0
+    for request in requests:
+        for other in answers:
+            is_same_queue = other.sender == Sender.USUAL and other.gateway == request.gateway
+            if is_same_queue and other.first and request.first and other.at < request.at < other.first:
+                waiting += 1
+                overtaken += request.first < other.first
+    if waiting < MIN_WAITING * len(requests):
+        return skipped_check(name, "too few requests were waiting")
+    share = overtaken / waiting
+    return Check(name, share >= MIN_OVERTAKEN, f"{len(requests)} served, ahead of {share:.0%} of those waiting")
 
 
 def _effect(hit: Hit, felt: str, facts: Observations) -> Check:

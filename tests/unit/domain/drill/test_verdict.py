@@ -122,3 +122,18 @@ def test_a_late_machine_stretches_times_and_says_so() -> None:
 def test_what_was_stopped_is_judged_by_its_roll_back_alone() -> None:
     stopped = Observations((), (KILL,), stopped="by amy")
     assert [check.holds for check in judge(PROMISE, stopped)] == [False, True]
+
+
+@pytest.mark.parametrize("sender", ["interactive", "other-key"])
+def test_burst_must_be_overtaken(sender: str) -> None:
+    refused = RequestResult(0, 1.0, 2.0, "refused")
+    waiting = [replace(WHOLE, first=2.0 + number / 10) for number in range(10)]
+    late = replace(WHOLE, at=1.5, first=2.25, sender=sender)
+
+    def count_broken(request: RequestResult) -> int:
+        hit = Hit(Fault(Act.BURST, Part.CLIENTS), "")
+        return len(broken(replace(GOOD, answers=(refused, *waiting, request), hits=(hit,), replaced=frozenset())))
+
+    assert count_broken(late) == 0
+    assert count_broken(replace(late, first=3.0)) == 1
+    assert count_broken(replace(refused, sender=sender)) == 1
