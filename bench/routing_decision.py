@@ -48,7 +48,7 @@ async def decision_ms(rounds: int) -> dict[int, list[float]]:
             ids = random.Random(length).choices(range(128_000), k=length)
             for launch, (replica,) in table.prefixes.items():
                 replica.cache.add(block_hashes(ids[: -1000 if launch == "g50" else SHARED]), 0, 0.0)
-            request = SimpleNamespace(extra={}, images=[])
+            request = SimpleNamespace(model="m", extra={}, images=[])
             job = SimpleNamespace(prompt_ids=ids, prompt_tokens=len(ids), adapter="", request=request)
             stream = SimpleNamespace(
                 job=job, tokens=[], context=gateway.context, caller=RequestContext(), target_group=""

@@ -31,6 +31,7 @@ class ApiKey:
     operator: bool = False
     limits: KeyLimits = KeyLimits()
     expires_at: float = 0.0
+    weight: float = 1.0  # its share of a full pool, relative to other keys
 
     def expired(self, now: float) -> bool:
         return 0 < self.expires_at <= now

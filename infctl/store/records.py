@@ -369,6 +369,7 @@ class EndpointRecord(Record, frozen=True, kw_only=True):
     sampling_defaults: dict[str, float] = msgspec.field(default_factory=dict)
     max_running: int
     max_queued: int
+    kv_tokens: int = 0  # the size of each replica's KV cache; 0: unknown
     role: str = "unified"
     bootstrap_port: int = 0  # of a prefill worker, at the host of `url`: where decode workers find it, new per launch
     state: str = "ready"
@@ -482,7 +483,8 @@ class GatewayRecord(Record, frozen=True, kw_only=True):
     queued: int = 0
     drained: bool | None = None  # None: its release cannot be drained
     replaced_by: str = ""  # the gateway that took its ports; it only finishes its streams
-    queued_by_model: dict[str, int] = msgspec.field(default_factory=dict)
+    queued_by_model: dict[str, int] = msgspec.field(default_factory=dict)  # `queued`, and streams that wait for a slot
+    demands: dict[str, list[tuple[int, int, float]]] = msgspec.field(default_factory=dict)  # `Demand`s by model
     refused_per_s: dict[str, float] = msgspec.field(default_factory=dict)  # by model, because its groups were full
     sends_probes: bool = False  # it follows `PoolStatus.on_trial`
     snapshot_revision: int = 0

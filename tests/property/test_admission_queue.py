@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import replace
 
 import hypothesis.strategies as st
@@ -10,19 +11,17 @@ from hypothesis import given
 
 from infctl.domain.model import Endpoint
 from infctl.domain.routing.admission import (
-    RANK,
     AdmissionLimits,
     Priority,
     Saturation,
-    Waiter,
-    WaitQueue,
     free,
-    lasted,
     may_wait,
 )
+from infctl.domain.routing.fair_queue import FairQueue, Tenant, Waiter
+from infctl.domain.routing.slots import Demand, MeanStream, count_slots, share_slots
 
 BOUNDS = AdmissionLimits(queued=12, queued_tokens=60, group_queued=6, group_queued_tokens=30, wait=5.0)
-COMERS = st.builds(Waiter, st.sampled_from(Priority), st.integers(1, 3), st.integers(0, 20))
+COMERS = st.builds(Waiter, st.integers(0, 2).map(Tenant), st.integers(1, 3), st.integers(0, 20))
 
 
 def endpoint(running: int, queued: int = 0, launch: str = "a-1") -> Endpoint:
@@ -31,13 +30,11 @@ def endpoint(running: int, queued: int = 0, launch: str = "a-1") -> Endpoint:
 
 @given(st.lists(st.tuples(COMERS, st.booleans(), st.integers(0, 30)), max_size=60), st.integers(1, 3))
 def test_the_line_keeps_its_order_and_its_bounds(steps: list[tuple[Waiter, bool, int]], groups: int) -> None:
-    line, inside = WaitQueue(), list[Waiter]()
+    line, inside = FairQueue(), list[Waiter]()
     for waiter, somebody_goes, who in steps:
         busy = Saturation(line.queued, line.tokens, groups, running=8, life=0.0)
         if may_wait(line, waiter, busy, BOUNDS) is None:
-            assert line.ahead(waiter.priority) == sum(
-                w.count for w in inside if RANK[w.priority] <= RANK[waiter.priority]
-            )
+            assert line.ahead(waiter.tenant) == sum(w.count for w in inside if w.tenant.rank <= waiter.tenant.rank)
             line.join(waiter)
             inside.append(waiter)
         if somebody_goes and inside:
@@ -45,18 +42,18 @@ def test_the_line_keeps_its_order_and_its_bounds(steps: list[tuple[Waiter, bool,
             assert line.leave(gone) and not line.leave(gone)
         assert line.queued == len(inside) <= min(BOUNDS.queued, groups * BOUNDS.group_queued)
         assert line.tokens == sum(w.tokens for w in inside) <= min(60, groups * 30)
-        assert line.head() is min(inside, key=lambda w: RANK[w.priority], default=None)
+        assert line.head() is min(inside, key=lambda w: w.tenant.rank, default=None)
 
 
 def test_a_turn_that_comes_too_late_is_refused_at_once_with_the_time_to_come_back() -> None:
-    line = WaitQueue()
+    line = FairQueue()
     for _ in range(4):
-        line.join(Waiter(Priority.STANDARD, 1, 1))
+        line.join(Waiter(Tenant(1), 1, 1))
     busy = Saturation(4, 4, groups=1, running=2, life=8.0)
-    refused = may_wait(line, Waiter(Priority.STANDARD, 1, 1), busy, BOUNDS)
+    refused = may_wait(line, Waiter(Tenant(1), 1, 1), busy, BOUNDS)
     assert refused is not None and refused.after == 15, "five turns of 4 s, less the 5 s that may be waited"
-    assert may_wait(line, Waiter(Priority.INTERACTIVE, 1, 1), busy, BOUNDS) is None, "it goes before all of them"
-    assert may_wait(line, Waiter(Priority.STANDARD, 1, 1), replace(busy, life=0.0), BOUNDS) is None, "not known yet"
+    assert may_wait(line, Waiter(Tenant(0), 1, 1), busy, BOUNDS) is None, "it goes before all of them"
+    assert may_wait(line, Waiter(Tenant(1), 1, 1), replace(busy, life=0.0), BOUNDS) is None, "not known yet"
 
 
 @pytest.mark.parametrize(
@@ -78,21 +75,55 @@ def test_of_a_small_group_nothing_is_kept_and_an_overfull_one_takes_nothing_from
     assert free([endpoint(8, 4), endpoint(8, 4, "b-1")], {"a-1": 40}, Priority.BATCH, BOUNDS) == 12
 
 
-def test_a_burst_is_not_longer_than_the_queue_of_the_engine_that_begins_it() -> None:
-    group = endpoint(80, 16)
-    assert free([group], {}, Priority.INTERACTIVE, BOUNDS) == 92, "nobody is silent: one request may have many answers"
-    assert free([group], {"a-1": 16}, Priority.INTERACTIVE, BOUNDS, {"a-1": 16}) == 0
-    assert free([group], {"a-1": 16}, Priority.INTERACTIVE, BOUNDS, {"a-1": 6}) == 10
-    assert free([group], {"a-1": 90}, Priority.INTERACTIVE, BOUNDS, {"a-1": 6}) == 2
-    assert free([endpoint(80, 0)], {"a-1": 1}, Priority.INTERACTIVE, BOUNDS, {"a-1": 1}) == 0
+@given(st.lists(st.tuples(st.integers(1, 4), st.integers(1, 50)), min_size=2, max_size=5))
+def test_waiting_keys_get_tokens_by_weight(keys):
+    queue = FairQueue()
+    tenants = [Tenant(1, str(number), weight) for number, (weight, _) in enumerate(keys)]
+    for tenant, (_, cost) in zip(tenants * 2, keys * 2, strict=True):
+        queue.join(Waiter(tenant, cost=cost))
+    served = Counter()
+    for _ in range(300):
+        waiter = queue.head()
+        queue.serve(waiter, waiter.cost)
+        queue.join(replace(waiter))
+        served[waiter.tenant] += waiter.cost / waiter.tenant.weight
+    shares = [served[tenant] for tenant in tenants]
+    assert max(shares) - min(shares) <= max(cost for _, cost in keys) + 1e-6
 
 
-def test_who_waits_only_for_first_tokens_of_others_is_not_sent_away_for_their_length() -> None:
-    busy = Saturation(4, 4, groups=1, running=20, life=600.0, room=30)
-    assert may_wait(WaitQueue(), Waiter(Priority.STANDARD, 1, 1), busy, BOUNDS) is None
-    assert may_wait(WaitQueue(), Waiter(Priority.STANDARD, 1, 1), replace(busy, room=0), BOUNDS) is not None
+def test_idle_time_earns_no_credit():
+    queue = FairQueue()
+    order = ""
+    for name, served in (("a", 50), ("b", 6)):
+        for _ in range(100):
+            queue.join(Waiter(Tenant(1, name)))
+        for _ in range(served):
+            order += queue.head().tenant.name
+            queue.serve(queue.head(), 10)
+    assert order[50:] == "bababa"
+    assert queue.ahead(Tenant(1, "c")) <= 1
 
 
-def test_the_mean_life_begins_with_the_first_and_moves_slowly() -> None:
-    assert lasted(0.0, 8.0) == 8.0
-    assert lasted(8.0, 18.0) == 9.0
+@pytest.mark.parametrize(
+    ("slots", "mean", "limit"),
+    [(4, MeanStream(), 4), (4, MeanStream(0.3, 16), 5), (256, MeanStream(8, 340), 257), (64, MeanStream(0.1, 1), 128)],
+)
+def test_the_margin_grows_as_streams_get_shorter(slots, mean, limit):
+    assert count_slots(endpoint(slots, 1024), mean) == limit
+    assert count_slots(endpoint(slots, 0), mean) == slots
+
+
+@pytest.mark.parametrize(
+    ("peers", "share"),
+    [
+        ([], 12),
+        ([Demand(2, 99)], 12),
+        ([Demand(1, 99)], 6),
+        ([Demand(1, 99, weight=3)], 3),
+        ([Demand(1, 99), Demand(1, 2)], 5),
+        ([Demand(0, 8), Demand(1, 99)], 2),
+        ([Demand(0, 99)], 1),
+    ],
+)
+def test_gateways_share_slots_by_class_and_weight(peers, share):
+    assert share_slots(12, 1, [Demand(1, 99)], peers) == share

@@ -144,6 +144,8 @@ class Engine:
 
 
 class _Prompt:
+    stream_seconds = 10.0
+
     def __init__(self, request, engines):
         self.tokens = request.tokens
         self.request = request

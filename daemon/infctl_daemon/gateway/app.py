@@ -66,6 +66,8 @@ from infctl_daemon.gateway.scheduler.migration import Migrator
 from infctl_daemon.gateway.scheduler.peer_state import PeerState
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.scheduler.router import Router
+from infctl_daemon.gateway.scheduler.slot_queue import SlotQueue
+from infctl_daemon.gateway.scheduler.slots import Slots
 from infctl_daemon.gateway.server.listener import Listener
 from infctl_daemon.gateway.server.model_names import ModelNames
 from infctl_daemon.gateway.server.pipeline import Pipeline
@@ -179,12 +181,15 @@ class Gateway:
     def _build_scheduler(self) -> None:
         """Build what starts, watches and observes attempts."""
         context, table, registry = self.context, self.table, self.registry
-        self.admission = Admission(
-            table, self.settings.admission, context.counters, registry.streams.__len__, context.now
-        )
         self.replays = ReplayQueue(context, table, registry, self.records)
+        slot_queue = SlotQueue(table, Slots(table, self.replays.count_delayed))
+        self.admission = Admission(
+            table, slot_queue, self.settings.admission, context.counters, registry.streams.__len__, context.now
+        )
+        slot_queue.on_shorter = self.admission.wake
+        slot_queue.on_news = table.endpoints_changed.set
         self.replays.on_trial = table.endpoints_changed.set  # publishes our record, so that peers learn of it soon
-        router = Router(table, self.replays, self.requests)
+        router = Router(table, self.replays, self.requests, slot_queue)
         self.migrator = Migrator(table, registry, router, self.admission, self.replays)
         self._peer_state = PeerState(context, table, self.admission, self.replays, self.store)
         shared = (context, table, registry, router, self.admission, self.replays, self.breakers, self.engines)

@@ -20,7 +20,7 @@ MIGRATING = _gauge("migrating_streams", "Streams that lost their worker and have
 DETACHED = _gauge("detached_streams", "Streams whose client disconnected and may still reconnect.")
 ENDED = _counter("ended_streams", "Ended streams, by outcome; for failures, the error type.", outcome=_ENDS)
 TOKENS = _counter("received_tokens", "Tokens received from engines.", unit="tokens")
-FIRST_TOKEN = _seconds("first_token_seconds", "TTFT, measured from sending a new request to an engine.")
+FIRST_TOKEN = _seconds("first_token_seconds", "TTFT, measured from the admission of a new request.")
 CONNECTIONS = _gauge("client_connections", "Open client connections.")
 CONNECTIONS_REFUSED = _counter("refused_client_connections", "Client connections refused at the connection limit.")
 
@@ -47,6 +47,7 @@ CALLERS_REFUSED = _counter(
     "refused_callers", "Requests rejected by authentication or by an API key's limits.", reason=()
 )
 QUEUED = _gauge("queued_requests", "Requests waiting for admission.")
+WAITING_FOR_SLOT = _gauge("waiting_streams", "Admitted streams waiting for a slot in an engine.")
 QUEUE_LIMIT = _gauge("queued_requests_limit", "Maximum length of the admission queue.")
 ATTEMPTS = _counter("attempts", "Requests sent to engines. Divide by admitted requests for retry amplification.")
 HEAD_STARTS = _counter("head_starts", "Deprecated: always 0.", outcome=("taken", "recalled"))

@@ -57,13 +57,14 @@ class KeyPart(Part):
     requests_per_minute: int = Field(default=0, ge=0)
     tokens_per_minute: int = Field(default=0, ge=0)
     concurrent: int = Field(default=0, ge=0)
+    weight: float = Field(default=1.0, ge=0.001, le=1_000_000)
     models: list[str] = Field(default_factory=list)
     expires: Annotated[str, AfterValidator(_timestamp)] | None = None
 
     def key(self) -> ApiKey:
         limits = KeyLimits(self.requests_per_minute, self.tokens_per_minute, self.concurrent, frozenset(self.models))
         expires = max(1.0, seconds(self.expires)) if self.expires else 0.0  # 0 is never
-        return ApiKey(self.name, bytes.fromhex(self.sha256), self.operator, limits, expires)
+        return ApiKey(self.name, bytes.fromhex(self.sha256), self.operator, limits, expires, self.weight)
 
 
 class KeysDocument(Part):

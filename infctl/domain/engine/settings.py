@@ -47,6 +47,11 @@ def token_limit(settings: Settings) -> int:
     return max(1, min(limit, pool - 2 * max(0, _count(settings, "page_size") - 1)))
 
 
+def kv_tokens(settings: Settings) -> int:
+    """Return the size of one scheduler's KV cache; 0 if the engine does not say."""
+    return _count(settings, "max_total_num_tokens")
+
+
 def running_limit(settings: Settings, replicas: int) -> int:
     """Return how many requests the engine runs at once on all its data-parallel ranks; 0 if it does not say.
 

@@ -74,6 +74,13 @@ class NothingLeft:
 
 
 @value
+class Dequeued:
+    """The attempt has waited for a slot, and should look for a worker again."""
+
+    epoch: Epoch
+
+
+@value
 class NoWorker:
     """No worker can serve the attempt now; `error` is what the client would get.
 
@@ -205,6 +212,7 @@ RequestEvent = (
     | TakenOver
     | WorkerChosen
     | NothingLeft
+    | Dequeued
     | NoWorker
     | TransferDone
     | TokensArrived

@@ -30,6 +30,7 @@ ABORT_WAIT = 2.0
 # seconds until a failed launch is tried again; a dead one has left the routing table by then
 REPRIEVE = 5.0
 
+_NO_GROUP = (ErrorType.UNAVAILABLE, ErrorType.MODEL_NOT_FOUND)
 # failures caused by the request, not by the worker
 _NOT_THE_WORKER = frozenset({Break.ERROR_FRAME})
 # immediate failures: if a replacement fails like this, back off before the next one
@@ -79,6 +80,7 @@ class Request:
     checked: int = 0
     deadline_setting: str = ""
     restartable: bool = False
+    dequeued: bool = False  # it has waited for a slot
 
 
 Step = tuple[Request, tuple[RequestEffect, ...]]
@@ -114,6 +116,8 @@ def step(request: Request, event: RequestEvent, now: float) -> Step:
             )
         case ev.TransferDone(epoch, launch) if request.phase is Phase.TRANSFERRING and _live(request, epoch, launch):
             return replace(request, phase=Phase.PREFILLING, prefill=""), ()
+        case ev.Dequeued(epoch) if _searching(request, epoch):
+            return _dequeue(request, now)
         case ev.NothingLeft(epoch, reason) if _searching(request, epoch):
             return _complete(request, reason)
         case ev.NoWorker(epoch, from_start=True) if _searching(request, epoch) and _may_restart(request):
@@ -163,6 +167,13 @@ def _started(request: Request, now: float) -> Step:
         ev.SetTimer("deadline", epoch, max(0.0, request.deadline - now)),
         ev.Dispatch(epoch, request.committed, (), recovering=False),
     )
+
+
+def _dequeue(request: Request, now: float) -> Step:
+    """Dispatch again. The wait for a slot does not count against the search for a replacement."""
+    recovering = request.phase is Phase.MIGRATING
+    dispatch = ev.Dispatch(request.epoch, request.committed, request.excluded, recovering, retry=request.shed)
+    return replace(request, searching_since=now, dequeued=True), (dispatch,)
 
 
 def _chosen(request: Request, event: ev.WorkerChosen, now: float) -> Step:
@@ -339,6 +350,10 @@ def _no_worker(request: Request, error: ErrorType, message: str, now: float) -> 
     if request.shed:
         # no output yet and every worker is full: reject now instead of searching until the timeout (R11)
         return _fail(request, ErrorType.OVERLOADED, "every ready group is full")
+    if request.phase is Phase.ADMITTED and request.dequeued and error in _NO_GROUP:
+        # like a request in the queue of an engine that is lost
+        request = replace(request, phase=Phase.MIGRATING, lost="its groups were lost while it waited for a slot")
+        return request, (ev.Dispatch(request.epoch, request.committed, request.excluded, recovering=True), ev.Record())
     if request.phase is Phase.ADMITTED or error is ErrorType.DEADLINE:
         return _fail(request, error, message)
     if now - request.searching_since >= request.patience:

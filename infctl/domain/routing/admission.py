@@ -1,19 +1,20 @@
 """Admission control: priorities, reserved capacity and a bounded wait queue.
 
-Invariants: the head of the queue never waits while there is capacity for it; the queue is ordered by priority, then by
-arrival; a request that would wait too long is rejected at once, with a retry time; the queue never exceeds its limits
-on requests and prompt tokens.
+Invariants: the head of the queue never waits while there is capacity for it; the queue is ordered by priority, then
+fairly between keys; a request that would wait too long is rejected at once, with a retry time; the queue never exceeds
+its limits on requests and prompt tokens.
 """
 
 from __future__ import annotations
 
 import math
-from collections import deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
+from typing import NamedTuple
 
 from infctl.domain.model import Endpoint, Role
+from infctl.domain.routing.fair_queue import FairQueue, Waiter
 from infctl.domain.routing.peer_load import share
 
 LATEST = 60  # seconds: the longest Retry-After, since the load may be gone by then
@@ -27,8 +28,21 @@ class Priority(StrEnum):
     BATCH = "batch"
 
 
-NOBODY: Mapping[str, int] = {}
 RANK = {priority: rank for rank, priority in enumerate(Priority)}
+REPLAY_RANK = -1
+ASSUMED_OUTPUT_TOKENS = 1024
+
+
+class QueueKey(NamedTuple):
+    """Identifies a queue. `pin` is the group that the client is tied to; `adapter` is one that only some groups have.
+
+    `unfit` launches cannot take the request: their context is too short, or their variant rejected it.
+    """
+
+    model: str
+    pin: str = ""
+    adapter: str = ""
+    unfit: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,17 +69,13 @@ def free(
     load: Mapping[str, int],
     priority: Priority,
     bounds: AdmissionLimits,
-    silent: Mapping[str, int] | None = None,
-    count: int = 1,
     ours: Mapping[str, int] | None = None,
     enough: float = math.inf,
 ) -> int:
-    """Count the new requests of this priority that the endpoints can take now; may stop early at `enough`.
+    """Count the new requests of this priority that the endpoints have room for; may stop early at `enough`.
 
-    `load` counts running requests by launch, `silent` those without a first token, and `ours` those of this gateway,
-    which may always fill its own share of a group. An engine queues a whole burst before it starts any of it and
-    rejects what overflows its queue, even with free slots. A request with `count` > 1 may exceed the queue limit of an
-    engine that has no silent request. A request on a pair takes a slot in both workers, of one template.
+    `load` counts requests by launch, and `ours` those of this gateway, which may always fill its own share of a group.
+    A request on a pair takes a place in both workers, of one template.
     """
     whole = 0
     halves: dict[str, list[int]] = {}
@@ -73,8 +83,6 @@ def free(
         left = _open_to(priority, e.capacity, bounds) - load.get(e.launch, 0)
         if ours is not None:
             left = max(left, _open_to(priority, share(e.capacity, e.gateways), bounds) - ours.get(e.launch, 0))
-        if silent is not None and ((quiet := silent.get(e.launch, 0)) or count == 1):
-            left = min(left, e.queue - quiet)
         if left <= 0:
             continue
         if e.role is Role.UNIFIED:
@@ -94,62 +102,18 @@ def _open_to(priority: Priority, capacity: int, bounds: AdmissionLimits) -> int:
     return capacity - kept
 
 
-def lasted(mean: float, seconds: float) -> float:
-    """Update the mean stream duration with one finished stream; a mean of 0.0 means no sample yet."""
-    return mean + (seconds - mean) * 0.1 if mean else seconds
-
-
-@dataclass(eq=False, slots=True)
-class Waiter:
-    """A queued client request: `count` streams with `tokens` prompt tokens in total."""
-
-    priority: Priority
-    count: int
-    tokens: int
-
-
-class WaitQueue:
-    """The requests that wait for the same groups."""
-
-    def __init__(self) -> None:
-        self.queued = 0
-        self.tokens = 0
-        self._classes: dict[Priority, deque[Waiter]] = {priority: deque() for priority in Priority}
-        self._streams = dict.fromkeys(Priority, 0)
-
-    def ahead(self, priority: Priority) -> int:
-        """Count the streams that would start before a new one of this priority."""
-        return sum(count for other, count in self._streams.items() if RANK[other] <= RANK[priority])
-
-    def join(self, waiter: Waiter) -> None:
-        self._classes[waiter.priority].append(waiter)
-        self._count(waiter, 1)
-
-    def leave(self, waiter: Waiter) -> bool:
-        """Remove the waiter; return False if it was no longer queued."""
-        line = self._classes[waiter.priority]
-        if waiter not in line:
-            return False
-        line.remove(waiter)
-        self._count(waiter, -1)
-        return True
-
-    def head(self) -> Waiter | None:
-        """Return the oldest waiter of the highest priority."""
-        return next((line[0] for line in self._classes.values() if line), None)
-
-    def _count(self, waiter: Waiter, sign: int) -> None:
-        self.queued += sign
-        self.tokens += sign * waiter.tokens
-        self._streams[waiter.priority] += sign * waiter.count
+def expected_cost(prompt_tokens: int, max_new: int) -> int:
+    """Return the tokens that a key is charged for a stream until its real length is known."""
+    return max(1, prompt_tokens + min(max_new, ASSUMED_OUTPUT_TOKENS))
 
 
 @dataclass(frozen=True, slots=True)
 class QueueRejection:
-    """`after` is the Retry-After time in whole seconds."""
+    """`after` is the Retry-After time in whole seconds. `is_full`: a shorter queue would take the request."""
 
     why: str
     after: int
+    is_full: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,7 +121,7 @@ class Saturation:
     """The load that a request meets when it cannot start at once.
 
     `queued` and `tokens` wait at this gateway for any group. The `groups` eligible groups run `running` streams, which
-    last `life` seconds on average (0.0: unknown). `room` counts slots that open once the engines start their queues.
+    last `life` seconds on average (0.0: unknown).
     """
 
     queued: int
@@ -165,18 +129,19 @@ class Saturation:
     groups: int
     running: int
     life: float
-    room: int = 0
 
 
-def may_wait(line: WaitQueue, waiter: Waiter, busy: Saturation, bounds: AdmissionLimits) -> QueueRejection | None:
+def may_wait(queue: FairQueue, waiter: Waiter, busy: Saturation, bounds: AdmissionLimits) -> QueueRejection | None:
     """Return why the request may not join the queue, or None if it may."""
-    turn = max(0, line.ahead(waiter.priority) + waiter.count - busy.room) * busy.life / max(1, busy.running)
+    turn = (queue.ahead(waiter.tenant) + waiter.count) * busy.life / max(1, busy.running)
     after = max(1, min(LATEST, math.ceil(turn - bounds.wait)))
-    if busy.queued >= bounds.queued or line.queued >= bounds.group_queued * busy.groups:
-        return QueueRejection(f"every ready group is full, and {line.queued} requests are already queued", after)
-    over_all = busy.tokens + waiter.tokens > bounds.queued_tokens
-    if over_all or line.tokens + waiter.tokens > bounds.group_queued_tokens * busy.groups:
-        return QueueRejection("every ready group is full, and too many prompt tokens are already queued", after)
     if turn > bounds.wait:
         return QueueRejection(f"every ready group is full, and the expected wait exceeds {bounds.wait:g} s", after)
+    max_tokens = min(bounds.group_queued_tokens * busy.groups, bounds.queued_tokens - busy.tokens + queue.tokens)
+    if queue.tokens + waiter.tokens > max_tokens:
+        why = "every ready group is full, and too many prompt tokens are already queued"
+        return QueueRejection(why, after, is_full=waiter.tokens <= max_tokens)
+    if busy.queued >= bounds.queued or queue.queued >= bounds.group_queued * busy.groups:
+        why = f"every ready group is full, and {queue.queued} requests are already queued"
+        return QueueRejection(why, after, is_full=True)
     return None

@@ -9,11 +9,10 @@ from collections.abc import Mapping, Sequence
 from typing import TypeVar
 
 from infctl.domain.model import Endpoint, Role, Variant
-from infctl.domain.routing.admission import NOBODY
 from infctl.domain.routing.pairs import Route, answering, route, serving, undivided
 from infctl.domain.routing.policies import Policy
 from infctl.domain.routing.policies.least_loaded import least_loaded
-from infctl.domain.routing.selection import NoRoute, Requirements, able, choose
+from infctl.domain.routing.selection import IsBusy, NoRoute, Requirements, able, choose, never_busy
 
 KNOWN = 1024  # cache size; bounded because clients choose group and adapter names
 
@@ -72,7 +71,7 @@ class Candidates:
         pin: str = "",
         ignore_caps: bool = False,
         last_resort: bool = False,
-        silent: Mapping[str, int] = NOBODY,
+        is_busy: IsBusy = never_busy,
         soon: Mapping[str, int] | None = None,
         policy: Policy = least_loaded,
     ) -> Route | NoRoute:
@@ -81,12 +80,12 @@ class Candidates:
             found = self._fit(wanted, pin, last_resort=last_resort)
             if not isinstance(found, NoRoute):
                 chosen = choose(
-                    found, load, ignore_caps=ignore_caps, avoid_node=wanted.avoid_node, silent=silent, soon=soon,
+                    found, load, ignore_caps=ignore_caps, avoid_node=wanted.avoid_node, is_busy=is_busy, soon=soon,
                     policy=policy,
                 )  # fmt: skip
                 return chosen if isinstance(chosen, NoRoute) else Route(chosen)
         return route(
-            self.endpoints, wanted, load, pin=pin, ignore_caps=ignore_caps, last_resort=last_resort, silent=silent,
+            self.endpoints, wanted, load, pin=pin, ignore_caps=ignore_caps, last_resort=last_resort, is_busy=is_busy,
             soon=soon, policy=policy,
         )  # fmt: skip
 

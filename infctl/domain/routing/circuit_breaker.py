@@ -2,7 +2,7 @@
 
 Consecutive failures open the circuit. After the open period one trial request passes; others are routed elsewhere until
 its first token or for `TRIAL` seconds. Until a request completes, each open period doubles, up to `LONGEST`. The
-history expires after `FORGOTTEN` seconds. Callers do not report client errors or full queues.
+history expires after `FORGOTTEN` seconds. Callers do not report client errors.
 """
 
 from __future__ import annotations

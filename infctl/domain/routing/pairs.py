@@ -13,10 +13,9 @@ from enum import Enum, auto
 from functools import partial
 
 from infctl.domain.model import Endpoint, EndpointState, Role, Variant
-from infctl.domain.routing.admission import NOBODY
 from infctl.domain.routing.policies import Policy
 from infctl.domain.routing.policies.least_loaded import least_loaded
-from infctl.domain.routing.selection import NoRoute, Requirements, able, pick
+from infctl.domain.routing.selection import IsBusy, NoRoute, Requirements, able, never_busy, pick
 from infctl.domain.value import value
 
 _ANSWERS = (EndpointState.READY, EndpointState.SUSPECT)
@@ -36,6 +35,9 @@ class Route:
 
     speaker: Endpoint
     prefill: Endpoint | None = None
+
+    def is_busy(self, is_busy: IsBusy) -> bool:
+        return is_busy(self.speaker) or (self.prefill is not None and is_busy(self.prefill))
 
     @property
     def checked(self) -> bool:
@@ -136,7 +138,7 @@ def route(
     pin: str = "",
     ignore_caps: bool = False,
     last_resort: bool = False,
-    silent: Mapping[str, int] = NOBODY,
+    is_busy: IsBusy = never_busy,
     soon: Mapping[str, int] | None = None,
     policy: Policy = least_loaded,
 ) -> Route | NoRoute:
@@ -145,11 +147,13 @@ def route(
     If no partner is available, fall back to a unified worker or to a pair of another variant.
     """
     speakers, prefills = _split((e for e in endpoints if e.launch not in wanted.exclude_launches), pin)
-    choose = partial(pick, load=load, ignore_caps=ignore_caps, last_resort=last_resort, soon=soon, policy=policy)
-    found = _route(speakers, prefills, wanted, choose, silent, _has_passed)
+    choose = partial(
+        pick, load=load, ignore_caps=ignore_caps, last_resort=last_resort, is_busy=is_busy, soon=soon, policy=policy
+    )
+    found = _route(speakers, prefills, wanted, choose, _has_passed)
     if isinstance(found, Route) or found is NoRoute.ALL_FULL or not prefills:
         return found
-    return _route(speakers, prefills, wanted, choose, silent, lambda prefill, e: prefill.launch not in e.wrong)
+    return _route(speakers, prefills, wanted, choose, lambda prefill, e: prefill.launch not in e.wrong)
 
 
 def _route(
@@ -157,12 +161,11 @@ def _route(
     prefills: list[Endpoint],
     wanted: Requirements,
     choose: partial[Endpoint | NoRoute],
-    silent: Mapping[str, int],
     may_pair: Callable[[Endpoint, Endpoint], bool],
 ) -> Route | NoRoute:
     alone: NoRoute | None = None  # why the decode workers find no partner
     while True:
-        speaker = choose(speakers, wanted, silent=silent)
+        speaker = choose(speakers, wanted)
         if isinstance(speaker, NoRoute):
             return speaker if speaker is NoRoute.ALL_FULL else alone or speaker
         if speaker.role is Role.UNIFIED:

@@ -10,6 +10,8 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
+from infctl.domain.routing.slots import Demand
+
 STALE = 6.0  # seconds; gateways report every two
 
 
@@ -23,6 +25,8 @@ class PeerReport:
     at: float
     load: Mapping[str, int]
     trials: Mapping[str, Sequence[int]] = field(default_factory=dict)
+    demands: Mapping[str, Sequence[Demand]] = field(default_factory=dict)  # by model
+    queued: Mapping[str, int] = field(default_factory=dict)  # by model
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,24 +41,32 @@ class PeerLoad:
     busy: int = 0
     load: Mapping[str, int] = field(default_factory=dict)
     trials: Mapping[str, Sequence[int]] = field(default_factory=dict)
+    demands: Mapping[str, Sequence[Demand]] = field(default_factory=dict)  # by model
+    queued: Mapping[str, int] = field(default_factory=dict)  # by model
 
 
 ALONE = PeerLoad()
 
 
-def combine_reports(said: Mapping[str, PeerReport], me: str, now: float) -> PeerLoad:
-    fresh = {name: one for name, one in said.items() if now - one.at <= STALE}
-    if me not in fresh:
+def combine_reports(reports: Mapping[str, PeerReport], own_name: str, now: float) -> PeerLoad:
+    fresh = {name: report for name, report in reports.items() if now - report.at <= STALE}
+    if own_name not in fresh:
         return ALONE
-    number = sorted(fresh).index(me)
-    del fresh[me]
-    total: Counter[str] = Counter()
+    number = sorted(fresh).index(own_name)
+    del fresh[own_name]
+    load: Counter[str] = Counter()
+    queued: Counter[str] = Counter()
     trials: dict[str, list[int]] = defaultdict(list)
-    for one in fresh.values():
-        total.update({launch: count for launch, count in one.load.items() if count > 0})
-        for launch, marks in one.trials.items():
+    demands: dict[str, list[Demand]] = defaultdict(list)
+    for report in fresh.values():
+        load.update({launch: count for launch, count in report.load.items() if count > 0})
+        queued.update(report.queued)
+        for launch, marks in report.trials.items():
             trials[launch] += marks
-    return PeerLoad(1 + len(fresh), number, sum(any(one.load.values()) for one in fresh.values()), total, dict(trials))
+        for model, of_model in report.demands.items():
+            demands[model] += of_model
+    busy = sum(any(report.load.values()) for report in fresh.values())
+    return PeerLoad(1 + len(fresh), number, busy, load, dict(trials), dict(demands), queued)
 
 
 def share(capacity: int, gateways: int) -> int:

@@ -5,15 +5,20 @@ Callers pass only endpoints that have their group's highest generation, no fault
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from enum import StrEnum
 
 from infctl.domain.model import Endpoint, EndpointState
 from infctl.domain.request.events import ErrorType
-from infctl.domain.routing.admission import NOBODY
 from infctl.domain.routing.policies import Policy
 from infctl.domain.routing.policies.least_loaded import least_loaded
 from infctl.domain.value import value
+
+IsBusy = Callable[[Endpoint], bool]  # whether a request would have to wait there
+
+
+def never_busy(endpoint: Endpoint) -> bool:
+    return False
 
 
 class NoRoute(StrEnum):
@@ -92,20 +97,19 @@ def pick(
     *,
     ignore_caps: bool = False,
     last_resort: bool = False,
-    silent: Mapping[str, int] = NOBODY,
+    is_busy: IsBusy = never_busy,
     soon: Mapping[str, int] | None = None,
     policy: Policy = least_loaded,
 ) -> Endpoint | NoRoute:
     """Select an eligible endpoint. `load` counts running requests by launch.
 
-    A replay passes `ignore_caps`, since queueing on a survivor beats an error. `silent` counts this gateway's requests
-    without a first token. `soon` is the predicted load and defaults to `load`.
+    With `ignore_caps` a full one may be returned. `soon` is the predicted load and defaults to `load`.
     """
     found = able(endpoints, wanted, last_resort=last_resort)
     if isinstance(found, NoRoute):
         return found
     return choose(
-        found, load, ignore_caps=ignore_caps, avoid_node=wanted.avoid_node, silent=silent, soon=soon, policy=policy
+        found, load, ignore_caps=ignore_caps, avoid_node=wanted.avoid_node, is_busy=is_busy, soon=soon, policy=policy
     )
 
 
@@ -115,19 +119,19 @@ def choose(
     *,
     ignore_caps: bool = False,
     avoid_node: str = "",
-    silent: Mapping[str, int] = NOBODY,
+    is_busy: IsBusy = never_busy,
     soon: Mapping[str, int] | None = None,
     policy: Policy = least_loaded,
 ) -> Endpoint | NoRoute:
     """Apply the policy to eligible endpoints; the arguments are those of `pick`.
 
-    Avoid full endpoints first, then those whose queue this gateway has filled, then those on `avoid_node`.
+    Avoid full endpoints first, then busy ones, then those on `avoid_node`.
     """
     expected = load if soon is None else soon
 
     def drawbacks(e: Endpoint) -> tuple[bool, bool, bool]:
         full = load.get(e.launch, 0) >= e.capacity
-        return full, silent.get(e.launch, 0) >= e.queue, bool(avoid_node) and e.node == avoid_node
+        return full, is_busy(e), bool(avoid_node) and e.node == avoid_node
 
     best = found[0] if len(found) == 1 else policy(found, expected)
     rank = drawbacks(best)

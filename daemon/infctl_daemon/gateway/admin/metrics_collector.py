@@ -61,6 +61,7 @@ class GatewayMetricsCollector:
             of.CONNECTIONS: status.clients.open,
             of.CONNECTIONS_REFUSED: status.clients.refused,
             of.QUEUED: admission["waiting"],
+            of.WAITING_FOR_SLOT: admission["waiting_for_slot"],
             of.QUEUE_LIMIT: status.admission.bounds.queued,
             of.RETRY_BUDGET: admission["retries_left"],
             of.REPLAYS_WAITING: status.replays.stats()["waiting"],

@@ -107,6 +107,7 @@ class GatewayStatus:
             endpoints_revision=table.endpoints_revision,
             queued=self.admission.stats()["waiting"],
             queued_by_model=self.admission.queued_by_model(),
+            demands={model: list(rows) for model, rows in self.admission.slot_queue.slots.demands().items()},
             refused_per_s=self.admission.refused_per_s(),
             sends_probes=not context.drained and not context.replaced_by,
             drained=context.drained,

@@ -72,7 +72,7 @@ class AuthMiddleware:
             return
         if key.expired(time.time()):
             raise ClientError(ErrorType.UNAUTHORIZED, "this API key has expired", code="key_expired")
-        set_principal(request, Principal(key.name, key.operator))
+        set_principal(request, Principal(key.name, key.operator, key.weight))
         rate_limiter = RateLimiter(key.limits, self._usage.setdefault(key.name, PrincipalUsage()))
         set_rate_limiter(request, rate_limiter)
         if not request.path.startswith(STREAMS):

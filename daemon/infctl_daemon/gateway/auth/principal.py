@@ -13,6 +13,7 @@ class Principal:
 
     name: str
     operator: bool = False
+    weight: float = 1.0
 
     def may_access(self, owner: str) -> bool:
         return self.operator or self.name == owner

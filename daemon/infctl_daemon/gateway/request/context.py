@@ -8,6 +8,8 @@ from dataclasses import replace
 from aiohttp import web
 
 from infctl.domain.request.trace_context import TraceParent, read_traceparent
+from infctl.domain.routing.admission import RANK
+from infctl.domain.routing.fair_queue import Tenant
 from infctl.domain.value import value
 from infctl_daemon.gateway.auth.principal import ANYONE, Principal, principal_of
 from infctl_daemon.gateway.auth.rate_limit import QuotaReservation, RateLimiter, rate_limiter_of
@@ -27,6 +29,10 @@ class RequestContext:
     rate_limiter: RateLimiter = RateLimiter()
     reservation: QuotaReservation | None = None
     trace: TraceParent | None = None
+
+    @property
+    def tenant(self) -> Tenant:
+        return Tenant(RANK[self.options.priority], self.principal.name, self.principal.weight)
 
     def with_quota(self, jobs: Sequence[GenerationJob]) -> RequestContext:
         """Return a copy with quota reserved for `jobs`. Raises ClientError (429)."""

@@ -10,11 +10,13 @@ from collections.abc import Callable, Set
 import structlog
 
 from infctl.domain.request.events import Break
-from infctl.domain.routing.circuit_breaker import CircuitBreaker
+from infctl.domain.routing.circuit_breaker import APART, CircuitBreaker
 
 log = structlog.get_logger()
-# bad requests, bad keys and full queues are not the worker's failures
-FAILURES = frozenset({Break.REFUSED, Break.EOF, Break.RESET, Break.ENGINE_FAILED, Break.GAP})
+# bad requests and bad keys are not the worker's failures
+FAILURES = frozenset(
+    {Break.REFUSED, Break.EOF, Break.RESET, Break.ENGINE_FAILED, Break.GAP, Break.OVERLOADED, Break.ABORTED}
+)
 
 
 class CircuitBreakers:
@@ -31,6 +33,10 @@ class CircuitBreakers:
             return frozenset()
         now = self._now()
         return {launch for launch, known in self._known.items() if not known.allows(now)}
+
+    def has_failed(self, launch: str) -> bool:
+        """Return whether the launch has failed or refused a request lately, and completed none since."""
+        return launch in self._known and self._now() - self._known[launch].at <= APART
 
     def on_failure(self, launch: str, kind: Break, why: str) -> None:
         if kind not in FAILURES:

@@ -12,6 +12,7 @@ from infctl.domain.model import Endpoint
 from infctl.domain.request.prefill import PrefillRate
 from infctl.domain.routing.prefix import BLOCK
 from infctl.domain.routing.prefix_cache import PrefixCache
+from infctl.domain.routing.slots import has_prefill_backlog, is_short_of_kv
 from infctl_daemon.gateway.routing.engine_load import EngineLoad
 
 LOAD_TTL_SECONDS = 3.0  # a launch is polled only while we have streams on it
@@ -21,8 +22,8 @@ LOAD_TTL_SECONDS = 3.0  # a launch is polled only while we have streams on it
 class Replica:
     """One prefix cache. `endpoint` stands for it where a policy chooses among the replicas of a group.
 
-    Of our requests with long prompts, `running` are on it, and `waiting` of those have no first token yet and need
-    `pending` tokens of prefill.
+    Of our requests, `running` are on it and may need `reserved` of its `kv_tokens`; `waiting` of those have no first
+    token yet and need `pending` tokens of prefill.
     """
 
     number: int
@@ -32,10 +33,12 @@ class Replica:
     running: int = 0
     waiting: int = 0
     pending: int = 0
+    reserved: int = 0
+    kv_tokens: int = 0
     rate: float | None = None
     _pace: PrefillRate = field(default_factory=PrefillRate)
     _others_until: float = 0.0  # when the prefill that others had queued at the last poll is done
-    _other_requests: int = 0  # at the last poll: other gateways' requests, and ours with short prompts
+    _other_requests: int = 0  # at the last poll: other gateways' requests
     _polled_at: float = 0.0
 
     def count_requests(self, now: float) -> int:
@@ -43,6 +46,16 @@ class Replica:
         if now - self._polled_at > LOAD_TTL_SECONDS:
             return self.running
         return self.running + self._other_requests
+
+    def is_backlogged(self, gateways: int) -> bool:
+        """Check whether more requests would only wait for prefill or memory, if so many gateways sent as many as we."""
+        if not self.waiting:
+            return False
+        if has_prefill_backlog(waiting=self.waiting, tokens=self.pending * gateways, rate=self.rate):
+            return True
+        decoding = self.running - self.waiting
+        reserved = self.reserved * gateways
+        return is_short_of_kv(waiting=self.waiting, decoding=decoding, reserved=reserved, kv_tokens=self.kv_tokens)
 
     def queued(self, now: float) -> float:
         """Estimate the tokens that wait for prefill."""
@@ -57,6 +70,7 @@ class Replica:
         self._polled_at = now
         others = (load.num_waiting_uncached_tokens or 0) - self.pending
         self._others_until = now + others / self.rate if self.rate else 0.0
+        self.kv_tokens = load.max_total_num_tokens or self.kv_tokens
         self.cache.capacity = (load.max_total_num_tokens or 0) // BLOCK or self.cache.capacity
 
 
@@ -74,11 +88,12 @@ class PrefixIndex(dict[str, list[Replica]]):
             if 0 <= (number := load.dp_rank or 0) < len(replicas):
                 replicas[number].observe(load, now)
 
-    def add(self, endpoint: Endpoint, replicas: int, salt: str) -> None:
+    def add(self, endpoint: Endpoint, replicas: int, salt: str, kv_tokens: int = 0) -> None:
         if endpoint.launch not in self:
             self[endpoint.launch] = [Replica(n, _replica(endpoint, n, replicas)) for n in range(replicas)]
         for replica in self[endpoint.launch]:
             replica.salt = salt
+            replica.kv_tokens = kv_tokens or replica.kv_tokens
 
 
 def _replica(whole: Endpoint, number: int, replicas: int) -> Endpoint:

@@ -23,6 +23,7 @@ from infctl.domain.routing.pairs import PairState
 from infctl.domain.routing.peer_load import PeerLoad
 from infctl.domain.routing.policies import LEAST_LOADED
 from infctl.domain.routing.revisions import Revisions
+from infctl.domain.routing.slots import MeanStream
 from infctl.domain.routing.spares import Spares, with_standby
 from infctl.domain.routing.trial import TrafficShare
 from infctl.store.records import EndpointRecord, FaultNotice, Generation, PoolSpec, Secret
@@ -88,6 +89,7 @@ class RoutingTable:
         self.revisions = Revisions()
         self.prefixes = PrefixIndex()
         self.speeds = DecodeSpeeds()
+        self.mean_streams: dict[str, MeanStream] = defaultdict(MeanStream)  # by model
         self.least_loaded_pools: set[str] = set()
         self.longest_context = 0  # ever seen, so that body limits do not shrink while a group restarts
         self._names: ServedNames | None = None
@@ -315,7 +317,7 @@ class RoutingTable:
         self._records[record.group] = self._launches[record.launch] = record
         self._views[record.group] = self._view(record)
         caches = max(1, record.replicas * record.attention_ranks)
-        self.prefixes.add(self._views[record.group], caches, record.cache_salt)
+        self.prefixes.add(self._views[record.group], caches, record.cache_salt, record.kv_tokens)
         self.longest_context = max(self.longest_context, record.context_length)
         self.revisions.learn(record.revision, record.legacy_revision, record.tokenizer)
         if until == FOREVER:

@@ -1,7 +1,8 @@
-"""Admission control: a new request starts at once, waits in a queue, or is rejected at once.
+"""Admission control: a new request gets a place in the pool at once, waits briefly for one, or is rejected at once.
 
-An admitted request finds capacity if it dispatches without yielding. A client that disconnects or times out frees its
-slot. The rules are in `domain.routing.admission`; this module adds the futures and the clock.
+An admitted request has its place if it dispatches without yielding; it may then wait in the slot queue. Only the
+streams that would start before it count against the pool's capacity, so a flood keeps out neither a higher class nor a
+lighter key. The rules are in `domain.routing.admission`; this module adds the futures and the clock.
 """
 
 from __future__ import annotations
@@ -9,21 +10,20 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Iterable
-from typing import Any, NamedTuple
+from typing import Any
 
 from infctl.domain.model import Endpoint, Role, Variant
 from infctl.domain.request.events import ErrorType
 from infctl.domain.routing.admission import (
     AdmissionLimits,
     Priority,
+    QueueKey,
     QueueRejection,
     Saturation,
-    Waiter,
-    WaitQueue,
     free,
-    lasted,
     may_wait,
 )
+from infctl.domain.routing.fair_queue import FairQueue, Tenant, Waiter
 from infctl.domain.routing.pairs import by_variant
 from infctl.domain.routing.retry_budget import OF_ADMITTED, allowed
 from infctl.domain.routing.selection import NoRoute, why_not
@@ -31,21 +31,12 @@ from infctl.domain.routing.token_bucket import TokenBucket
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.recent_counts import RecentCounts
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
+from infctl_daemon.gateway.scheduler.slot_queue import SlotQueue
 
 REFUSAL_WINDOW = 6.0  # seconds; longer than the controller takes between two looks
 REFUSAL_HOLD = 1.0  # seconds; see `refused_by`
 
-
-class QueueKey(NamedTuple):
-    """Identifies a queue. `pin` is the group that the client is tied to; `adapter` is one that only some groups have.
-
-    `unfit` launches cannot take the request: their context is too short, or their variant rejected it.
-    """
-
-    model: str
-    pin: str = ""
-    adapter: str = ""
-    unfit: frozenset[str] = frozenset()
+_PRIORITIES = tuple(Priority)  # by rank
 
 
 class Admission:
@@ -54,70 +45,75 @@ class Admission:
     def __init__(
         self,
         table: RoutingWatcher,
+        slot_queue: SlotQueue,
         bounds: AdmissionLimits,
         counters: dict[str, int],
         streams: Callable[[], int],
         now: Callable[[], float],
     ) -> None:
         self.bounds = bounds
+        self.slot_queue = slot_queue
         self._table = table
         self._counters = counters
         self._streams = streams
         self._now = now
-        self._queues: dict[QueueKey, WaitQueue] = {}
-        self._futures: dict[Waiter, asyncio.Future[None]] = {}
+        self._queues: dict[QueueKey, FairQueue] = {}
+        self._futures: dict[Waiter, asyncio.Future[QueueRejection | None]] = {}
         self._entering: dict[str, int] = defaultdict(int)
-        self._durations: dict[str, float] = {}
         self._refusals = RecentCounts(REFUSAL_WINDOW)  # by model
         self._retries = TokenBucket.full(*allowed(0), now())
         self._earned = 0.0  # retries not yet added to the bucket
 
-    async def enter(self, key: QueueKey, priority: Priority, count: int, tokens: int, timeout: float) -> None:
-        """Wait until `count` streams with `tokens` prompt tokens may start. Dispatch them without yielding.
+    async def enter(self, key: QueueKey, waiter: Waiter, timeout: float) -> None:
+        """Wait until the pool has room for the waiter's streams. Dispatch them without yielding.
 
         Raises ClientError if the model is not served, or no capacity is expected in time.
         """
-        if self._streams() + count > self.bounds.streams:
+        count = waiter.count
+        excess = min(count, self._streams() + count - self.bounds.streams)
+        if not all(self.slot_queue.shed_for(key.model, waiter) for _ in range(excess)):
             raise self._refuse(QueueRejection(f"this gateway is at its limit of {self.bounds.streams} streams", 1))
-        found, queue = self._able(key), self._queues.get(key)
-        if isinstance(found, NoRoute):
-            raise ClientError(*why_not(found, key.model, known=self._table.serves(key.model)))
-        if (
-            not (queue is not None and queue.ahead(priority))
-            and self._capacity(key.model, found, priority, count) >= count
-        ):
-            self._count_admitted(count)
-            return
-        waiter = Waiter(priority, count, tokens)
-        if count > max(free(some, {}, priority, self.bounds) for some in self._variants(found)):
-            raise self._refuse(
-                QueueRejection(f"{count} choices exceed what the groups of {key.model} can run at once", 1)
-            )
-        busy = self._busy(key.model, found, priority)
-        if (refused := may_wait(queue or WaitQueue(), waiter, busy, self.bounds)) is not None:
-            self.count_refusal(key.model)
-            raise self._refuse(refused)
-        await self._wait(key, waiter, min(timeout, self.bounds.wait))
+        endpoints = self._able(key)
+        if isinstance(endpoints, NoRoute):
+            raise ClientError(*why_not(endpoints, key.model, known=self._table.serves(key.model)))
+        ahead = self._queues[key].ahead(waiter.tenant) if key in self._queues else 0
+        if not self._fits(key, endpoints, waiter.tenant, count + ahead + self._entering.get(key.model, 0)):
+            self._make_room_to_wait(key, endpoints, waiter)
+            await self._wait(key, waiter, min(timeout, self.bounds.wait))
         self._count_admitted(count)
 
+    def _make_room_to_wait(self, key: QueueKey, endpoints: list[Endpoint], waiter: Waiter) -> None:
+        """If the queue is full, shed the requests that would be served last. Raises ClientError if this is one."""
+        priority = _PRIORITIES[waiter.tenant.rank]
+        if waiter.count > max(free(some, {}, priority, self.bounds) for some in self._variants(endpoints)):
+            why = f"{waiter.count} choices exceed what the groups of {key.model} can run at once"
+            raise self._refuse(QueueRejection(why, 1))
+        queue = self._queues.get(key) or FairQueue()
+        while (rejection := may_wait(queue, waiter, self._busy(key.model, endpoints), self.bounds)) is not None:
+            self.count_refusal(key.model)
+            if not rejection.is_full or (heaviest := queue.heaviest(waiter)) is None:
+                raise self._refuse(rejection)
+            queue.leave(heaviest)
+            if not self._futures[heaviest].done():
+                self._futures[heaviest].set_result(rejection)
+
     def wake(self) -> None:
-        """Admit queued requests in order, while there is capacity."""
+        """Fill the free slots, and admit queued requests in order while there is capacity."""
+        self.slot_queue.wake()
         for key, queue in list(self._queues.items()):
-            found = self._able(key)
-            while not isinstance(found, NoRoute) and (first := queue.head()) is not None:
+            endpoints = self._able(key)
+            while not isinstance(endpoints, NoRoute) and (first := queue.head()) is not None:
                 future = self._futures[first]
-                if not future.done():  # otherwise its client disconnected in this loop iteration
-                    if self._capacity(key.model, found, first.priority, first.count) < first.count:
-                        break  # no overtaking, or a request with many choices would starve
-                    self._entering[key.model] += first.count
-                    future.set_result(None)
-                queue.leave(first)
+                if future.done():  # its client disconnected in this loop iteration
+                    queue.leave(first)
+                    continue
+                if not self._fits(key, endpoints, first.tenant, first.count + self._entering[key.model]):
+                    break  # no overtaking, or a request with many choices would starve
+                self._entering[key.model] += first.count
+                future.set_result(None)
+                queue.serve(first, first.cost)
             if not queue.queued:
                 del self._queues[key]
-
-    def ended(self, model: str, seconds: float) -> None:
-        """Record the duration of a completed stream."""
-        self._durations[model] = lasted(self._durations.get(model, 0.0), seconds)
 
     def update_peers(self, gateways: int) -> None:
         """Share the retry budget among this many gateways (0: unknown), and check the queues."""
@@ -126,9 +122,9 @@ class Admission:
             self._retries = self._left().resized(rate, burst, self._now())
         self.wake()
 
-    def may_retry(self) -> bool:
+    def may_retry(self, *, is_free: bool = False) -> bool:
         """Spend one retry from the budget, for a request that a live worker rejected (R8)."""
-        self._retries, wait = self._left().take(1.0, self._now())
+        self._retries, wait = self._left().take(0.0 if is_free else 1.0, self._now())
         self._counters["retries" if not wait else "retries_refused"] += 1
         return not wait
 
@@ -146,11 +142,13 @@ class Admission:
         return {
             "waiting": sum(queue.queued for queue in self._queues.values()),
             "waiting_tokens": sum(queue.tokens for queue in self._queues.values()),
+            "waiting_for_slot": len(self.slot_queue),
             "retries_left": round(self._left().held(self._now()), 2),
         }
 
     def queued_by_model(self) -> dict[str, int]:
-        found: dict[str, int] = defaultdict(int)
+        """Count the requests that wait for admission or for a slot."""
+        found = defaultdict(int, self.slot_queue.queued_by_model())
         for key, queue in self._queues.items():
             found[key.model] += queue.queued
         return {model: count for model, count in found.items() if count}
@@ -169,7 +167,7 @@ class Admission:
 
     async def _wait(self, key: QueueKey, waiter: Waiter, seconds: float) -> None:
         self._counters["queued"] += 1
-        self._queues.setdefault(key, WaitQueue()).join(waiter)
+        self._queues.setdefault(key, FairQueue()).join(waiter)
         loop = asyncio.get_running_loop()
         future = self._futures[waiter] = loop.create_future()
         try:
@@ -184,10 +182,12 @@ class Admission:
             if future.cancelled():
                 if (queue := self._queues.get(key)) is not None:
                     queue.leave(waiter)
-            else:
+            elif future.result() is None:
                 self._entering[key.model] -= waiter.count
             # by then the slot is in use, or free again if the client disconnected
             loop.call_soon(self.wake)
+        if (rejection := future.result()) is not None:
+            raise self._refuse(rejection)
 
     def _able(self, key: QueueKey) -> list[Endpoint] | NoRoute:
         model, pin, adapter, unfit = key
@@ -201,37 +201,32 @@ class Admission:
         """Return whether the variant could take `count` choices now, regardless of who is waiting."""
         found = self._able(key)
         able = [] if isinstance(found, NoRoute) else [e for e in found if e.variant == variant]
-        return self._free(able, priority, count, count) >= count
+        return self._free(able, priority, count) >= count
 
-    def _free(self, endpoints: list[Endpoint], priority: Priority, count: int, enough: int) -> int:
-        table = self._table
-        return free(
-            endpoints,
-            table.cluster_load.load,
-            priority,
-            self.bounds,
-            table.silent,
-            count,
-            table.cluster_load.mine,
-            enough,
-        )
+    def _free(self, endpoints: list[Endpoint], priority: Priority, enough: int) -> int:
+        cluster = self._table.cluster_load
+        return free(endpoints, cluster.load, priority, self.bounds, cluster.mine, enough)
 
-    def _capacity(self, model: str, endpoints: list[Endpoint], priority: Priority, count: int) -> int:
-        """Return the free slots; counting may stop at `count`."""
-        entering = self._entering.get(model, 0)
-        return max(self._free(some, priority, count, count + entering) for some in self._variants(endpoints)) - entering
+    def _fits(self, key: QueueKey, endpoints: list[Endpoint], tenant: Tenant, count: int) -> bool:
+        """Check whether the pool has room for `count` streams after those that would start first."""
+        ahead = self.slot_queue.ahead(key, tenant)
+        peers = self._table.cluster_load.peer_load
+        # gateways take turns, so no peer has more streams ahead of this one than we have
+        ahead_at_peers = min(peers.queued.get(key.model, 0), ahead * max(0, peers.gateways - 1))
+        needed = count + ahead + ahead_at_peers
+        priority = _PRIORITIES[tenant.rank]
+        room = [self._free(some, priority, needed) for some in self._variants(endpoints)]
+        return max(room) >= count and sum(room) >= needed
 
-    def _busy(self, model: str, endpoints: list[Endpoint], priority: Priority) -> Saturation:
+    def _busy(self, model: str, endpoints: list[Endpoint]) -> Saturation:
         decoders = [e for e in endpoints if e.role is not Role.PREFILL]
+        mean = self._table.mean_streams[model]
         return Saturation(
             queued=sum(queue.queued for queue in self._queues.values()),
             tokens=sum(queue.tokens for queue in self._queues.values()),
             groups=len(decoders),
             running=sum(self._table.load.get(e.launch, 0) for e in decoders),
-            life=self._durations.get(model, 0.0),
-            room=free(
-                endpoints, self._table.cluster_load.load, priority, self.bounds, ours=self._table.cluster_load.mine
-            ),
+            life=mean.seconds if mean.samples else 0.0,
         )
 
     def _count_admitted(self, count: int) -> None:

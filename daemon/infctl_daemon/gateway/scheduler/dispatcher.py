@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import ssl
-import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from infctl.domain.ids import Epoch, engine_rid
+from infctl.domain.ids import FIRST, Epoch, engine_rid
 from infctl.domain.model import CONTINUED, FRAMES, Variant
 from infctl.domain.request import events as ev
 from infctl.domain.request import machine
@@ -113,12 +112,18 @@ class Dispatcher(StreamObserver):
         draft = self.new_stream(state, prepared.jobs[0], prepared.served, prepared.contracts[0], prepared.caller)
         return self.router.choose_variant(draft) or prepared.served.variant
 
-    def dispatch(self, stream: Stream, effect: ev.Dispatch) -> Attempt | ev.NoWorker | FinishHere:
-        """Find a worker and send it what is left of the request."""
+    def dispatch(self, stream: Stream, effect: ev.Dispatch) -> Attempt | ev.NoWorker | FinishHere | None:
+        """Find a worker and send it what is left of the request. Return None if the stream waits for a slot."""
+        result = self._dispatch(stream, effect)
+        if result is None:
+            self.replays.queued(stream)
+        else:
+            self.admission.slot_queue.release(stream)
+        return result
+
+    def _dispatch(self, stream: Stream, effect: ev.Dispatch) -> Attempt | ev.NoWorker | FinishHere | None:
         job, epoch, table = stream.job, effect.epoch, self.table
         cost = job.prompt_tokens + len(stream.tokens)
-        if effect.retry and not self.admission.may_retry():
-            return ev.NoWorker(epoch, ErrorType.OVERLOADED, "retry budget exhausted; try again later")
         if (held := self.replays.blocker(stream, epoch, cost, recovering=effect.recovering)) is not None:
             return held
         extra = job.request.extra
@@ -126,7 +131,9 @@ class Dispatcher(StreamObserver):
             extra = {**extra, ABOUT_THE_PROMPT: -1}  # already known, and the input now includes output tokens
         about_prompt = bool(extra.get("return_logprob")) and extra.get(ABOUT_THE_PROMPT, -1) >= 0
         prompt = self.router.lookup(stream)
-        route = self.router.route(stream, effect, prompt.policy, about_prompt=about_prompt)
+        route = self.router.route(stream, effect, prompt, about_prompt=about_prompt)
+        if route is None:
+            return None
         if isinstance(route, NoRoute):
             self.replays.waits(stream, epoch)
             error, message = why_not(route, job.request.model, known=table.serves(job.request.model))
@@ -134,6 +141,8 @@ class Dispatcher(StreamObserver):
                 message += f" with the capabilities {', '.join(sorted(needed))}"
             return ev.NoWorker(epoch, error, message, from_start=self.router.restart_helps(stream, effect))
         worker = route.speaker
+        if effect.retry and not self.admission.may_retry(is_free=not self.breakers.has_failed(worker.launch)):
+            return ev.NoWorker(epoch, ErrorType.OVERLOADED, "retry budget exhausted; try again later")
         record = table.record(worker.launch)
         partner = table.record(route.prefill.launch) if route.prefill is not None else None
         assert record is not None
@@ -190,6 +199,7 @@ class Dispatcher(StreamObserver):
         self.replays.sent(
             stream, record.launch, cost, recovering=effect.recovering, prefill=partner.launch if partner else ""
         )
+        self.admission.slot_queue.sent(stream, choice.cached)
         self.context.metrics.count(ATTEMPTS)
         self.registry.attempt_started(attempt)
         if (booking := prompt.record_sent(route.prefill or worker)) is not None:
@@ -229,8 +239,11 @@ class Dispatcher(StreamObserver):
 
     def closed(self, stream: Stream) -> None:
         self.replays.forget(stream)
-        if stream.finish_reason:
-            self.admission.ended(stream.job.request.model, time.time() - stream.started_ms / 1000.0)
+        self.admission.slot_queue.forget(stream)
+        if stream.finish_reason and stream.state.epoch == FIRST and stream.placement.launch:
+            means = self.table.mean_streams
+            model = stream.job.request.model
+            means[model] = means[model].add(stream.waited(), len(stream.tokens))
         elif stream.error is not None and stream.error[0] is ErrorType.OVERLOADED:
             self.admission.count_refusal(stream.job.request.model)
         if (reservation := stream.caller.reservation) is not None:

@@ -81,8 +81,8 @@ class Migrator:
 
     def wake(self) -> None:
         """Retry queued requests, replays and hand-overs, because a worker may have become routable."""
-        self._admission.wake()
         self._replays.wake()
+        self._admission.wake()
         for launch, group in list(self.draining.items()):
             if self._table.record(launch) is None:
                 del self.draining[launch]

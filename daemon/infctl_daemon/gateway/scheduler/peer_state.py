@@ -8,6 +8,7 @@ from __future__ import annotations
 import structlog
 
 from infctl.domain.routing.peer_load import PeerReport, combine_reports
+from infctl.domain.routing.slots import Demand
 from infctl.ports.store import KeyValue, Store, WatchEvent
 from infctl.store.codec import BadRecord, decode
 from infctl.store.records import GatewayRecord
@@ -66,4 +67,5 @@ class PeerState:
                 log.warning("store.bad_record", key=key, why=error.message)
                 return
             load = {launch: one.streams for launch, one in record.launches.items()}
-            self._reports[name] = PeerReport(self._context.now(), load, record.trials)
+            demands = {model: [Demand(*row) for row in rows] for model, rows in record.demands.items()}
+            self._reports[name] = PeerReport(self._context.now(), load, record.trials, demands, record.queued_by_model)

@@ -10,9 +10,9 @@ from functools import cached_property, partial
 from infctl.domain.model import Endpoint, Role
 from infctl.domain.routing.policies import Policy
 from infctl.domain.routing.policies.cache_aware import WORTHWHILE, CacheState, cache_aware
-from infctl.domain.routing.policies.least_loaded import least_loaded
 from infctl.domain.routing.policies.session import by_session
 from infctl.domain.routing.prefix import BLOCK, block_hashes, namespace
+from infctl.domain.routing.slots import RESERVED_OUTPUT_TOKENS
 from infctl.store.routing_choice import RoutingChoice
 from infctl_daemon.gateway.request.generation import GenerationJob
 from infctl_daemon.gateway.request.media import MEDIA_FIELDS
@@ -23,7 +23,7 @@ from infctl_daemon.gateway.upstream.request import cache_salt
 
 RECENT = 32  # prompts among which a prefix's popularity is counted
 ELSEWHERE = 4  # other launches whose prefixes a stream's record names
-_NOT_INDEXED = None, CacheState()
+MIN_EXPECTED_OUTPUT = 256  # tokens; a mean of finished streams misses the long ones that still run
 _DECODE = Role.DECODE
 _NOT_IN_IDS = (*MEDIA_FIELDS, "input_embeds")  # with these, equal ids do not mean equal KV
 
@@ -48,6 +48,7 @@ class Booking:
     known: int
     uncached: int
     at: float
+    reserved: int
 
     def first_token(self) -> None:
         if self.uncached:
@@ -59,6 +60,7 @@ class Booking:
         """Add the output, which the next turn of a chat repeats; or withdraw a prompt that was never computed."""
         blocks, cache = self.blocks, self.replica.cache
         self.replica.running -= 1
+        self.replica.reserved -= self.reserved
         if self.uncached:
             self.first_token()
             cache.forget([block ^ self.space for block in blocks[self.known :]], self.at)
@@ -75,6 +77,7 @@ class PrefixLookup:
     def __init__(self, table: RoutingTable, recent: RecentPrompts, stream: Stream) -> None:
         job = stream.job
         self.tokens = job.prompt_tokens + len(stream.tokens)
+        self.stream_seconds = table.mean_streams[job.request.model].seconds
         self._table = table
         self._recent = recent
         self._stream = stream
@@ -94,7 +97,7 @@ class PrefixLookup:
     def _policy_for(self, prompt: PrefixLookup | _AmongReplicas) -> Policy:
         if self._session:
             return partial(by_session, self._session)
-        return partial(cache_aware, prompt) if self._indexed else least_loaded
+        return partial(cache_aware, prompt)
 
     @cached_property
     def _blocks(self) -> list[int]:
@@ -117,22 +120,37 @@ class PrefixLookup:
         return sum(len(other) > at and other[at] == self._blocks[at] for other in self._recent) if at >= 0 else 0
 
     def state_on(self, replica: Replica) -> CacheState:
+        if not self._uses_index(replica):
+            return CacheState(0, replica.queued(self._now), replica.rate)
         cache, now, salt = replica.cache, self._now, replica.salt
         space = self._spaces[salt] if salt in self._spaces else self._space(salt)
         matched = self._matched = cache.match(self._blocks, space, self._matched)
         return CacheState(matched * BLOCK, replica.queued(now), replica.rate, cache.retention(now))
 
+    def _uses_index(self, replica: Replica) -> bool:
+        return self._indexed and replica.endpoint.pool not in self._table.least_loaded_pools
+
     def _find(self, endpoint: Endpoint) -> tuple[Replica | None, CacheState]:
-        """Find the endpoint's best replica; None if the index is not used, so that the engine chooses."""
-        table = self._table
-        if endpoint.role is _DECODE or not (
-            self._session or (self._indexed and endpoint.pool not in table.least_loaded_pools)
-        ):
-            return _NOT_INDEXED
-        replicas = table.prefixes[endpoint.launch]
-        replica = replicas[0] if len(replicas) == 1 else self._choose(replicas, endpoint.gateways)
-        found = self._found[endpoint.launch] = replica, self.state_on(replica)
-        return found
+        """Find the endpoint's best replica; None for a decode worker, where the engine chooses."""
+        replica = None
+        state = CacheState()
+        if endpoint.role is not _DECODE:
+            replicas = self._table.prefixes[endpoint.launch]
+            replica = replicas[0] if len(replicas) == 1 else self._choose(replicas, endpoint.gateways)
+            state = self.state_on(replica)
+        if endpoint.launch in self._table.speeds.slowdown:
+            state = state._replace(decode_delay=self._decode_delay(endpoint.launch))
+        self._found[endpoint.launch] = replica, state
+        return replica, state
+
+    def _decode_delay(self, launch: str) -> float:
+        """Return how much longer than its peers a slow launch would take for the rest of the output."""
+        speeds = self._table.speeds
+        job = self._stream.job
+        produced = len(self._stream.tokens)
+        usual = self._table.mean_streams[job.request.model].tokens
+        output_tokens = min(job.sampling.max_new - produced, max(usual, produced, MIN_EXPECTED_OUTPUT))
+        return output_tokens * speeds.token_seconds.get(launch, 0.0) * (1 - 1 / speeds.slowdown[launch])
 
     def _choose(self, replicas: list[Replica], gateways: int) -> Replica:
         """Apply the policy to a data-parallel group. Each replica has its own queue, which must not overflow."""
@@ -168,7 +186,7 @@ class PrefixLookup:
         """
         replica, _ = self._found.get(endpoint.launch) or self._find(endpoint)
         record, followed = self._table.record(endpoint.launch), endpoint.launch in self._table.prefixes.followed
-        if replica is None or not (self._indexed and followed) or record is None or record.kv_identity:
+        if replica is None or not (self._uses_index(replica) and followed) or record is None or record.kv_identity:
             return 0, 0.0
         return self.tokens - max(state.cached for _, state in self._found.values()), replica.rate or 0.0
 
@@ -177,13 +195,19 @@ class PrefixLookup:
         replica, state = self._found.get(endpoint.launch) or self._find(endpoint)
         if replica is None:
             return None
-        space, uncached = self._spaces[replica.salt], max(1, self.tokens - state.cached)
-        replica.cache.add(self._blocks, space, self._now)
+        uncached = max(1, self.tokens - state.cached)
+        output_tokens = self._stream.job.sampling.max_new - len(self._stream.tokens)
+        reserved = self.tokens + min(output_tokens, RESERVED_OUTPUT_TOKENS)
         replica.running += 1
         replica.waiting += 1
         replica.pending += uncached
+        replica.reserved += reserved
+        if not self._uses_index(replica):
+            return Booking(replica, [], 0, 0, uncached, self._now, reserved)
+        space = self._spaces[replica.salt]
+        replica.cache.add(self._blocks, space, self._now)
         self._recent.append(self._blocks)
-        return Booking(replica, self._blocks, space, state.cached // BLOCK, uncached, self._now)
+        return Booking(replica, self._blocks, space, state.cached // BLOCK, uncached, self._now, reserved)
 
 
 class _AmongReplicas:
@@ -191,6 +215,7 @@ class _AmongReplicas:
 
     def __init__(self, lookup: PrefixLookup, replicas: list[Replica]) -> None:
         self.tokens = lookup.tokens
+        self.stream_seconds = lookup.stream_seconds
         self._lookup = lookup
         self._replicas = replicas
 

@@ -14,6 +14,8 @@ from msgspec.structs import replace
 from infctl.domain.model import CONTINUED, Contract, Variant
 from infctl.domain.request.events import ErrorType
 from infctl.domain.request.replay import context_needed, replayability
+from infctl.domain.routing.admission import QueueKey, expected_cost
+from infctl.domain.routing.fair_queue import Waiter
 from infctl_daemon.gateway.errors import ClientError, invalid
 from infctl_daemon.gateway.journal.prompt_record import blocker
 from infctl_daemon.gateway.request.context import RequestContext
@@ -25,7 +27,7 @@ from infctl_daemon.gateway.request.tokenize import encode
 from infctl_daemon.gateway.request.validation import validate_all
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.routing.variants import Variants
-from infctl_daemon.gateway.scheduler.admission import Admission, QueueKey
+from infctl_daemon.gateway.scheduler.admission import Admission
 from infctl_daemon.gateway.streams.stream import Stream
 
 Prepare = Callable[[ServedVariant], Awaitable[PreparedRequest]]
@@ -161,9 +163,11 @@ class PreparedVariants:
         """
         caller, jobs = prepared.caller, prepared.jobs
         tokens = sum(job.prompt_tokens for job in jobs[:: prepared.batch.per_prompt])
+        cost = sum(expected_cost(job.prompt_tokens, job.sampling.max_new) for job in jobs)
+        waiter = Waiter(caller.tenant, len(jobs), tokens, cost, prepared.arrived_at)
         for left in reversed(range(ADMISSIONS)):
             key, before = self._queue_key(prepared), self._variants.of(self._model, self._pin)
-            await self._admission.enter(key, caller.options.priority, len(jobs), tokens, self._timeout)
+            await self._admission.enter(key, waiter, self._timeout)
             if (
                 len(before) == 1
                 and before[0] is prepared.served

@@ -17,7 +17,7 @@ from typing import Any
 import structlog
 
 from infctl.domain.causes import traits
-from infctl.domain.ids import Epoch
+from infctl.domain.ids import FIRST, Epoch
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import Break, ErrorType
 from infctl.domain.request.machine import RETRY_MOST
@@ -172,7 +172,7 @@ class ReplayQueue:
                 epoch, ErrorType.UNAVAILABLE, "waiting for other gateways to test their suspect requests"
             )
         # exclusions expire after some seconds, hence also `retries`
-        lost = recovering and (state.excluded or state.retries)
+        lost = recovering and epoch > FIRST and (state.excluded or state.retries)
         # the budget may use only half of the search time, leaving the rest to find a worker
         early = self._context.now() - state.searching_since < state.patience / 2
         if lost and early and not self._has_room(model, cost):
@@ -208,6 +208,14 @@ class ReplayQueue:
     def waits(self, stream: Stream, epoch: Epoch, cost: int = 0) -> None:
         """Queue a stream that found no worker, to be woken before its retry timer if capacity frees up."""
         self._waiting[stream.id] = (stream, epoch, cost)
+
+    def count_delayed(self, model: str) -> int:
+        """Count the model's replays that wait for the budget."""
+        return sum(bool(cost) and stream.job.request.model == model for stream, _, cost in self._waiting.values())
+
+    def queued(self, stream: Stream) -> None:
+        """Record that the stream waits only for a slot."""
+        self._waiting.pop(stream.id, None)
 
     def sent(self, stream: Stream, launch: str, cost: int, *, recovering: bool, prefill: str = "") -> None:
         model = stream.job.request.model

@@ -2,29 +2,39 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections import deque
 from collections.abc import Mapping, Sequence
 from functools import partial
 
+from infctl.domain.ids import FIRST
 from infctl.domain.model import CONTINUED, ROUTE_CAPABILITIES, Contract, Endpoint, EndpointState, Variant
 from infctl.domain.request import events as ev
 from infctl.domain.request.replay import NO_CAPABILITIES, context_needed, preferred, required
+from infctl.domain.routing.candidates import Candidates
 from infctl.domain.routing.pairs import Route
 from infctl.domain.routing.policies import Policy
-from infctl.domain.routing.selection import NoRoute, Requirements, compatible, pick
+from infctl.domain.routing.policies.cache_aware import estimate_costs
+from infctl.domain.routing.selection import IsBusy, NoRoute, Requirements, compatible, pick
 from infctl.domain.value import replace
 from infctl.store.records import EndpointRecord
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.scheduler.prefix_lookup import RECENT, PrefixLookup, RecentPrompts
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
+from infctl_daemon.gateway.scheduler.slot_queue import Preference, SlotQueue
 from infctl_daemon.gateway.streams.request_registry import ClientRequest, RequestRegistry
 from infctl_daemon.gateway.streams.stream import Stream
+
+MIN_SAVING_SECONDS = 0.1  # for less, no slot is left empty
+MAX_PREFERRED = 8
+SESSION_WAIT_SECONDS = 10.0
 
 
 class Router:
     """Works out what a stream requires of a worker, and applies that to the routing table."""
 
-    def __init__(self, table: RoutingTable, replays: ReplayQueue, requests: RequestRegistry) -> None:
+    def __init__(self, table: RoutingTable, replays: ReplayQueue, requests: RequestRegistry, queue: SlotQueue) -> None:
+        self._queue = queue
         self._table = table
         self._replays = replays
         self._requests = requests
@@ -34,30 +44,99 @@ class Router:
         """Return the prompt of the stream's next attempt. It is valid until control returns to the event loop."""
         return PrefixLookup(self._table, self._recent, stream)
 
-    def route(self, stream: Stream, effect: ev.Dispatch, policy: Policy, *, about_prompt: bool) -> Route | NoRoute:
-        """Return the workers for an attempt. `about_prompt`: it wants the prompt's logprobs, which pairs cannot give.
+    def route(
+        self, stream: Stream, effect: ev.Dispatch, prompt: PrefixLookup, *, about_prompt: bool
+    ) -> Route | NoRoute | None:
+        """Return the workers for an attempt, or None if the stream now waits in the slot queue.
 
-        If there is none for a request without tokens, start preparing that request for another variant.
+        `about_prompt`: it wants the prompt's logprobs, which pairs cannot give. If only another variant has a worker or
+        a slot for a request without tokens, start preparing the request for that one.
         """
-        route = self._route(stream, effect, policy, about_prompt=about_prompt)
-        if (
-            isinstance(route, NoRoute)
-            and effect.recovering
-            and not effect.retry
-            and (request := self._switchable(stream))
-            and request.switch
-        ):
-            other, at = self.alternative(stream, effect.exclude, urgent=True), stream.placement
-            if other is not None and other.speaker.variant != (at.revision, at.tokenizer_digest):
-                request.switch(request, other.speaker.variant)
+        # a planned move has been given its target, and a takeover frees its own slot
+        may_wait = effect.epoch == FIRST or bool(stream.state.excluded or stream.state.retries)
+        if may_wait and not self._queue.has_turn(stream):
+            self._queue.hold(stream)
+            return None
+        is_busy = self._queue.busy_check(stream)
+        passed_over: dict[str, Endpoint] = {}
+
+        def note_if_busy(endpoint: Endpoint) -> bool:
+            if is_busy(endpoint):
+                passed_over[endpoint.launch] = endpoint
+            return endpoint.launch in passed_over
+
+        route = self._route(stream, effect, prompt.policy, note_if_busy, about_prompt=about_prompt)
+        if isinstance(route, NoRoute):
+            return self._without_worker(stream, effect) or route
+        if not (may_wait and passed_over):
+            return route
+        if route.is_busy(is_busy):
+            if self._table.candidates().mixed and not stream.caller.pin:
+                self._switch_variant(stream, self._free_route(stream, is_busy))
+            self._queue.hold(stream)
+            return None
+        if self._queue.may_prefer(stream) and (preference := self._prefer(stream, prompt, route, passed_over)):
+            self._queue.hold(stream, preference)
+            return None
         return route
+
+    def _prefer(
+        self, stream: Stream, prompt: PrefixLookup, route: Route, busy: Mapping[str, Endpoint]
+    ) -> Preference | None:
+        """Return the busy workers that cost less than the free `route`, the wait for them included."""
+        free = route.prefill or route.speaker
+        others = [endpoint for endpoint in busy.values() if endpoint.role is free.role]
+        load = self._table.cluster_load.soon
+        preferring = self._queue.preferring
+        if stream.caller.options.session:
+            home = prompt.policy([free, *others], load)
+            if home is free or preferring[home.launch] >= home.max_queued:
+                return None
+            return Preference(frozenset([home.launch]), SESSION_WAIT_SECONDS)
+        load_at_start = {e.launch: min(load.get(e.launch, 0), e.max_running - 1) for e in (free, *others)}
+        free_cost, *costs = estimate_costs(prompt, [free, *others], load_at_start)
+        savings = {e.launch: free_cost - cost for e, cost in zip(others, costs, strict=True)}
+        best = sorted(savings, key=savings.__getitem__, reverse=True)[:MAX_PREFERRED]
+        best = [launch for launch in best if savings[launch] >= max(MIN_SAVING_SECONDS, savings[best[0]] / 2)]
+        if not best:
+            return None
+        streams_ahead = max(preferring[launch] for launch in best)
+        running = sum(max(1, load.get(launch, 0)) for launch in best)
+        wait = prompt.stream_seconds * (streams_ahead + 1) / running
+        saving = savings[best[-1]]
+        return Preference(frozenset(best), saving) if wait < saving else None
+
+    def _without_worker(self, stream: Stream, effect: ev.Dispatch) -> Route | None:
+        """Look for another variant. Failing that, a pool's last groups still take what was admitted before a drain."""
+        if not effect.recovering or effect.retry:
+            return None
+        if self._switchable(stream) and (other := self.alternative(stream, effect.exclude, urgent=True)):
+            self._switch_variant(stream, other)
+            return None
+        if effect.epoch != FIRST or stream.state.retries:
+            return None
+        draining = [e for e in self._table.endpoints() if e.state in (EndpointState.DRAINING, EndpointState.READY)]
+        workers = Candidates([dataclasses.replace(e, state=EndpointState.READY) for e in draining])
+        route = workers.route(self._requirements(stream), self._table.cluster_load.load, ignore_caps=True)
+        return route if isinstance(route, Route) else None
+
+    def _free_route(self, stream: Stream, is_busy: IsBusy) -> Route | None:
+        """Return workers of any variant that could start the stream now."""
+        wanted = _for_any_variant(self._requirements(stream))
+        route = self._table.candidates().route(wanted, self._table.cluster_load.load, is_busy=is_busy)
+        return route if isinstance(route, Route) and not route.is_busy(is_busy) else None
+
+    def _switch_variant(self, stream: Stream, route: Route | None) -> None:
+        variant = stream.placement.revision, stream.placement.tokenizer_digest
+        request = self._switchable(stream)
+        if route is not None and route.speaker.variant != variant and request is not None and request.switch:
+            request.switch(request, route.speaker.variant)
 
     def choose_variant(self, stream: Stream) -> Variant | None:
         """Route a new request as if all variants could take its prompt; most rollouts keep the tokenizer."""
         route = self._table.candidates().route(
             Requirements(stream.job.request.model),
             self._table.cluster_load.load,
-            silent=self._table.silent,
             soon=self._table.cluster_load.soon,
             policy=partial(self._share_with_new_groups, stream, self.lookup(stream).policy),
         )
@@ -73,7 +152,9 @@ class Router:
         )
         return isinstance(self._table.candidates().route(wanted, self._table.load, pin=group, ignore_caps=True), Route)
 
-    def _route(self, stream: Stream, effect: ev.Dispatch, policy: Policy, *, about_prompt: bool) -> Route | NoRoute:
+    def _route(
+        self, stream: Stream, effect: ev.Dispatch, policy: Policy, is_busy: IsBusy, *, about_prompt: bool
+    ) -> Route | NoRoute:
         epoch, exclude, recovering, retry = effect.epoch, effect.exclude, effect.recovering, effect.retry
         wanted = self._requirements(stream)
         if epoch.attempt > 1 or epoch.term > 1:
@@ -88,9 +169,9 @@ class Router:
             (workers.undivided(wanted.model) if about_prompt and not pin else workers).route,
             load=self._table.cluster_load.load,
             pin=pin,
-            ignore_caps=recovering and not retry,
+            ignore_caps=not retry,
             last_resort=not recovering or overdue,
-            silent=self._table.silent,
+            is_busy=is_busy,
             soon=self._table.cluster_load.soon,
             policy=policy,
         )
@@ -106,9 +187,9 @@ class Router:
                 return way
         if roomy > max(wanted.context_length, workers.shortest):
             way = route(replace(wanted, context_length=roomy), last_resort=False)
-            if isinstance(way, Route) and (
-                recovering or self._table.silent.get(way.speaker.launch, 0) < way.speaker.queue
-            ):
+            # a shorter context could cut the answer off, so it is only for what the longer ones cannot hold
+            waiting = self._queue.queued_by_model().get(wanted.model, 0)
+            if isinstance(way, Route) and (recovering or waiting < way.speaker.max_queued or not way.is_busy(is_busy)):
                 return way
         return route(wanted)
 
@@ -144,7 +225,7 @@ class Router:
             wanted = replace(wanted, capabilities=wanted.capabilities & ROUTE_CAPABILITIES)
         route = self._table.candidates().route(wanted, self._table.cluster_load.load, ignore_caps=urgent)
         if isinstance(route, NoRoute) and self._switchable(stream):
-            wanted = replace(wanted, revision="", tokenizer_digest="", engine_version="", capabilities=NO_CAPABILITIES)
+            wanted = _for_any_variant(wanted)
             route = self._table.candidates().route(wanted, self._table.cluster_load.load, ignore_caps=urgent)
         return None if isinstance(route, NoRoute) else route
 
@@ -193,3 +274,7 @@ class Router:
             return self._table.record(found.launch)
         draining = (e for e in able if e.state is EndpointState.DRAINING and e.launch not in wanted.exclude_launches)
         return next((self._table.record(e.launch) for e in draining if compatible(e, wanted)), None)
+
+
+def _for_any_variant(wanted: Requirements) -> Requirements:
+    return replace(wanted, revision="", tokenizer_digest="", engine_version="", capabilities=NO_CAPABILITIES)

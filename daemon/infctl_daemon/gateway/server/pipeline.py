@@ -255,3 +255,4 @@ class Pipeline:
             self.token_log.write_prompt(lead, record, soon=True)
         log.info("stream.variant_changed", request_id=client_request.id, revision=prepared.served.record.revision)
         self.replays.wake()
+        self.admission.wake()

@@ -336,7 +336,7 @@ def _of_abort(reason: dict[str, Any]) -> tuple[Break, str]:
     status, message = reason.get("status_code"), first_line(str(reason.get("message", "")))
     if status == 400:
         return Break.ERROR_FRAME, message
-    if status == 503:
+    if status in (429, 503):
         return Break.OVERLOADED, message
     return (Break.ABORTED if status is None else Break.ENGINE_FAILED), message
 
@@ -349,7 +349,7 @@ def _of_end(end: ConnectionEnd) -> tuple[Break, str]:
         kind = Break.UNAUTHORIZED
     elif end.status == 400:
         kind = Break.ERROR_FRAME
-    elif end.status == 503:
+    elif end.status in (429, 503):
         kind = Break.OVERLOADED
     elif end.status not in (0, 200):
         kind = Break.ENGINE_FAILED

@@ -57,7 +57,8 @@ class LiveAttempt(Protocol):
 class Dispatch(Protocol[S]):
     """Starts and aborts attempts."""
 
-    def dispatch(self, stream: S, effect: ev.Dispatch) -> LiveAttempt | ev.NoWorker | FinishHere: ...
+    def dispatch(self, stream: S, effect: ev.Dispatch) -> LiveAttempt | ev.NoWorker | FinishHere | None:
+        """Return None if the stream waits for a slot."""
 
     def abort(self, launch: str, rid: str, settled: Callable[[], None]) -> None: ...
 

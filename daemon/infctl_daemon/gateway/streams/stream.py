@@ -482,7 +482,7 @@ class Stream:
             self.feed(result)
         elif isinstance(result, FinishHere):
             self.complete(ev.NothingLeft(epoch, result.reason), result.matched)
-        else:
+        elif result is not None:
             self.attempt, self.placement = result, result.placement
             at, base = result.placement, result.base
             began_ms = time.time() * 1000.0

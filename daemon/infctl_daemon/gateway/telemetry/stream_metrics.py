@@ -7,6 +7,7 @@ failover. They contain no prompts or output.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import deque
 from dataclasses import dataclass
 from typing import Any
@@ -69,7 +70,7 @@ class StreamMetrics(StreamObserver):
 
     def first_token(self, stream: Stream) -> None:
         if stream.state.epoch.attempt == 1 and stream.state.epoch.term == 1:
-            self._metrics.add(of.FIRST_TOKEN, stream.waited())
+            self._metrics.add(of.FIRST_TOKEN, max(0.0, time.time() - stream.started_ms / 1000.0))
 
     def attempt_ended(self, attempt: Attempt) -> None:
         self.tokens += attempt.upstream.frames.count

@@ -119,6 +119,7 @@ def _rebuilt(context: NodeContext, state: GroupState) -> Launch:
     launch.bootstrap_port = state.bootstrap_port
     launch.started, launch.key_path = state.started, path
     launch.running_limit = state.running_limit
+    launch.kv_tokens = state.kv_tokens
     launch.kv_feed = KvFeed(launch.name, count_caches(spec)) if state.kv_events else None
     launch.kv_identity = state.kv_identity
     launch.capabilities, launch.plugin_problem = state.capabilities, state.plugin_problem

@@ -34,6 +34,7 @@ def record(context: NodeContext, launch: Launch, generation: int, state: str) ->
         sampling_defaults={} if plain_defaults else model.sampling_defaults,
         max_running=min(spec.max_running, launch.running_limit or spec.max_running),
         max_queued=spec.max_queued,
+        kv_tokens=launch.kv_tokens,
         role=spec.role,
         bootstrap_port=launch.bootstrap_port,
         state=state,

@@ -62,6 +62,7 @@ async def learn_settings(launch: Launch, timeout: float) -> bool:
     except (NotReady, TimeoutError):
         return False
     launch.running_limit = engine_settings.running_limit(settings, launch.spec.dp)
+    launch.kv_tokens = engine_settings.kv_tokens(settings)
     launch.token_limit = engine_settings.token_limit(settings)
     return True
 

@@ -109,6 +109,7 @@ def _recorded(context: NodeContext, launch: Launch) -> GroupState:
         node_rank=launch.node_rank,
         answer=list(launch.canary.expected) if launch.canary else [],
         running_limit=launch.running_limit,
+        kv_tokens=launch.kv_tokens,
         token_limit=launch.token_limit,
         cache_salt=launch.engine.cache_salt if launch.engine else "",
         kv_events=launch.kv_feed is not None,

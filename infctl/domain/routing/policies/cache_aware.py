@@ -1,7 +1,8 @@
-"""The cache-aware routing policy: the endpoint with the shortest expected time to the first token.
+"""The cache-aware routing policy: the endpoint on which a request is expected to wait least.
 
-That time is the uncached and the queued tokens over the prefill rate, plus the wait for a slot. Three more terms stand
-for what the choice costs later requests: a second copy of a prefix, a larger batch, and evictions.
+That time is the uncached and the queued tokens over the prefill rate, the wait for a slot, and what a slow worker adds
+to the output. Three more terms stand for what the choice costs later requests: a second copy of a prefix, a larger
+batch, and evictions.
 """
 
 from __future__ import annotations
@@ -15,7 +16,6 @@ from infctl.domain.routing.policies.least_loaded import least_loaded
 
 WORTHWHILE = 128  # tokens: a shorter prefix saves less than one prefill step costs
 ASSUMED_RATE = 10_000.0  # tokens per second, until an engine has measured one
-STREAM_SECONDS = 10.0  # for which a request is assumed to hold its slot
 # The costs to later requests, in tokens of prefill:
 COPY = 4.0  # for each token that another endpoint has cached; the requests that use the prefix share this cost
 FULL_BATCH = 8192.0  # for joining a full batch
@@ -26,19 +26,22 @@ EVICTION = 512.0  # for using a full cache while another has room
 class CacheState(NamedTuple):
     """The prompt's `cached` tokens on an endpoint, the tokens `queued` for prefill, and the prefill `rate`, if known.
 
-    `retention` is the time in seconds for which its cache keeps an unused block.
+    `retention` is the time in seconds for which its cache keeps an unused block. `decode_delay` is how many seconds
+    longer than its peers the endpoint would take for the output.
     """
 
     cached: int = 0
     queued: float = 0.0
     rate: float | None = None
     retention: float = math.inf
+    decode_delay: float = 0.0
 
 
 class Prompt(Protocol):
-    """A prompt of `tokens` tokens, looked up in the prefix index."""
+    """A prompt of `tokens` tokens, looked up in the prefix index. Its model's streams last `stream_seconds`."""
 
     tokens: int
+    stream_seconds: float
 
     def states(self, endpoints: Sequence[Endpoint]) -> list[CacheState]: ...
 
@@ -47,24 +50,37 @@ class Prompt(Protocol):
 
 
 def cache_aware(prompt: Prompt, endpoints: Sequence[Endpoint], load: Mapping[str, float]) -> Endpoint:
-    """Return the cheapest endpoint; the least loaded one if no prefix is cached and no cache is full."""
-    states = prompt.states(endpoints)
-    prefixes, _, rates, retentions = zip(*states, strict=True)
-    longest, kept = max(prefixes), max(retentions)
-    if longest < WORTHWHILE and min(retentions) == math.inf:
-        return least_loaded(endpoints, load)
-    copy = COPY / max(1, prompt.popularity(longest))
-    measured = list(filter(None, rates))
-    usual = sum(measured) / len(measured) if measured else ASSUMED_RATE
-    new, costs = prompt.tokens - longest, []
-    for endpoint, (cached, queued, rate, retention) in zip(endpoints, states, strict=True):
-        running, slots = load.get(endpoint.launch, 0), endpoint.max_running or 1
-        cost = (new + (longest - cached) * copy + queued) / (rate or usual)
-        cost += FULL_BATCH * running / (slots if slots > SMALLEST_BATCH else SMALLEST_BATCH) / usual
-        if retention < kept:
-            cost += EVICTION * (1 - retention / kept) / usual
-        if running >= slots:
-            cost += STREAM_SECONDS * (running - slots + 1) / slots
-        costs.append(cost)
+    """Return the cheapest endpoint: the least loaded one if it delays nothing, and no cache makes a difference."""
+    states = prompt.states(endpoints) if prompt.tokens >= WORTHWHILE else ()
+    if all(state.cached < WORTHWHILE and state.retention == math.inf for state in states):
+        emptiest = least_loaded(endpoints, load)
+        (state,) = prompt.states([emptiest])
+        if state.queued < WORTHWHILE and not state.decode_delay:
+            return emptiest
+    costs = estimate_costs(prompt, endpoints, load)
     lowest = min(costs)
     return least_loaded([e for e, cost in zip(endpoints, costs, strict=True) if cost == lowest], load)
+
+
+def estimate_costs(prompt: Prompt, endpoints: Sequence[Endpoint], load: Mapping[str, float]) -> list[float]:
+    """Return each endpoint's cost in seconds."""
+    states = prompt.states(endpoints)
+    prefixes, _, rates, retentions, _ = zip(*states, strict=True)
+    longest_prefix = max(prefixes)
+    longest_retention = max(retentions)
+    copy = COPY / max(1, prompt.popularity(longest_prefix))
+    measured = list(filter(None, rates))
+    usual_rate = sum(measured) / len(measured) if measured else ASSUMED_RATE
+    new_tokens = prompt.tokens - longest_prefix
+    costs = []
+    for endpoint, (cached, queued, rate, retention, decode_delay) in zip(endpoints, states, strict=True):
+        running = load.get(endpoint.launch, 0)
+        slots = endpoint.max_running or 1
+        cost = decode_delay + (new_tokens + (longest_prefix - cached) * copy + queued) / (rate or usual_rate)
+        cost += FULL_BATCH * min(running, slots) / max(slots, SMALLEST_BATCH) / usual_rate
+        if retention < longest_retention:
+            cost += EVICTION * (1 - retention / longest_retention) / usual_rate
+        if running >= slots:
+            cost += prompt.stream_seconds * (running - slots + 1) / slots
+        costs.append(cost)
+    return costs

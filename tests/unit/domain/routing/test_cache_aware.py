@@ -28,6 +28,7 @@ BLOCKS = block_hashes(range(10 * BLOCK))
 def prompt(popularity=1, **states):
     return SimpleNamespace(
         tokens=2100,
+        stream_seconds=10.0,
         states=lambda found: [states.get(e.group, CacheState()) for e in found],
         popularity=lambda tokens: popularity,
     )
@@ -38,7 +39,8 @@ def prompt(popularity=1, **states):
     [
         pytest.param(prompt(b=CacheState(2000)), {"b": 8}, B, id="a chat stays with a busier group"),
         pytest.param(prompt(b=CacheState(64)), {"b": 1}, A, id="a short prefix does not count"),
-        pytest.param(prompt(a=CacheState(0, 9000)), {"b": 1}, A, id="without a prefix only load counts"),
+        pytest.param(prompt(a=CacheState(0, 9000)), {"b": 6}, B, id="queued prefill counts without a prefix"),
+        pytest.param(prompt(b=CacheState(2000, decode_delay=2.0)), {}, A, id="slow decoding outweighs the prefix"),
         pytest.param(prompt(b=CacheState(2000, 20000)), {}, A, id="a long queue outweighs the prefix"),
         pytest.param(prompt(b=CacheState(2000)), {"b": 33}, A, id="so does the wait for a slot"),
         pytest.param(prompt(32, b=CacheState(2000)), {"b": 2}, A, id="a hot prefix spreads"),

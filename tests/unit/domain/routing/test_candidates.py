@@ -60,7 +60,13 @@ def test_one_after_the_other_is_routed_as_if_it_were_the_only_one(
 ) -> None:
     known = Candidates(endpoints)
     for wanted, load, soon, pin, new, urgent in asked:
-        how = {"pin": pin, "ignore_caps": urgent, "last_resort": new, "silent": load, "soon": soon}
+        how = {
+            "pin": pin,
+            "ignore_caps": urgent,
+            "last_resort": new,
+            "is_busy": lambda e, load=load: load.get(e.launch, 0) >= e.queue,
+            "soon": soon,
+        }
         assert known.route(wanted, load, **how) == route(endpoints, wanted, load, **how)  # type: ignore[arg-type]
         plain = Requirements(wanted.model, adapter=wanted.adapter)
         assert known.serving(wanted.model, wanted.adapter, pin) == serving(endpoints, plain, pin)

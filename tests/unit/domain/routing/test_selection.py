@@ -28,8 +28,8 @@ def test_load_is_measured_against_the_capacity() -> None:
 
 
 def test_an_engine_whose_queue_is_full_comes_after_one_with_more_to_do() -> None:
-    assert pick([A, B], WANTED, {"a-1": 4, "b-1": 6}, silent={"a-1": 4}) is B
-    assert pick([A], WANTED, {"a-1": 4}, silent={"a-1": 4}) is A, "who was let in finds a place"
+    assert pick([A, B], WANTED, {"a-1": 4, "b-1": 6}, is_busy=A.__eq__) is B
+    assert pick([A], WANTED, {"a-1": 4}, is_busy=A.__eq__) is A, "who was let in finds a place"
 
 
 @pytest.mark.parametrize(

@@ -6,16 +6,20 @@ import asyncio
 from collections import defaultdict
 from dataclasses import replace
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
 from infctl.domain.model import Endpoint, EndpointState
 from infctl.domain.request.events import ErrorType
-from infctl.domain.routing.admission import AdmissionLimits, Priority
+from infctl.domain.routing.admission import RANK, AdmissionLimits, Priority, QueueKey
 from infctl.domain.routing.candidates import Candidates
+from infctl.domain.routing.fair_queue import Tenant, Waiter
+from infctl.domain.routing.peer_load import ALONE
+from infctl.domain.routing.slots import MeanStream
 from infctl_daemon.gateway.errors import ClientError
-from infctl_daemon.gateway.scheduler.admission import Admission, QueueKey
+from infctl_daemon.gateway.scheduler.admission import Admission
+from infctl_daemon.gateway.scheduler.slot_queue import SlotQueue
 
 PLACE = QueueKey("m")
 BOUNDS = AdmissionLimits(streams=100, wait=20.0, for_recovery=0.0, for_interactive=0.0)
@@ -24,8 +28,8 @@ BOUNDS = AdmissionLimits(streams=100, wait=20.0, for_recovery=0.0, for_interacti
 class Fleet:
     def __init__(self, capacity: int) -> None:
         self.load: dict[str, int] = defaultdict(int)
-        self.silent: dict[str, int] = defaultdict(int)
-        self.cluster_load = SimpleNamespace(load=self.load, mine=self.load)
+        self.mean_streams = defaultdict(MeanStream)
+        self.cluster_load = SimpleNamespace(load=self.load, mine=self.load, peer_load=ALONE)
         self.all = [Endpoint("a", "p", 1, "a-1", "http://x", "m", "r", "d", 4096, 100, capacity, 0)]
 
     def candidates(self) -> Candidates:
@@ -42,11 +46,13 @@ class Gateway:
         self.table = Fleet(capacity)
         self.counters: dict[str, int] = defaultdict(int)
         now = asyncio.get_running_loop().time
-        self.room = Admission(cast("Any", self.table), bounds, self.counters, lambda: self.table.load["a-1"], now)
+        self.room = Admission(
+            self.table, SlotQueue(self.table, None), bounds, self.counters, lambda: self.table.load["a-1"], now
+        )
         self.order: list[str] = []
 
-    async def come(self, name: str, priority: Priority = Priority.STANDARD, count: int = 1) -> None:
-        await self.room.enter(PLACE, priority, count, 10, 60.0)
+    async def come(self, name: str, priority: Priority = Priority.STANDARD, count: int = 1, key="") -> None:
+        await self.room.enter(PLACE, Waiter(Tenant(RANK[priority], key), count, 10), 60.0)
         self.table.load["a-1"] += count
         assert self.table.load["a-1"] <= self.table.all[0].capacity
         self.order.append(name)
@@ -168,38 +174,21 @@ async def test_under_overload_tries_of_refused_requests_stay_a_small_share() -> 
     gateway = Gateway(100_000, AdmissionLimits(streams=100_000))
     tries = 0
     for _ in range(1000):
-        await gateway.room.enter(PLACE, Priority.STANDARD, 1, 10, 60.0)
+        await gateway.room.enter(PLACE, Waiter(Tenant(1)), 60.0)
         tries += gateway.room.may_retry()
     assert 0 < tries <= 100
     assert gateway.counters["retries_refused"] == 1000 - tries
 
 
-async def test_a_burst_waits_for_the_engine_to_begin_what_it_has() -> None:
-    gateway = Gateway(100)
-    gateway.table.all = [replace(gateway.table.all[0], max_running=90, max_queued=2)]
-    gateway.room.ended("m", 600.0)
-    for name in ("one", "two"):
-        await gateway.come(name)
-        gateway.table.silent["a-1"] += 1
-    third = await started(gateway.come("three"))
-    assert not third.done()
-    gateway.table.silent["a-1"] -= 1
-    gateway.room.wake()
-    await asyncio.wait_for(third, 20)
-
-
-async def test_those_who_wait_are_not_all_called_when_the_engine_has_begun_what_it_had() -> None:
-    gateway = Gateway(100)
-    gateway.table.all = [replace(gateway.table.all[0], max_running=90, max_queued=4, gateways=2)]
-    gateway.table.silent["a-1"] = 2
-    coming = [await started(gateway.come(str(number))) for number in range(9)]
-    assert gateway.order == []
-    gateway.table.silent["a-1"] = 0
-    gateway.room.wake()
-    assert gateway.room.stats()["waiting"] == 7, "two gateways share a queue of four"
-    for task in coming:
-        task.cancel()
-    await asyncio.gather(*coming, return_exceptions=True)
+async def test_a_full_queue_sheds_the_heaviest_key():
+    gateway = Gateway(1, replace(BOUNDS, queued=3))
+    await gateway.come("running")
+    flood = [await started(gateway.come("heavy", key="heavy")) for _ in range(4)]
+    light = await started(gateway.come("light", key="light"))
+    assert [task.done() and task.exception().status for task in flood] == [False, False, 503, 503]
+    for task in (light, *flood[:2]):
+        gateway.end()
+        await asyncio.wait_for(task, 20)
 
 
 async def test_tries_beyond_the_floor_are_only_for_a_gateway_that_knows_how_many_share_them() -> None:

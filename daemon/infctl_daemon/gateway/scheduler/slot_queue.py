@@ -1,0 +1,254 @@
+"""Holds admitted streams until a worker can start them, so that they can still be ordered and sent anywhere (ADR 19).
+
+Invariants: replays go first, then the classes, and within a class keys share by tokens. A stream that cannot use a free
+slot holds up only those that wait for the same workers. Admission bounds the queue, and a stream's deadline its wait.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from infctl.domain.model import Role
+from infctl.domain.request import events as ev
+from infctl.domain.request.replay import context_needed
+from infctl.domain.routing.admission import REPLAY_RANK, QueueKey, expected_cost
+from infctl.domain.routing.fair_queue import FairQueue, Tenant, Waiter
+from infctl.domain.routing.selection import IsBusy, NoRoute
+from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.scheduler.slots import Slots
+from infctl_daemon.gateway.streams.stream import Stream
+
+ANNOUNCE_INTERVAL = 1.0
+
+
+class Preference(NamedTuple):
+    """Busy `launches` for which a stream would rather wait up to `seconds` than take a free slot elsewhere."""
+
+    launches: frozenset[str]
+    seconds: float
+
+
+class _Destination(NamedTuple):
+    key: QueueKey
+    rank: int
+    wants_long_context: bool
+    preferred: frozenset[str] = frozenset()
+
+
+@dataclass(slots=True)
+class _Entry:
+    """A live stream. It was `charged` tokens in advance, when it left the queue `charged_in`."""
+
+    tenant: Tenant
+    waiter: Waiter | None = None
+    charged_in: FairQueue | None = None
+    charged: int = 0
+    preference_timer: asyncio.TimerHandle | None = None
+
+
+class SlotQueue:
+    """`preferring` counts, by launch, the streams that wait for it in particular."""
+
+    def __init__(self, table: RoutingTable, slots: Slots) -> None:
+        self.slots = slots
+        self.preferring: Counter[str] = Counter()
+        self.on_shorter: Callable[[], None] = lambda: None
+        self.on_news: Callable[[], None] = lambda: None  # other gateways should hear from us now
+        self._table = table
+        self._queues: dict[str, FairQueue] = {}  # by model
+        self._entries: dict[Stream, _Entry] = {}
+        self._waiting: dict[Waiter, tuple[Stream, _Destination]] = {}
+        self._offered: Stream | None = None
+        self._is_wake_scheduled = False
+        self._announced_at = -ANNOUNCE_INTERVAL
+
+    def __len__(self) -> int:
+        return len(self._waiting)
+
+    def queued_by_model(self) -> dict[str, int]:
+        return {model: queue.queued for model, queue in self._queues.items()}
+
+    def ahead(self, key: QueueKey, tenant: Tenant) -> int:
+        """Count the streams that wait for the same groups, and would start before a new one of the tenant."""
+        if (queue := self._queues.get(key.model)) is None:
+            return 0
+
+        def competes(other: Hashable) -> bool:
+            return isinstance(other, _Destination) and (other.key.pin, other.key.adapter) == (key.pin, key.adapter)
+
+        return queue.ahead(tenant, competes)
+
+    def shed_for(self, model: str, newcomer: Waiter) -> bool:
+        """Fail the stream that would start last, unless that would be the newcomer. Return whether one was failed."""
+        heaviest = self._queues[model].heaviest(newcomer) if model in self._queues else None
+        if heaviest is None:
+            return False
+        stream, _ = self._waiting[heaviest]
+        self.release(stream)
+        why = "this gateway is at its limit of streams, and gave the place to a higher class or a lighter key"
+        stream.feed(ev.NoWorker(stream.state.epoch, ev.ErrorType.OVERLOADED, why))
+        return stream.error is not None
+
+    def has_turn(self, stream: Stream) -> bool:
+        """Return whether the stream may look for a slot now, without overtaking others."""
+        return stream is self._offered or stream.job.request.model not in self._queues
+
+    def busy_check(self, stream: Stream) -> IsBusy:
+        return self.slots.busy_check(stream.job.request.model, self._tenant(stream).rank)
+
+    def may_prefer(self, stream: Stream) -> bool:
+        """A stream waits for better workers only once."""
+        return self._entry(stream).preference_timer is None
+
+    def hold(self, stream: Stream, preference: Preference | None = None) -> None:
+        """Queue a stream whose dispatch is under way. It gets `ev.Dequeued` when it should try again."""
+        entry = self._entry(stream)
+        full_length = context_needed(stream.job.sampling, stream.job.prompt_tokens, len(stream.tokens))
+        wants_long_context = full_length > self._table.candidates().shortest
+        destination = _Destination(self._queue_key(stream), self._tenant(stream).rank, wants_long_context)
+        if preference is not None:
+            destination = destination._replace(preferred=preference.launches)
+            loop = asyncio.get_running_loop()
+            entry.preference_timer = loop.call_later(preference.seconds, self._end_preference, stream)
+        elif entry.waiter is not None:
+            return
+        self._join(stream, destination)
+        if stream is not self._offered:
+            self.wake()
+
+    def sent(self, stream: Stream, cached_tokens: int) -> None:
+        """Record that the stream has a worker."""
+        entry = self._entry(stream)
+        if (waiter := entry.waiter) is not None and waiter.tenant == entry.tenant and entry.charged_in is None:
+            entry.charged_in = self._queues[stream.job.request.model]
+            entry.charged = waiter.cost - cached_tokens
+            entry.charged_in.serve(waiter, entry.charged)
+        self.release(stream)
+
+    def release(self, stream: Stream) -> None:
+        """Take the stream out of the queue, if it is there."""
+        entry = self._entries.get(stream)
+        if entry is not None and entry.waiter is not None:
+            self._remove(entry.waiter)
+            entry.waiter = None
+            asyncio.get_running_loop().call_soon(self.on_shorter)
+
+    def forget(self, stream: Stream) -> None:
+        """Settle the account of a stream that has ended."""
+        self.release(stream)
+        if (entry := self._entries.pop(stream, None)) is None:
+            return
+        self.slots.count_streams(stream.job.request.model, entry.tenant, -1)
+        if entry.preference_timer is not None:
+            entry.preference_timer.cancel()
+        if entry.charged_in is not None:
+            used = stream.job.prompt_tokens - stream.job.cached + len(stream.tokens)
+            entry.charged_in.charge(entry.tenant, used - entry.charged)
+        self.wake()
+
+    def wake(self) -> None:
+        """Offer free slots to the waiting streams, at most once per loop iteration."""
+        if self._queues and not self._is_wake_scheduled:
+            self._is_wake_scheduled = True
+            asyncio.get_running_loop().call_soon(self._offer_slots)
+
+    def _offer_slots(self) -> None:
+        self._is_wake_scheduled = False
+        for queue in list(self._queues.values()):
+            blocked: set[Hashable] = set()
+            while (waiter := queue.head(blocked)) is not None:
+                stream, destination = self._waiting[waiter]
+                if stream.error is not None:  # it was cancelled or timed out, and is about to close
+                    self.release(stream)
+                elif self._is_worth_trying(destination):
+                    self._offered = stream
+                    stream.feed(ev.Dequeued(stream.state.epoch))
+                    self._offered = None
+                if waiter in self._waiting:
+                    blocked.add(destination)
+
+    def _is_worth_trying(self, destination: _Destination) -> bool:
+        """Check, without looking at a prompt, whether a slot is free or the workers are gone."""
+        key = destination.key
+        serving = self._table.candidates().serving(key.model, key.adapter, key.pin, key.unfit)
+        if isinstance(serving, NoRoute):
+            return True
+        is_busy = self.slots.busy_check(key.model, destination.rank)
+        if preferred := [endpoint for endpoint in serving if endpoint.launch in destination.preferred]:
+            return not all(map(is_busy, preferred))
+        free_roles = {endpoint.role for endpoint in serving if not is_busy(endpoint)}
+        return Role.UNIFIED in free_roles or {Role.PREFILL, Role.DECODE} <= free_roles
+
+    def _end_preference(self, stream: Stream) -> None:
+        if (waiter := self._entries[stream].waiter) is not None:
+            _, destination = self._waiting[waiter]
+            self._join(stream, destination._replace(preferred=frozenset()))
+            self.wake()
+
+    def _join(self, stream: Stream, destination: _Destination) -> None:
+        """Put the stream in line for a destination. If it was waiting for another, it keeps its turn."""
+        entry = self._entries[stream]
+        job = stream.job
+        previous = entry.waiter
+        if previous is not None:
+            entry.waiter = replace(previous, destination=destination)
+        else:
+            is_replay = destination.rank == REPLAY_RANK  # they come from the replay queue, most urgent first
+            entry.waiter = Waiter(
+                self._tenant(stream),
+                cost=expected_cost(job.prompt_tokens, job.sampling.max_new),
+                arrived_at=0.0 if is_replay else stream.started_ms,
+                destination=destination,
+            )
+        if job.request.model not in self._queues:
+            self._queues[job.request.model] = FairQueue()
+            self._announce(stream.context.now())
+        self._queues[job.request.model].join(entry.waiter)
+        self._waiting[entry.waiter] = stream, destination
+        self.preferring.update(destination.preferred)
+        if previous is not None:
+            self._remove(previous)
+
+    def _remove(self, waiter: Waiter) -> None:
+        _, destination = self._waiting.pop(waiter)
+        if destination.preferred:
+            self.preferring -= Counter(destination.preferred)
+        queue = self._queues[destination.key.model]
+        queue.leave(waiter)
+        if not queue.queued:
+            del self._queues[destination.key.model]
+
+    def _announce(self, now: float) -> None:
+        if self._table.cluster_load.peer_load.gateways > 1 and now - self._announced_at >= ANNOUNCE_INTERVAL:
+            self._announced_at = now
+            self.on_news()
+
+    def _entry(self, stream: Stream) -> _Entry:
+        if (entry := self._entries.get(stream)) is None:
+            entry = self._entries[stream] = _Entry(stream.caller.tenant)
+            self.slots.count_streams(stream.job.request.model, entry.tenant, 1)
+        return entry
+
+    def _tenant(self, stream: Stream) -> Tenant:
+        tenant = self._entry(stream).tenant
+        has_lost_worker = bool(stream.placement.launch) and not stream.state.shed
+        return Tenant(REPLAY_RANK) if stream.tokens or has_lost_worker else tenant
+
+    def _queue_key(self, stream: Stream) -> QueueKey:
+        job = stream.job
+        model = job.request.model
+        workers = self._table.candidates()
+        unfit = set(stream.state.excluded)
+        needed = context_needed(job.sampling, job.prompt_tokens, len(stream.tokens), at_least=True)
+        if needed > workers.shortest:
+            unfit.update(endpoint.launch for endpoint in workers.endpoints if endpoint.context_length < needed)
+        if workers.mixed and stream.tokens:
+            variant = stream.placement.revision, stream.placement.tokenizer_digest
+            unfit.update(endpoint.launch for endpoint in workers.endpoints if endpoint.variant != variant)
+        adapter = job.adapter if self._table.has_adapter(model, job.adapter) else ""
+        pin = "" if stream.state.lost else stream.caller.pin
+        return QueueKey(model, pin, adapter, frozenset(unfit))

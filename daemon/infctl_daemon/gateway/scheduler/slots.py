@@ -1,0 +1,83 @@
+"""Tells whether a worker can start another request now. The rules are in `domain.routing.slots`."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable
+
+from infctl.domain.model import Endpoint, Role
+from infctl.domain.routing.admission import REPLAY_RANK
+from infctl.domain.routing.fair_queue import Tenant
+from infctl.domain.routing.selection import IsBusy, NoRoute
+from infctl.domain.routing.slots import Demand, count_slots, share_slots
+from infctl_daemon.gateway.routing.table import RoutingTable
+
+
+class Slots:
+    """`delayed_replays(model)` counts the replays that wait for their budget; each has a slot reserved."""
+
+    def __init__(self, table: RoutingTable, delayed_replays: Callable[[str], int]) -> None:
+        self._table = table
+        self._delayed_replays = delayed_replays
+        self._streams: dict[str, Counter[Tenant]] = defaultdict(Counter)  # by model
+
+    def count_streams(self, model: str, tenant: Tenant, change: int) -> None:
+        """Count running and waiting streams, by which gateways share a pool."""
+        streams = self._streams[model]
+        streams[tenant] += change
+        if not streams[tenant]:
+            del streams[tenant]
+        if not streams:
+            del self._streams[model]
+
+    def demands(self) -> dict[str, list[Demand]]:
+        return {model: self._demand(model) for model in self._streams}
+
+    def _demand(self, model: str) -> list[Demand]:
+        by_rank: dict[int, Demand] = {}
+        for tenant, streams in self._streams.get(model, Counter()).items():
+            known = by_rank.get(tenant.rank, Demand(tenant.rank, 0, 0.0))
+            by_rank[tenant.rank] = Demand(tenant.rank, known.streams + streams, known.weight + tenant.weight)
+        return list(by_rank.values())
+
+    def busy_check(self, model: str, rank: int) -> IsBusy:
+        """Return the check for a request of this rank. It is valid until the load changes."""
+        table = self._table
+        mean = table.mean_streams[model]
+        peers = table.cluster_load.peer_load
+        is_within_share: bool | None = None  # worked out only if needed, since it looks at the whole pool
+
+        if rank != REPLAY_RANK and (replays := self._delayed_replays(model)):
+            slots, in_use = self._count_pool(model)
+            if in_use + replays >= slots:
+                return lambda endpoint: True
+
+        def is_busy(endpoint: Endpoint) -> bool:
+            nonlocal is_within_share
+            launch = endpoint.launch
+            free = count_slots(endpoint, mean) - table.load.get(launch, 0)
+            if free <= 0 or table.silent.get(launch, 0) >= endpoint.queue:
+                return True
+            if rank == REPLAY_RANK:  # the replay budget paces their prefill
+                return False
+            if all(replica.is_backlogged(1 + peers.busy) for replica in table.prefixes[launch]):
+                return True
+            if peers.load.get(launch, 0) < free:
+                return False
+            # Within its share a gateway queues in the engine. Its peers see that, and leave it the slot.
+            if is_within_share is None:
+                slots, in_use = self._count_pool(model)
+                is_within_share = in_use < share_slots(slots, rank, self._demand(model), peers.demands.get(model, ()))
+            return not is_within_share
+
+        return is_busy
+
+    def _count_pool(self, model: str) -> tuple[int, int]:
+        """Return the model's slots, and how many of them this gateway uses."""
+        table = self._table
+        serving = table.candidates().serving(model)
+        if isinstance(serving, NoRoute):
+            return 0, 0
+        decoders = [endpoint for endpoint in serving if endpoint.role is not Role.PREFILL]
+        slots = sum(count_slots(endpoint, table.mean_streams[model]) for endpoint in decoders)
+        return slots, sum(table.load.get(endpoint.launch, 0) for endpoint in decoders)

@@ -1,0 +1,143 @@
+"""A queue that is strict between ranks, and shares by weighted tokens between the API keys of one rank.
+
+Each key has a counter of the tokens that it was served, and the key with the lowest goes next. A key that starts to
+wait is lifted to the counter of the last one served, so idle time earns no credit.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import insort
+from collections import Counter
+from collections.abc import Callable, Container, Hashable
+from dataclasses import dataclass, field
+from operator import attrgetter
+from typing import NamedTuple
+
+
+class Tenant(NamedTuple):
+    """An API key's requests of one rank. Lower ranks go first."""
+
+    rank: int
+    name: str = ""
+    weight: float = 1.0
+
+
+@dataclass(eq=False, slots=True)
+class Waiter:
+    """`count` streams with `tokens` prompt tokens, expected to use `cost` tokens in all.
+
+    Waiters with the same `destination` wait for the same workers.
+    """
+
+    tenant: Tenant
+    count: int = 1
+    tokens: int = 0
+    cost: int = 1
+    arrived_at: float = 0.0
+    destination: Hashable = None
+
+
+@dataclass(slots=True)
+class _Line:
+    """One tenant's waiters for one destination, oldest first."""
+
+    tenant: Tenant
+    destination: Hashable
+    waiters: list[Waiter] = field(default_factory=list)
+    streams: int = 0
+    cost: int = 0
+
+
+class FairQueue:
+    """`queued` counts waiters, and `tokens` their prompt tokens. Drop an empty queue, which forgets all debts."""
+
+    def __init__(self) -> None:
+        self.queued = 0
+        self.tokens = 0
+        self._lines: dict[tuple[Tenant, Hashable], _Line] = {}
+        self._waiting: Counter[Tenant] = Counter()
+        self._served: dict[Tenant, float] = {}
+        self._last_served: dict[int, float] = {}  # by rank
+
+    def join(self, waiter: Waiter) -> None:
+        self._served[waiter.tenant] = self._counter(waiter.tenant)
+        place = waiter.tenant, waiter.destination
+        line = self._lines.setdefault(place, _Line(*place))
+        insort(line.waiters, waiter, key=attrgetter("arrived_at"))
+        self._count(line, waiter, 1)
+
+    def leave(self, waiter: Waiter) -> bool:
+        """Remove the waiter; return False if it was not queued."""
+        place = waiter.tenant, waiter.destination
+        line = self._lines.get(place)
+        if line is None or waiter not in line.waiters:
+            return False
+        line.waiters.remove(waiter)
+        self._count(line, waiter, -1)
+        if not line.waiters:
+            del self._lines[place]
+        return True
+
+    def serve(self, waiter: Waiter, tokens: int) -> None:
+        """Remove the waiter, and charge its tenant."""
+        self.leave(waiter)
+        self._last_served[waiter.tenant.rank] = self._served[waiter.tenant]
+        self.charge(waiter.tenant, tokens)
+
+    def charge(self, tenant: Tenant, tokens: int) -> None:
+        """Add to what a tenant was served; `tokens` is negative to correct an estimate."""
+        self._served[tenant] += tokens / tenant.weight
+
+    def head(self, blocked: Container[Hashable] = ()) -> Waiter | None:
+        """Return the next waiter whose destination is not `blocked`."""
+
+        def order(line: _Line) -> tuple[float, ...]:
+            tenant = line.tenant
+            return tenant.rank, self._served[tenant], self._waiting[tenant], line.waiters[0].arrived_at
+
+        lines = [line for line in self._lines.values() if line.destination not in blocked]
+        return min(lines, key=order).waiters[0] if lines else None
+
+    def ahead(self, tenant: Tenant, competes: Callable[[Hashable], bool] = lambda destination: True) -> int:
+        """Estimate the streams that would start before a new one of the tenant, at the destinations that compete."""
+        streams: Counter[Tenant] = Counter()
+        costs: Counter[Tenant] = Counter()
+        for line in self._lines.values():
+            if line.tenant.rank <= tenant.rank and competes(line.destination):
+                streams[line.tenant] += line.streams
+                costs[line.tenant] += line.cost
+        own_turn = self._counter(tenant) + costs[tenant] / tenant.weight
+        total = 0
+        for other, count in streams.items():
+            if other == tenant or other.rank < tenant.rank:
+                total += count
+                continue
+            tokens_before = (own_turn - self._served[other]) * other.weight
+            wins_tie = tokens_before == 0 and count <= streams[tenant] + 1
+            total += min(count, max(wins_tie, math.ceil(count * tokens_before / costs[other])))
+        return total
+
+    def heaviest(self, waiter: Waiter) -> Waiter | None:
+        """Return the waiter that would be served last, unless that would be `waiter` if it joined."""
+        own_cost = waiter.cost + sum(line.cost for line in self._lines.values() if line.tenant == waiter.tenant)
+
+        def last_turn(tenant: Tenant, cost: int) -> tuple[int, float]:
+            return tenant.rank, self._counter(tenant) + cost / tenant.weight
+
+        line = max(self._lines.values(), key=lambda line: last_turn(line.tenant, line.cost), default=None)
+        if line is None or last_turn(line.tenant, line.cost) <= last_turn(waiter.tenant, own_cost):
+            return None
+        return line.waiters[-1]
+
+    def _counter(self, tenant: Tenant) -> float:
+        if self._waiting[tenant]:
+            return self._served[tenant]
+        return max(self._served.get(tenant, 0.0), self._last_served.get(tenant.rank, 0.0))
+
+    def _count(self, line: _Line, waiter: Waiter, sign: int) -> None:
+        self.queued += sign
+        self.tokens += sign * waiter.tokens
+        self._waiting[waiter.tenant] += sign
+        line.streams += sign * waiter.count
+        line.cost += sign * waiter.cost
