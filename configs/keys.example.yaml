@@ -8,6 +8,7 @@ keys:
     requestsPerMinute: 600          # also the burst size
     tokensPerMinute: 2000000        # prompt and output tokens; unused ones are refunded
     concurrent: 64                  # choices being generated at once
+    weight: 2                       # in a full pool, twice the tokens of a key with the default of 1
     models: [tiny]                  # default: all
     expires: 2027-06-30
   - name: oncall
