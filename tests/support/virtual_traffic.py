@@ -16,6 +16,7 @@ from functools import partial
 from infctl.domain.model import Endpoint
 from infctl.domain.operations.planner.cluster import Load
 from infctl.domain.routing.circuit_breaker import CircuitBreaker
+from infctl.domain.routing.decode_speed import SLOW
 from infctl.domain.routing.policies.cache_aware import CacheState, cache_aware
 from infctl.domain.routing.selection import NoRoute, choose
 from infctl.domain.routing.trial import PROBED_GROUPS, TrafficShare, is_probe_due
@@ -152,8 +153,15 @@ class _Prompt:
         self.engines = engines
 
     def states(self, endpoints):
-        engines = [self.engines[endpoint.launch] for endpoint in endpoints]
-        return [CacheState(e.cached(self.request), e.queued_tokens, PREFILL_RATE / e.defect.slowdown) for e in engines]
+        return [self._state(self.engines[endpoint.launch]) for endpoint in endpoints]
+
+    def _state(self, engine):
+        """A slow engine is known from the start, which gives it the least traffic to be judged by."""
+        slowdown = engine.defect.slowdown
+        delay = self.request.output * STEP_SECONDS * (slowdown - 1) if slowdown >= SLOW else 0.0
+        return CacheState(
+            engine.cached(self.request), engine.queued_tokens, PREFILL_RATE / slowdown, decode_delay=delay
+        )
 
     def popularity(self, tokens):
         return 32 if tokens <= self.request.shared else 1

@@ -20,7 +20,7 @@ async def generate(stage, ids, headers=None, **more):
     assert (await stage.post("/generate", request, **(headers or {})))[0] == 200
 
 
-async def test_a_prompt_returns_to_its_replica_and_a_short_one_is_left_to_the_engine(stage):
+async def test_a_prompt_returns_to_its_replica_and_a_short_one_goes_by_load(stage):
     engine = await stage.add(replicas=2)
     engine.loads = [{"dp_rank": 0}, {"dp_rank": 1}]
     engine.hold(after=1)
@@ -32,7 +32,7 @@ async def test_a_prompt_returns_to_its_replica_and_a_short_one_is_left_to_the_en
     await asyncio.gather(first, second)
     for ids in (TWO, ONE, [300]):
         await generate(stage, [*ids, 300])
-    assert [body.get("routed_dp_rank") for body in engine.generated] == [0, 1, 1, 0, None]
+    assert [body.get("routed_dp_rank") for body in engine.generated] == [0, 1, 1, 0, 0]
 
 
 async def test_new_prompt_avoids_a_rank_that_others_fill(stage):
