@@ -149,6 +149,8 @@ class LoadClient:
             if answer.status_code != 200:
                 self._refused(answer.status_code, await answer.aread())
                 return
+            if not self._stream:  # it may wait for a slot, and the first keep-alive comes long after the headers
+                limit.reschedule(loop.time() + FIRST_BYTE_S)
             self._came_back += bool(self._stream)
             self._stream = answer.headers.get("x-infctl-request-id", self._stream)
             reader = Reader()

@@ -14,7 +14,7 @@ from infctl.store.codec import Record, encode
 from infctl.store.controller_records import Leader, PoolStatus, RoleStatus
 from infctl.store.gpu_records import GpuRecord
 from infctl.store.intent_records import Hold
-from infctl.store.records import Host, LaunchPlan, NodeLease, NodeSpec, NodeStatus, RankPart, StreamRecord
+from infctl.store.records import Host, LaunchLoad, LaunchPlan, NodeLease, NodeSpec, NodeStatus, RankPart, StreamRecord
 from infctl.store.spec_hash import launch_hash
 from infctl.view.documents.build import documents
 from infctl.view.documents.changes import Change, ChangeType, DocumentTracker
@@ -137,3 +137,16 @@ def test_a_node_is_looked_at_again_when_a_group_on_it_comes_to_rest() -> None:
     (node,) = told.take(snapshot, {("groups", "a", "status")})
     assert node.before is not None
     assert (node.before["status"]["phase"], node.document["status"]["phase"]) == ("Draining", "Drained")
+
+
+def test_slow_follows_gateway_reports() -> None:
+    snapshot = Snapshot()
+    for key, values in WORLD.items():
+        change(snapshot, K.parts(key), encode(values[0]), 1)
+    tracker = DocumentTracker(Kind.GROUP, snapshot)
+    name, gateway = next(iter(snapshot.gateways.items()))
+    for slowdown in (5.0, None):
+        report = msgspec.structs.replace(gateway, launches={LAUNCH: LaunchLoad(slowdown=slowdown)})
+        change(snapshot, ("gateways", name), encode(report), 2)
+        (modified,) = tracker.take(snapshot, {("gateways", name)})
+        assert modified.document["status"]["slow"] == bool(slowdown)
