@@ -70,24 +70,34 @@ class Admission:
         Raises ClientError if the model is not served, or no capacity is expected in time.
         """
         count = waiter.count
-        excess = min(count, self._streams() + count - self.bounds.streams)
-        if not all(self.slot_queue.shed_for(key.model, waiter) for _ in range(excess)):
-            raise self._refuse(QueueRejection(f"this gateway is at its limit of {self.bounds.streams} streams", 1))
         endpoints = self._able(key)
         if isinstance(endpoints, NoRoute):
             raise ClientError(*why_not(endpoints, key.model, known=self._table.serves(key.model)))
+        if self._streams() + count > self.bounds.streams and not self._shed_for(key, endpoints, waiter):
+            raise self._refuse(QueueRejection(f"this gateway is at its limit of {self.bounds.streams} streams", 1))
         ahead = self._queues[key].ahead(waiter.tenant) if key in self._queues else 0
         if not self._fits(key, endpoints, waiter.tenant, count + ahead + self._entering.get(key.model, 0)):
             self._make_room_to_wait(key, endpoints, waiter)
             await self._wait(key, waiter, min(timeout, self.bounds.wait))
         self._count_admitted(count)
 
-    def _make_room_to_wait(self, key: QueueKey, endpoints: list[Endpoint], waiter: Waiter) -> None:
-        """If the queue is full, shed the requests that would be served last. Raises ClientError if this is one."""
+    def _shed_for(self, key: QueueKey, endpoints: list[Endpoint], waiter: Waiter) -> bool:
+        """Make room under the limit of streams, but not for a request that can never run."""
+        if waiter.count > self.bounds.streams:
+            return False
+        self._check_choices(key, endpoints, waiter)
+        excess = min(waiter.count, self._streams() + waiter.count - self.bounds.streams)
+        return all(self.slot_queue.shed_for(key.model, waiter) for _ in range(excess))
+
+    def _check_choices(self, key: QueueKey, endpoints: list[Endpoint], waiter: Waiter) -> None:
         priority = _PRIORITIES[waiter.tenant.rank]
         if waiter.count > max(free(some, {}, priority, self.bounds) for some in self._variants(endpoints)):
             why = f"{waiter.count} choices exceed what the groups of {key.model} can run at once"
             raise self._refuse(QueueRejection(why, 1))
+
+    def _make_room_to_wait(self, key: QueueKey, endpoints: list[Endpoint], waiter: Waiter) -> None:
+        """If the queue is full, shed the requests that would be served last. Raises ClientError if this is one."""
+        self._check_choices(key, endpoints, waiter)
         queue = self._queues.get(key) or FairQueue()
         while (rejection := may_wait(queue, waiter, self._busy(key.model, endpoints), self.bounds)) is not None:
             self.count_refusal(key.model)

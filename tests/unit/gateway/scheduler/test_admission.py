@@ -158,6 +158,15 @@ async def test_what_can_never_fit_is_refused_at_once() -> None:
         await gateway.come("too many", count=101)
 
 
+@pytest.mark.parametrize(("pin", "count"), [("", 4), ("", 101), ("missing", 1)])
+async def test_impossible_request_sheds_no_stream(pin: str, count: int) -> None:
+    gateway = Gateway(3)
+    gateway.table.load["a-1"] = BOUNDS.streams
+    gateway.room.slot_queue.shed_for = lambda *_: pytest.fail("a waiting stream was shed")
+    with pytest.raises(ClientError):
+        await gateway.room.enter(PLACE._replace(pin=pin), Waiter(Tenant(RANK[Priority.INTERACTIVE]), count), 1.0)
+
+
 async def test_where_nobody_is_ready_it_is_unavailable_and_a_suspect_group_is_the_last_resort() -> None:
     gateway = Gateway(1)
     ready = gateway.table.all
