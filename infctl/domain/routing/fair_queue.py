@@ -1,7 +1,8 @@
 """A queue that is strict between ranks, and shares by weighted tokens between the API keys of one rank.
 
 Each key has a counter of the tokens that it was served, and the key with the lowest goes next. A key that starts to
-wait is lifted to the counter of the last one served, so idle time earns no credit.
+wait is lifted to the counter of the last one served, so idle time earns no credit, but never above the keys that wait
+for the same workers: the last one may have been served elsewhere.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ class FairQueue:
         self._last_served: dict[int, float] = {}  # by rank
 
     def join(self, waiter: Waiter) -> None:
-        self._served[waiter.tenant] = self._counter(waiter.tenant)
+        self._served[waiter.tenant] = self._counter(waiter.tenant, lambda other: other == waiter.destination)
         place = waiter.tenant, waiter.destination
         line = self._lines.setdefault(place, _Line(*place))
         insort(line.waiters, waiter, key=attrgetter("arrived_at"))
@@ -107,7 +108,7 @@ class FairQueue:
             if line.tenant.rank <= tenant.rank and competes(line.destination):
                 streams[line.tenant] += line.streams
                 costs[line.tenant] += line.cost
-        own_turn = self._counter(tenant) + costs[tenant] / tenant.weight
+        own_turn = self._counter(tenant, competes) + costs[tenant] / tenant.weight
         total = 0
         for other, count in streams.items():
             if other == tenant or other.rank < tenant.rank:
@@ -123,17 +124,21 @@ class FairQueue:
         own_cost = waiter.cost + sum(line.cost for line in self._lines.values() if line.tenant == waiter.tenant)
 
         def last_turn(tenant: Tenant, cost: int) -> tuple[int, float]:
-            return tenant.rank, self._counter(tenant) + cost / tenant.weight
+            return tenant.rank, self._counter(tenant, lambda other: other == waiter.destination) + cost / tenant.weight
 
         line = max(self._lines.values(), key=lambda line: last_turn(line.tenant, line.cost), default=None)
         if line is None or last_turn(line.tenant, line.cost) <= last_turn(waiter.tenant, own_cost):
             return None
         return line.waiters[-1]
 
-    def _counter(self, tenant: Tenant) -> float:
+    def _counter(self, tenant: Tenant, competes: Callable[[Hashable], bool]) -> float:
         if self._waiting[tenant]:
             return self._served[tenant]
-        return max(self._served.get(tenant, 0.0), self._last_served.get(tenant.rank, 0.0))
+        floor = self._last_served.get(tenant.rank, 0.0)
+        for other, destination in self._lines:
+            if other.rank == tenant.rank and self._served[other] < floor and competes(destination):
+                floor = self._served[other]
+        return max(self._served.get(tenant, 0.0), floor)
 
     def _count(self, line: _Line, waiter: Waiter, sign: int) -> None:
         self.queued += sign

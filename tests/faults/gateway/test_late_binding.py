@@ -157,6 +157,18 @@ async def test_keys_share_the_slots(clients, other, prompt_tokens):
             await clients.fault(group, kind="clear")
 
 
+async def test_traffic_elsewhere_puts_no_key_behind_a_flood(clients):
+    on_a = await clients.start(SLOTS, group="a")
+    flood = await clients.queue(12, group="a")
+    for _ in range(2):
+        await clients.send(key="gold", group="b", prompt=new_prompt(30_000), tokens=SHORT)[0].task
+    light = await clients.queue(key="light", group="a")
+    for seen in on_a:
+        seen.task.cancel()
+    await started(light + flood, SLOTS)
+    assert count_started(light) == 1
+
+
 async def test_a_waiting_stream_can_be_cancelled(clients, cluster):
     on_group = await clients.fill()
     (cancelled,) = await clients.queue()
