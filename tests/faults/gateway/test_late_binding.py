@@ -174,7 +174,7 @@ async def test_a_waiting_stream_can_be_cancelled(clients, cluster):
     (cancelled,) = await clients.queue()
     later = await clients.queue()
     await until(lambda: cluster.stream(cancelled.stream), 30, "it is recorded")
-    assert (await cluster.get(f"{cluster.admin}/v1/streams/{cancelled.stream}"))["attempts"] == []
+    assert (await cluster.get(f"{cluster.admin}/v1/streams/{cancelled.stream}"))["streams"][0]["attempts"] == []
     code, out, err = await cluster.cli("cancel", f"stream/{cancelled.stream}", "--yes")
     assert code == 0, out + err
     await cancelled.task
