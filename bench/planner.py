@@ -28,11 +28,13 @@ LOAD = Load(streams=4, tokens=4000, attempts=50, kv_usage=0.5, ttft_ms=200.0, it
 def timed(cluster: ModelCluster) -> dict[str, float]:
     cluster.store(cluster.plan())  # a new target is stored before anything follows from it
     cluster.now += 10.0
+    memory = cluster.memory
     took = []
     for _ in range(5):
         began = time.thread_time()
         actions = cluster.plan().actions
         took.append((time.thread_time() - began) * 1000.0)
+        cluster.memory = memory  # or only the first plan would search for room
     return {"p50": round(quantile(took, 0.5)), "max": round(max(took)), "actions": len(actions)}
 
 
@@ -73,7 +75,7 @@ def measure_relocation(nodes: int) -> dict[str, float]:
     cluster.store(cluster.plan())
     cluster.now += 10.0
     figures = timed(cluster)
-    assert cluster.plan().statuses["large"].roles["unified"].reserved
+    assert cluster.plan().statuses["large"].roles["unified"].moves
     return figures
 
 

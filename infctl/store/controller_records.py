@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import msgspec
 
-from infctl.domain.operations.planner.spec import HostFailure
+from infctl.domain.operations.planner.spec import HostFailure, Move
 from infctl.store.codec import Record
 from infctl.store.kv_store import KvStore
-from infctl.store.records import Host, RoleSpec
+from infctl.store.records import RoleSpec
 
 CONTROLLER = "controller"  # the actor of its intents and events
 
@@ -59,7 +59,7 @@ class RoleStatus(msgspec.Struct, frozen=True, kw_only=True):
     spares: list[str] = msgspec.field(default_factory=list)
     unplaced: int = 0
     why_unplaced: dict[str, str] = msgspec.field(default_factory=dict)
-    reserved: list[Host] = msgspec.field(default_factory=list)  # GPUs that other groups leave for the unplaced ones
+    moves: list[Move] = msgspec.field(default_factory=list)  # that make room for the unplaced groups, in their order
     load_seconds: float = 0.0  # how long the latest group of an autoscaled role took to start
 
 

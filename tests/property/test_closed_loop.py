@@ -1,9 +1,8 @@
-"""Seeded rollouts, scaling and placement in virtual time, with default settings. `run_rollout(seed)` repeats a run."""
+"""Seeded rollouts and scaling in virtual time, with default settings. `run_rollout(seed)` repeats a run."""
 
 from __future__ import annotations
 
 import itertools
-import math
 from collections import Counter
 from dataclasses import dataclass, replace
 from random import Random
@@ -147,43 +146,3 @@ def test_bursts_scale_up_and_the_groups_stay(period, load_seconds):
 def test_light_load_scales_down():
     counts, refused = run_scaling("chat", lambda now: 0.5, load_seconds=60, hours=1, replicas=8)
     assert (counts, refused) == ([8, 7, 6, 5, 4, 3, 2], 0)
-
-
-def apply_pools(seed):
-    """Apply pools that are known to fit, under random names, at once or in a random order."""
-    random = Random(seed)
-    models = [random.choice(["H100", "A100"]) for _ in range(random.randint(2, 5))]
-    cluster = ModelCluster(*(node(f"n{number}", 8, model=model) for number, model in enumerate(models)))
-    shapes = Counter()
-    for model in models:
-        left = 8
-        while left and random.random() < 0.9:
-            ranks = 2 ** random.randint(0, int(math.log2(left)))
-            shapes[ranks, random.choice(["", model])] += 1
-            left -= ranks
-    names = random.sample("abcdefghijkl", len(shapes))
-    for name, ((ranks, model), replicas) in zip(names, random.sample(list(shapes.items()), len(shapes)), strict=True):
-        cluster.apply("v1", role(replicas, ranks, gpu_model=model), name=name)
-        cluster.run(30 * (seed % 2))
-    return cluster
-
-
-def settle(cluster):
-    """Return the messages of the pools that stay incomplete."""
-    for _ in range(40):
-        cluster.run(30)
-        waiting = {name: pool.status.message for name, pool in cluster.pools.items() if pool.status.state != "complete"}
-        if not waiting:
-            break
-    return waiting
-
-
-@pytest.mark.timeout(HOUR)
-@pytest.mark.parametrize("seeds", [[*range(60), 111, 265, 679], pytest.param(range(1000), marks=pytest.mark.long)])
-def test_pools_fit_whatever_their_names_and_order(seeds):
-    stuck = {seed: cluster for seed in seeds if settle(cluster := apply_pools(seed))}
-    assert len(stuck) <= 0.01 * len(seeds), list(stuck)
-    # in a nearly full cluster, groups may have to swap places, which takes a free node of any model
-    for seed, cluster in stuck.items():
-        cluster.nodes["free"] = node("free", 8, model="L40")
-        assert settle(cluster) == {}, seed

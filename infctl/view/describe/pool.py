@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from infctl.domain.operations.planner.spec import Host
 from infctl.store.records import KnownAnswer
 from infctl.view.describe.context import PageContext, count
 from infctl.view.describe.page import Page
@@ -105,10 +106,18 @@ def _replicas(ctx: PageContext, page: Page, name: str) -> None:
         for failure in status.host_failures
     ]
     page.table("Avoided hosts", ("NODE", "STATE", "REASON"), failures)
-    reserved = [(role, host.node, ", ".join(host.gpus)) for role, counts in reported for host in counts.reserved]
-    page.table("GPUs that other groups are leaving", ("ROLE", "NODE", "GPUS"), reserved)
+    moves = [
+        (move.pool, move.role, _list_nodes(move.source), _list_nodes(move.target))
+        for _, counts in reported
+        for move in counts.moves
+    ]
+    page.table("Moves that make room", ("POOL", "ROLE", "STOPS ON", "STARTS ON"), moves)
     page.table("Why groups cannot be placed", ("ROLE", "NODE", "REASON"),
                [(role, node, why) for role, r in reported for node, why in sorted(r.why_unplaced.items())])  # fmt: skip
+
+
+def _list_nodes(hosts: tuple[Host, ...]) -> str:
+    return ", ".join(host.node for host in hosts) or "-"
 
 
 def _groups_table(ctx: PageContext, page: Page, groups: list[str]) -> None:

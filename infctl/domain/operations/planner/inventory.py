@@ -6,14 +6,13 @@ removes becomes free in the same plan.
 
 from __future__ import annotations
 
-import copy
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import count
 
 from infctl.domain.gpu.types import normal_pci
-from infctl.domain.operations.planner.cluster import Cluster, DrainedBy, Gpu, Group, Node
-from infctl.domain.operations.planner.spec import Host
+from infctl.domain.operations.planner.cluster import Cluster, Gpu, Group, Node
+from infctl.domain.operations.planner.moves import Moves
 
 
 def gpu_name(gpu: Gpu) -> str:
@@ -44,15 +43,7 @@ class Inventory:
         self.nodes = nodes
         self.reports_gpus = any(node.gpus for node in nodes.values())
         self.models = sorted({gpu.model for node in nodes.values() for gpu in node.gpus})
-        self.leaving = {group.name for group in cluster.groups if group.drained_by is DrainedBy.CONTROLLER}
-        self.reserved = {  # the pool and role, by node and GPU name
-            (host.node, gpu): (pool.spec.name, role)
-            for pool in cluster.pools
-            if pool.status and pool.spec.roles
-            for role, role_status in pool.status.roles.items()
-            for host in role_status.reserved
-            for gpu in host.gpus
-        }
+        self.moves = Moves(cluster)
         self.groups_on: dict[str, list[Group]] = defaultdict(list)
         self.users: dict[str, dict[str, set[str]]] = {}  # by node and GPU name; free GPUs are absent
         self.usable = {
@@ -78,36 +69,13 @@ class Inventory:
         for host in group.hosts:
             if (node := self.nodes.get(host.node)) is None:
                 continue
-            # a copy shares each node's list and dictionary, so they are replaced and never changed
-            self.groups_on[node.name] = [*self.groups_on[node.name], group]
-            users = self.users[node.name] = dict(self.users[node.name])
+            self.groups_on[node.name].append(group)
             gpus = self.named(node, host.gpus) if host.gpus else _default_gpus(node, group.default_gpus)
             for name in map(gpu_name, gpus):
-                users[name] = {*users.get(name, ()), group.name}
+                self.users[node.name].setdefault(name, set()).add(group.name)
 
-    def copy(self) -> Inventory:
-        """Return an inventory in which placements can be tried."""
-        trial = copy.copy(self)
-        trial.groups_on = copy.copy(self.groups_on)
-        trial.users = dict(self.users)
-        trial.names = set(self.names)
-        trial.numbers = defaultdict(lambda: count(len(self.names)))
-        return trial
-
-    def count_free(self) -> int:
-        return sum(len(gpus.keys() - self.users[node].keys()) for node, gpus in self.usable.items())
-
-    def users_of(self, hosts: Iterable[Host]) -> set[str]:
-        return {group for host in hosts for gpu in host.gpus for group in self.users[host.node].get(gpu, ())}
-
-    def reserved_by_other(self, group: Group) -> str:
-        """Return the pool that has reserved one of the group's GPUs for another role, or ""."""
-        for host in group.hosts if self.reserved else ():
-            for gpu in host.gpus:
-                owner = self.reserved.get((host.node, gpu))
-                if owner and owner != (group.pool, group.role):
-                    return owner[0]
-        return ""
+    def count_free(self, node: str) -> int:
+        return len(self.usable[node].keys() - self.users[node].keys())
 
     def named(self, node: Node, names: Sequence[str]) -> list[Gpu]:
         """Resolve indexes, addresses, UUIDs and their prefixes.

@@ -12,7 +12,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence, Set
 from functools import lru_cache
 from heapq import heapify, heappop, heappush
-from operator import itemgetter
+from itertools import islice
 
 from infctl.domain.operations.planner.cluster import Gpu, Group, Node
 from infctl.domain.operations.planner.inventory import Inventory, gpu_name, is_healthy, is_usable, visible_gpus
@@ -26,6 +26,10 @@ _NOBODY: frozenset[str] = frozenset()
 
 def matches(node: Node, spec: RoleSpec) -> bool:
     return spec.placement.selector.items() <= node.labels.items()
+
+
+def ports_overlap(port: int, other_port: int) -> bool:
+    return bool(port and other_port) and abs(port - other_port) < PORT_STEP
 
 
 def is_wanted(gpu: Gpu, placement: Placement) -> bool:
@@ -70,14 +74,15 @@ class Placer:
     ) -> None:
         self._inventory = inventory
         self._pool, self._role, self._hash, self._spec = pool, role, template_hash, spec
-        self._hosts = spec.placement.hosts
+        self.port = spec.template.port
+        self.hosts = spec.placement.hosts
         self.gpus_per_group = spec.template.ranks if spec.placement.use_gpus else 0
-        self._gpus = self.gpus_per_group // self._hosts
+        self.gpus_per_host = self.gpus_per_group // self.hosts
         self._suspects = {node for failure in failures for node in failure.nodes}
         self._backing_off = _find_backing_off(failures, template_hash)
         # the hosts of a group must agree on a model; None: each node may use any of its own
         self._models: Sequence[str | None] = [None]
-        if self._hosts > 1 and self._gpus and len(inventory.models) > 1:
+        if self.hosts > 1 and self.gpus_per_host and len(inventory.models) > 1:
             self._models = inventory.models
 
     def place(self, count: int, peers: Iterable[Group]) -> Iterator[Group]:
@@ -89,6 +94,8 @@ class Placer:
                     peers.append(group)
                     count -= 1
                     yield group
+        # last, because the search for moves does not look at the spread
+        yield from islice(self._place_on_targets(), max(0, count))
 
     def _place(self, count: int, peers: Iterable[Group], model: str | None, avoided: Set[str]) -> Iterator[Group]:
         if count <= 0:
@@ -103,7 +110,7 @@ class Placer:
         def offer(node: Node) -> None:
             if node.name not in avoided and (slots := self._slots(node, model=model)):
                 # a group with several hosts needs that many nodes with room, so it takes the emptiest ones
-                fit = len(self._free(node)) if self._hosts == 1 else -slots
+                fit = len(self._free(node)) if self.hosts == 1 else -slots
                 heappush(zones[node.labels.get(label, "")], (on_node[node.name], fit, node.name))
 
         for node in nodes.values():
@@ -113,18 +120,18 @@ class Placer:
         for _ in range(count):
             # stay in one zone if any is large enough
             tried = []
-            while order and len(zones[order[0][2]]) < self._hosts:
+            while order and len(zones[order[0][2]]) < self.hosts:
                 tried.append(heappop(order)[2])
             if order:
                 tried.insert(0, heappop(order)[2])
             chosen: list[Node] = []
             for zone in tried:
-                while zones[zone] and len(chosen) < self._hosts:
+                while zones[zone] and len(chosen) < self.hosts:
                     chosen.append(nodes[heappop(zones[zone])[2]])
                     in_zone[zone] += 1
-            if len(chosen) < self._hosts:
+            if len(chosen) < self.hosts:
                 return
-            yield self._add(chosen, model)
+            yield self._add(tuple(Host(node.name, self._pick(node, model)) for node in chosen))
             for node in chosen:
                 on_node[node.name] += 1
                 offer(node)
@@ -142,35 +149,26 @@ class Placer:
         """Count the free GPUs that the placement rules allow, whether or not they make whole groups."""
         return sum(len(self._free(node)) for node in self._inventory.nodes.values() if matches(node, self._spec))
 
-    def options(self, movable: Set[str]) -> Iterator[Sequence[Host]]:
-        """Yield GPUs that one group could have if groups of `movable` left; first those that disturb least."""
-        for model in self._models if self._gpus else ():
-            choices: list[tuple[int, Host]] = []
-            for node in self._inventory.nodes.values():
-                if not self._slots(node, movable, model):
-                    continue
-                blocks = sorted(self._blocks(node, movable, model), key=itemgetter(0))
-                choices += blocks if self._hosts == 1 else blocks[:1]  # a node can be only one of a group's hosts
-            hosts = [host for _, host in sorted(choices, key=itemgetter(0))]
-            for start in range(len(hosts) - self._hosts + 1):
-                yield hosts[start : start + self._hosts]
+    def room_on(self, name: str, gone: Set[str]) -> tuple[int, dict[str, list[str]]]:
+        """Return how many groups could have ranks on a node, and the GPUs that they could use, by model."""
+        node = self._inventory.nodes[name]
+        if not (slots := self._slots(node, gone)):
+            return 0, {}
+        return slots, {gpus[0].model: list(map(gpu_name, gpus)) for gpus in self._by_model(node, gone, None)}
 
-    def _blocks(self, node: Node, movable: Set[str], model: str | None) -> Iterator[tuple[int, Host]]:
-        """Yield sets of the node's GPUs, each with a cost that grows with the size of the groups on them."""
-        users = self._inventory.users[node.name]
-        sizes = Counter(group for groups in users.values() for group in groups)
-        cost = Counter({name: sum(sizes[group] for group in groups) for name, groups in users.items()})
-        for gpus in self._by_model(node, movable, model):
-            names = sorted(map(gpu_name, gpus), key=lambda name: (cost[name], sorted(users.get(name, ()))))
-            for start in range(len(names) - self._gpus + 1):
-                block = names[start : start + self._gpus]
-                yield sum(cost[name] for name in block), Host(node.name, block)
+    def _place_on_targets(self) -> Iterator[Group]:
+        """Add groups on the GPUs that due moves have reserved for this role."""
+        for move in self._inventory.moves.due:
+            is_for_role = (move.pool, move.role, len(move.target)) == (self._pool, self._role, self.hosts)
+            if is_for_role and all(map(self._can_use, move.target)):
+                yield self._add(move.target)
 
-    def could_use(self, host: Host, gone: Set[str]) -> bool:
+    def _can_use(self, host: Host) -> bool:
         node = self._inventory.nodes.get(host.node)
-        if node is None or len(host.gpus) != self._gpus or not self._slots(node, gone):
+        if node is None or len(host.gpus) != self.gpus_per_host or not self._is_open(node):
             return False
-        return set(host.gpus) <= set(map(gpu_name, self._free(node, gone)))
+        is_free = set(host.gpus) <= set(map(gpu_name, self._unused(node, _NOBODY)))
+        return is_free and self._under_limit(node) > 0 and not self._port_user(node)
 
     def make_room(self, candidates: Sequence[Group], gone: Set[str]) -> Iterator[list[Group]]:
         """Yield sets of `candidates` whose removal lets more groups fit, each assuming that the earlier ones go."""
@@ -204,17 +202,16 @@ class Placer:
         )
         return {node.name: self._reason(node) for node in nodes[:MAX_REASONS]}
 
-    def _add(self, nodes: Sequence[Node], model: str | None) -> Group:
+    def _add(self, hosts: Sequence[Host]) -> Group:
         prefix = self._pool if self._role == "unified" else f"{self._pool}-{self._role}"
-        hosts = tuple(Host(node.name, self._pick(node, model)) for node in nodes)
         name = self._inventory.new_name(prefix)
-        group = Group(name, self._pool, hosts, self._role, self._hash, port=self._spec.template.port)
+        group = Group(name, self._pool, hosts, self._role, self._hash, port=self.port)
         self._inventory.add(group)
         return group
 
     def _pick(self, node: Node, model: str | None) -> tuple[str, ...]:
         """Prefer an aligned block such as GPUs 4 to 7, which usually shares a PCIe switch or NVLink bridges."""
-        n = self._gpus
+        n = self.gpus_per_host
         free = next((gpus for gpus in self._by_model(node, _NOBODY, model) if len(gpus) >= n), [])
         blocks = (free[i : i + n] for i in range(len(free) - n + 1) if n and free[i].index % n == 0)
         block = next((one for one in blocks if one[-1].index - one[0].index == n - 1), free[:n])
@@ -226,6 +223,12 @@ class Placer:
         return visible_gpus(node)
 
     def _free(self, node: Node, gone: Set[str] = _NOBODY) -> list[Gpu]:
+        unused = self._unused(node, gone)
+        if reserved := self._inventory.moves.reserved:
+            return [gpu for gpu in unused if (node.name, gpu_name(gpu)) not in reserved]
+        return unused
+
+    def _unused(self, node: Node, gone: Set[str]) -> list[Gpu]:
         users, usable = self._inventory.users[node.name], self._inventory.usable[node.name]
         placement = self._spec.placement
         if placement.gpus:
@@ -233,9 +236,6 @@ class Placer:
         free = [gpu for name, gpu in usable.items() if name not in users or users[name] <= gone]
         if placement.gpu_model or placement.min_gpu_memory:
             free = [gpu for gpu in free if is_wanted(gpu, placement)]
-        if reserved := self._inventory.reserved:
-            owner = (self._pool, self._role)
-            free = [gpu for gpu in free if reserved.get((node.name, gpu_name(gpu)), owner) == owner]
         return free
 
     def _by_model(self, node: Node, gone: Set[str], model: str | None) -> Iterable[list[Gpu]]:
@@ -246,17 +246,20 @@ class Placer:
                 by_model.setdefault(gpu.model, []).append(gpu)
         return by_model.values()
 
+    def _is_open(self, node: Node) -> bool:
+        takes_groups = node.alive and not node.cordoned and not node.drained
+        return takes_groups and node.name not in self._backing_off and matches(node, self._spec)
+
     def _slots(self, node: Node, gone: Set[str] = _NOBODY, model: str | None = None) -> int:
         """Count how many more groups could have ranks on this node."""
-        is_open = node.alive and not node.cordoned and not node.drained and node.name not in self._backing_off
-        if not is_open or not matches(node, self._spec):
+        if not self._is_open(node):
             return 0
         slots = MAX_PER_NODE
-        if self._gpus:
+        if self.gpus_per_host:
             slots = 0
             for gpus in self._by_model(node, gone, model):
-                slots += len(gpus) // self._gpus
-        if slots and self._spec.template.port:
+                slots += len(gpus) // self.gpus_per_host
+        if slots and self.port:
             slots = 0 if self._port_user(node, gone) else 1
         return slots and max(0, min(slots, self._under_limit(node, gone)))
 
@@ -266,13 +269,13 @@ class Placer:
         return (self._spec.placement.max_per_node or MAX_PER_NODE) - peers
 
     def _port_user(self, node: Node, gone: Set[str] = _NOBODY) -> str:
-        port, here = self._spec.template.port, self._inventory.groups_on[node.name]
-        return next((g.name for g in here if g.port and abs(g.port - port) < PORT_STEP and g.name not in gone), "")
+        port, here = self.port, self._inventory.groups_on[node.name]
+        return next((g.name for g in here if ports_overlap(g.port, port) and g.name not in gone), "")
 
     def _whole_groups(self, nodes_by_slots: Counter[int]) -> int:
         """Count the groups that these slots make, given that a group's hosts all differ."""
-        groups = sum(slots * nodes for slots, nodes in nodes_by_slots.items()) // self._hosts
-        while (fit := sum(min(slots, groups) * n for slots, n in nodes_by_slots.items()) // self._hosts) < groups:
+        groups = sum(slots * nodes for slots, nodes in nodes_by_slots.items()) // self.hosts
+        while (fit := sum(min(slots, groups) * n for slots, n in nodes_by_slots.items()) // self.hosts) < groups:
             groups = fit
         return groups
 
@@ -288,21 +291,21 @@ class Placer:
             return f"backing off, because {self._backing_off[node.name]}"
         if self._slots(node):
             same_model = " with the same GPU model" if len(self._models) > 1 else ""
-            return f"has room, but a group needs {self._hosts} such nodes{same_model}"
+            return f"has room, but a group needs {self.hosts} such nodes{same_model}"
         allowed, free = self._allowed(node), len(self._free(node))
-        if free >= self._gpus:
-            if max(map(len, self._by_model(node, _NOBODY, None)), default=0) < self._gpus:
-                return f"needs {self._gpus} GPUs of one model, but its {free} free ones differ"
+        if free >= self.gpus_per_host:
+            if max(map(len, self._by_model(node, _NOBODY, None)), default=0) < self.gpus_per_host:
+                return f"needs {self.gpus_per_host} GPUs of one model, but its {free} free ones differ"
             if self._under_limit(node) <= 0:
                 return f"has reached maxPerNode ({self._spec.placement.max_per_node or MAX_PER_NODE})"
-            return f"port {self._spec.template.port} is in use by group/{self._port_user(node)}"
+            return f"port {self.port} is in use by group/{self._port_user(node)}"
         if not node.gpus and not allowed:
             return "reports no GPUs; for groups that need none, set placement.useGpus to false"
         others = Counter({"in use": -free})
         others.update(map(self._why_unusable, allowed))
         others["not allowed"] = len(node.gpus) - len(allowed)
         details = "".join(f", {number} {what}" for what, number in others.items() if number > 0)
-        return f"needs {self._gpus} GPU{'s' * (self._gpus > 1)}: {free} free{details}"
+        return f"needs {self.gpus_per_host} GPU{'s' * (self.gpus_per_host > 1)}: {free} free{details}"
 
     def _why_unusable(self, gpu: Gpu) -> str:
         if not is_healthy(gpu):

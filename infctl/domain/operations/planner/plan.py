@@ -41,7 +41,7 @@ def plan(cluster: Cluster, memory: Memory, now: float, stamp: str = "") -> Plan:
         groups[group.pool].append(group)
     actions: list[Action] = []
     statuses = {}
-    relocation = Relocation(cluster, context.inventory, timers)
+    invalid = {}
     for pool in sorted(cluster.pools, key=lambda pool: _priority(pool, groups[pool.spec.name], context.inventory)):
         name = pool.spec.name
         own = groups.pop(name, [])
@@ -50,13 +50,17 @@ def plan(cluster: Cluster, memory: Memory, now: float, stamp: str = "") -> Plan:
         elif problem := _problem(pool.spec):
             status = pool.status or PoolStatus(name, State.FAILED)
             hint = "fix the pool's spec and apply it; until then, none of its groups is changed"
-            statuses[name] = replace(status, state=State.FAILED, message=f"invalid spec: {problem}", hint=hint)
+            roles = {role: replace(counts, moves=()) for role, counts in status.roles.items()}
+            message = f"invalid spec: {problem}"
+            invalid[name] = replace(status, state=State.FAILED, message=message, hint=hint, roles=roles)
         else:
-            steps, statuses[name] = plan_pool(pool, own, context, relocation, stamp)
+            steps, statuses[name] = plan_pool(pool, own, context, stamp)
             actions += steps
     for name in sorted(groups.keys() - cluster.unreadable_pools):
         actions += _remove_all(PoolSpec(name, disruptions=len(groups[name])), groups[name], context)
-    return Plan(tuple(actions), statuses, nodes.blocked, timers.memory())
+    relocation = Relocation(cluster, context, actions, statuses)
+    relocation.run()
+    return Plan(tuple(relocation.actions), relocation.statuses | invalid, nodes.blocked, timers.memory())
 
 
 def _priority(pool: Pool, groups: Sequence[Group], inventory: Inventory) -> tuple[bool, bool, tuple[int, int], str]:

@@ -1,120 +1,184 @@
-"""Makes room for groups that fit nowhere, by moving groups of other roles and pools that fit elsewhere.
+"""Makes room for groups that fit nowhere, by moving other groups.
 
-The role reserves GPUs in its status. Their users are then replaced like those of a drained node: each serves until its
-replacement is ready. Invariant: GPUs are reserved only if a trial placement has found room for all their users.
+The role that lacks room stores the moves in its status, and each pool's `Steps` carries out its own. Invariants: moves
+are stored only if they end with a place for every group that they touch; one role searches in a plan, with the whole
+budget, and the roles take turns.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from functools import cached_property, partial
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
-from infctl.domain.operations.planner.cluster import Cluster, Group
+from infctl.domain.group.state import Phase
+from infctl.domain.operations.planner.actions import Action, Create
+from infctl.domain.operations.planner.cluster import Cluster, DrainedBy, Group
 from infctl.domain.operations.planner.history import role_specs
-from infctl.domain.operations.planner.inventory import Inventory
+from infctl.domain.operations.planner.layout import Budget, Layout, NodeUse, Replica, RoleRules
+from infctl.domain.operations.planner.move_order import find_schedule
+from infctl.domain.operations.planner.packing import find_packings
 from infctl.domain.operations.planner.placement import Placer
-from infctl.domain.operations.planner.spec import Host, PoolStatus
-from infctl.domain.operations.planner.timers import Timers
+from infctl.domain.operations.planner.replicas import Context
+from infctl.domain.operations.planner.report import describe_moves
+from infctl.domain.operations.planner.spec import Host, Move, PoolStatus
 
 UNPLACED_FOR = 15.0  # GPUs of a group that has just stopped may be about to come free
 STALLED_FOR = 90.0  # then the room that the moves counted on is gone, and the search starts again
-MAX_CHAIN = 3  # groups that make room for each other
-NODE_VISITS = 20_000  # bounds the search of one plan
+SEARCH_INTERVAL = 60.0
+SEARCH_BUDGET = 30_000
+ENOUGH_MOVES = 50  # further groups wait for the next search, because every gateway and daemon receives the status
+
+RoleKey = tuple[str, str]  # pool and role
 
 
 class Relocation:
-    """The search for room during one plan."""
+    """The last part of a plan. `run` amends the `actions`, and the `statuses` of the pools that were planned."""
 
-    def __init__(self, cluster: Cluster, inventory: Inventory, timers: Timers) -> None:
+    def __init__(
+        self, cluster: Cluster, context: Context, actions: Sequence[Action], statuses: Mapping[str, PoolStatus]
+    ) -> None:
+        self.actions = list(actions)
+        self.statuses = dict(statuses)
         self._cluster = cluster
-        self._inventory = inventory
-        self._timers = timers
-        self._statuses = {pool.spec.name: pool.status for pool in cluster.pools if pool.status}
-        self._placements_left = max(20, min(1000, NODE_VISITS // max(1, len(inventory.nodes))))
-        self._is_moving = bool(inventory.reserved)
-
-    def reservations(self, status: PoolStatus, role: str, *, lacks_groups: bool) -> Sequence[Host]:
-        """Return the GPUs that the role should have reserved from now on."""
-        if not lacks_groups:
-            return ()
-        role_status = status.roles[role]
-        if role_status.reserved:
-            return self._still_needed(status, role)
-        if not role_status.unplaced or self._timers.age("unplaced", status.pool, role) < UNPLACED_FOR:
-            return ()
-        # Two searches would count on the same free GPUs. A group that was asked to move may pass the request on.
-        was_displaced = any(map(self._inventory.reserved_by_other, self._groups_of(status.pool, role)))
-        if self._is_moving and not was_displaced:
-            return ()
-        reserved: list[Host] = []
-        trial = self._inventory
-        for _ in range(role_status.unplaced):
-            # with the shortest chain, no two roles keep asking each other to move
-            chains = map(partial(self._find_room, trial, status, role), range(1, MAX_CHAIN + 1))
-            if (found := next(filter(None, chains), None)) is None:
-                break
-            hosts, trial = found
-            reserved += hosts
-            self._is_moving = True
-        return reserved
-
-    def _still_needed(self, status: PoolStatus, role: str) -> list[Host]:
-        displaced = {group.pool for group in self._cluster.groups if self._inventory.reserved_by_other(group)}
-        groups = (group for group in self._cluster.groups if group.pool in displaced)
-        is_advancing = any(group.is_starting or group.name in self._inventory.leaving for group in groups)
-        if not is_advancing and self._timers.age("moves stalled", status.pool, role) >= STALLED_FOR:
-            return []
-        placer = _placer(self._inventory, status, role)
-        movable = self._movable_for(status.pool, role) | self._inventory.leaving
-        return [host for host in status.roles[role].reserved if placer.could_use(host, movable)]
-
-    def _find_room(
-        self, inventory: Inventory, status: PoolStatus, role: str, depth: int
-    ) -> tuple[Sequence[Host], Inventory] | None:
-        """Return the GPUs for one group, and the inventory after their users have moved."""
-        placer = _placer(inventory, status, role)
-        if not depth or self._placements_left <= 0 or inventory.count_free() < placer.gpus_per_group:
-            return None
-        self._placements_left -= 1
-        for hosts in placer.options(self._movable_for(status.pool, role)):
-            if self._placements_left <= 0:
-                break
-            users = sorted(inventory.users_of(hosts))
-            trial = inventory.copy()
-            trial.add(Group(trial.new_name(status.pool), status.pool, hosts, role))
-            if after := self._move_all(trial, [self._movable[name] for name in users], depth):
-                return hosts, after
-        return None
-
-    def _move_all(self, trial: Inventory, groups: Iterable[Group], depth: int) -> Inventory | None:
-        for group in sorted(groups, key=lambda group: -sum(len(host.gpus) for host in group.hosts)):
-            self._placements_left -= 1
-            status = self._statuses[group.pool]
-            if list(_placer(trial, status, group.role).place(1, ())):
-                continue
-            if (found := self._find_room(trial, status, group.role, depth - 1)) is None:
-                return None
-            trial = found[1]
-        return trial
-
-    def _groups_of(self, pool: str, role: str) -> list[Group]:
-        return [group for group in self._movable.values() if group.pool == pool and group.role == role]
-
-    def _movable_for(self, pool: str, role: str) -> set[str]:
-        return self._movable.keys() - {group.name for group in self._groups_of(pool, role)}
-
-    @cached_property
-    def _movable(self) -> dict[str, Group]:
-        """The controller's groups in pools that allow a drain and are not rolling out."""
-        templates = {
-            (pool.spec.name, pool.status.target)
-            for pool in self._cluster.pools
-            if pool.status and pool.status.stable == pool.status.target and pool.spec.roles and pool.spec.disruptions
+        self._inventory = context.inventory
+        self._timers = context.timers
+        self._specs = {pool.spec.name: pool.spec for pool in cluster.pools}
+        self._roles = {
+            (pool, role): counts for pool, status in statuses.items() for role, counts in status.roles.items()
         }
-        groups = (group for group in self._cluster.groups if group.template_hash and not group.drained_by)
-        return {group.name: group for group in groups if (group.pool, group.template_hash) in templates}
+        self._creates = [action for action in actions if isinstance(action, Create)]
+        self._unplaced = [key for key, counts in self._roles.items() if counts.unplaced]
 
+    def run(self) -> None:
+        moves = {key: self._find_remaining(key) for key, counts in self._roles.items() if counts.moves}
+        searched_at = {key: self._timers.first(("searched", key), -math.inf) for key in self._unplaced}
+        due = [key for key in self._unplaced if self._is_search_due(key, searched_at[key])]
+        # two searches would count on the same free GPUs
+        if self._unplaced and not self._inventory.moves.reserved:
+            if self._creates:
+                moves = self._repack_new_groups() | moves
+            elif due:
+                key = min(due, key=searched_at.__getitem__)
+                self._timers.remember(("searched", key), self._timers.now)
+                moves[key] = self._search(key)
+        for (pool, role), role_moves in moves.items():
+            status = self.statuses[pool]
+            roles = {**status.roles, role: replace(status.roles[role], moves=role_moves)}
+            self.statuses[pool] = describe_moves(replace(status, roles=roles), role_moves)
 
-def _placer(inventory: Inventory, status: PoolStatus, role: str) -> Placer:
-    spec = role_specs(status, status.target)[role]
-    return Placer(inventory, status.pool, role, status.target, spec, status.host_failures)
+    def _is_search_due(self, key: RoleKey, searched_at: float) -> bool:
+        has_waited = self._timers.age("unplaced", key) >= UNPLACED_FOR
+        is_operator_draining = any(g.drained_by for g in self._inventory.moves.find_drains(self._roles[key].moves))
+        return has_waited and not is_operator_draining and self._timers.now - searched_at >= SEARCH_INTERVAL
+
+    def _find_remaining(self, key: RoleKey) -> list[Move]:
+        """Return the role's moves that are not done; none if they are needless or have stalled."""
+        moves = self._roles[key].moves
+        lacking = {*self._unplaced, *((create.pool, create.role) for create in self._creates)}
+        involved = {(move.pool, move.role) for move in moves}
+        if involved.isdisjoint(lacking):
+            return []
+        due = [move for move in moves if any(move is other for other in self._inventory.moves.due)]
+        groups = (group for group in self._cluster.groups if (group.pool, group.role) in involved)
+        is_advancing = any(group.is_starting or group.drained_by is DrainedBy.CONTROLLER for group in groups)
+        if due and not is_advancing and self._timers.age("moves stalled", key, len(moves)) >= STALLED_FOR:
+            return []
+        find_group = self._inventory.moves.find_group
+        remaining = list(moves)
+        for move in due:
+            has_arrived = not move.target or find_group(move, move.target) or (move.pool, move.role) not in lacking
+            if has_arrived and not find_group(move, move.source):
+                remaining.remove(move)
+        return remaining
+
+    def _search(self, key: RoleKey) -> list[Move]:
+        if not self._has_enough_free(key):
+            return []
+        layout, rules = self._build_layout(self._cluster.groups)
+        moves: list[Move] = []
+        for _ in range(self._roles[key].unplaced):
+            schedule = find_schedule(layout, Replica(rules[key], ready=True), may_ask_operator=not moves)
+            if schedule is None:
+                break
+            moves += schedule.moves
+            layout = schedule.layout
+            if len(moves) >= ENOUGH_MOVES:
+                break
+        return moves
+
+    def _repack_new_groups(self) -> dict[RoleKey, list[Move]]:
+        """Place this plan's new groups differently if more then fit. Return moves that start those further groups."""
+        keys = list(filter(self._has_enough_free, self._unplaced))
+        if not keys:
+            return {}
+        groups = [Group(new.group, new.pool, new.hosts, new.role, new.template_hash) for new in self._creates]
+        layout, rules = self._build_layout(groups)
+        targets: dict[Replica, Sequence[Host]] = {}
+        for key in keys:
+            layout.budget.left = SEARCH_BUDGET / len(keys)
+            for _ in range(min(ENOUGH_MOVES, self._roles[key].unplaced)):
+                packing = next(find_packings(layout, Replica(rules[key])), None)
+                if packing is None:
+                    break
+                layout = packing.layout
+                targets.update(packing.targets)
+        hosts_by_group = {replica.name: tuple(hosts) for replica, hosts in targets.items()}
+        for index, action in enumerate(self.actions):
+            if isinstance(action, Create) and action.group in hosts_by_group:
+                self.actions[index] = replace(action, hosts=hosts_by_group[action.group])
+        starts: dict[RoleKey, list[Move]] = {}
+        for replica, hosts in targets.items():
+            if not replica.name:
+                key = (replica.rules.pool, replica.rules.role)
+                starts.setdefault(key, []).append(Move(*key, target=tuple(hosts)))
+        return starts
+
+    def _has_enough_free(self, key: RoleKey) -> bool:
+        return 0 < self._placer(key).gpus_per_group <= sum(map(self._inventory.count_free, self._inventory.nodes))
+
+    def _build_layout(self, groups: Sequence[Group]) -> tuple[Layout, dict[RoleKey, RoleRules]]:
+        """Return a layout of those among the groups that may move, and every role's rules."""
+        movable: set[str] = set()
+        rules = {key: self._build_rules(key, movable) for key in self._roles}
+        replicas: dict[str, dict[Replica, Sequence[Host]]] = {name: {} for name in self._inventory.nodes}
+        for group in groups:
+            role_rules = rules.get((group.pool, group.role))
+            if role_rules and role_rules.placer.gpus_per_group and self._may_move(group):
+                movable.add(group.name)
+                replica = Replica(role_rules, group.name, group.ready)
+                for host in group.hosts:
+                    replicas[host.node][replica] = group.hosts
+        nodes = {
+            name: NodeUse(name, {gpu.model for gpu in node.gpus}, self._inventory.count_free(name), replicas[name])
+            for name, node in self._inventory.nodes.items()
+        }
+        return Layout(nodes, Budget(SEARCH_BUDGET)), rules
+
+    def _may_move(self, group: Group) -> bool:
+        status = self.statuses[group.pool]
+        is_settled = group.template_hash == status.target and status.stable in ("", status.target)
+        may_drain = not group.drained_by and (self._specs[group.pool].disruptions > 0 or not group.ready)
+        has_gpus = all(host.gpus and self._inventory.nodes[host.node].alive for host in group.hosts)
+        return is_settled and may_drain and has_gpus and group.phase != Phase.FAILED
+
+    def _build_rules(self, key: RoleKey, movable: set[str]) -> RoleRules:
+        pool, role = key
+        spec = self._specs[pool]
+        status = self.statuses[pool]
+        counts = status.roles[role]
+        size = counts.desired + role_specs(status, status.target)[role].spares
+        return RoleRules(
+            pool=pool,
+            role=role,
+            placer=self._placer(key),
+            movable=movable,
+            unavailable=max(0, size - counts.ready),
+            max_unavailable=min(spec.rollout.max_unavailable, size - min(spec.min_ready, counts.desired)),
+        )
+
+    def _placer(self, key: RoleKey) -> Placer:
+        pool, role = key
+        status = self.statuses[pool]
+        spec = role_specs(status, status.target)[role]
+        return Placer(self._inventory, pool, role, status.target, spec, status.host_failures)

@@ -66,7 +66,8 @@ def sort_replicas(
         if group.drained_by is DrainedBy.CONTROLLER:
             replicas.leaving.append(group)
             continue
-        if group.drained_by is DrainedBy.OPERATOR and group.stopped:
+        is_moving = group.name in context.inventory.moves.by_group
+        if group.drained_by is DrainedBy.OPERATOR and group.stopped and not is_moving:
             replicas.parked.append(group)
             continue
         why, due = _trouble(group, revisions.get(group.template_hash, {}).get(group.role), context)
@@ -97,8 +98,8 @@ def _trouble(group: Group, spec: RoleSpec | None, context: Context) -> tuple[str
             return f"the daemon of node/{node.name} is down", False
         if spec and not matches(node, spec):
             return f"node/{node.name} does not match the node selector", True
-    if pool := context.inventory.reserved_by_other(group):
-        return f"it makes room for pool/{pool}", True
+    if reason := context.inventory.moves.reasons.get(group.name):
+        return reason, True
     if spec and (spec.placement.gpu_model or spec.placement.min_gpu_memory):
         for node, host in zip(hosts, group.hosts, strict=True):
             # a GPU that NVML cannot read just now has neither name nor size

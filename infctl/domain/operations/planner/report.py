@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from infctl.domain.group.state import Phase
 from infctl.domain.operations.planner.availability import Availability
 from infctl.domain.operations.planner.replicas import Replicas
-from infctl.domain.operations.planner.spec import RoleStatus
+from infctl.domain.operations.planner.spec import Move, PoolStatus, RoleStatus
 from infctl.domain.operations.planner.steps import Outcome
 
 RETRY_HINT = (
@@ -67,6 +67,18 @@ def describe(
             return f"{progress(roles)}; {waiting}", ""
     parked = [group.name for one in roles.values() for group in one.parked]
     return "", f"`infctl undrain group/{parked[0]}` starts it again" if parked else ""
+
+
+def describe_moves(status: PoolStatus, moves: Sequence[Move]) -> PoolStatus:
+    """Add to the message how room is being made, or what an operator has to do for it."""
+    if groups := [f"group/{move.awaits_drain_of}" for move in moves if move.awaits_drain_of]:
+        why = f"{' and '.join(groups)} would have to stop and move, which minReady or maxUnavailable forbids"
+        command = f"infctl drain {' '.join(groups)} --allow-below-min -m 'make room'"
+        hint = f"add GPUs, or accept the downtime and run `{command}`; the controller does the rest"
+        return replace(status, message=f"{status.message}; {why}", hint=hint)
+    if any(move.source for move in moves):
+        return replace(status, message=f"{status.message}; other groups are moving to make room")
+    return status
 
 
 def _waiting(replicas: Replicas, available: Availability) -> str:

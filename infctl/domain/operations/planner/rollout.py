@@ -24,7 +24,6 @@ from infctl.domain.operations.planner.regression import (
     find_start_failures,
     find_worse_service,
 )
-from infctl.domain.operations.planner.relocation import Relocation
 from infctl.domain.operations.planner.replicas import Context, Replicas, sort_replicas
 from infctl.domain.operations.planner.report import RETRY_HINT, describe, progress, role_status
 from infctl.domain.operations.planner.spec import PoolStatus, RoleStatus, State
@@ -37,16 +36,14 @@ EVIDENCE_INTERVAL = 15.0  # every gateway and daemon receives each change of a s
 NO_BUDGET = "budgets.disruptions is 0, so no group that serves may be drained"
 
 
-def plan_pool(
-    pool: Pool, groups: Sequence[Group], context: Context, relocation: Relocation, stamp: str
-) -> tuple[list[Action], PoolStatus]:
+def plan_pool(pool: Pool, groups: Sequence[Group], context: Context, stamp: str) -> tuple[list[Action], PoolStatus]:
     """Plan a pool that has templates. `groups` include the hand-written ones."""
     status = host_failures.expire(history.record_spec(pool, stamp), groups, context.timers)
     rollout = _Rollout(pool, status, groups, context)
     if (decided := rollout.decide()) != rollout.status:
         rollout = _Rollout(pool, decided, groups, context)
     stored = pool.status is not None and _decisions(pool.status) == _decisions(rollout.status)
-    actions, status = rollout.step(relocation)
+    actions, status = rollout.step()
     return actions if stored else [], status
 
 
@@ -144,7 +141,7 @@ class _Rollout:
         roles = self._roles.values()
         draining = any(not group.stopped for replicas in roles for group in replicas.leaving)
         loading = any(group.is_starting for group in self._new)
-        making_room = any(role_status.reserved for role_status in self.status.roles.values())
+        making_room = self.status.pool in self._context.inventory.moves.pools
         awaits_operator = self._waits or self._failed or (self._in_canary and self._canaries_healthy)
         if draining or loading or making_room or awaits_operator:
             return False
@@ -239,7 +236,7 @@ class _Rollout:
             return history.mark(replace(status, target=status.stable), State.REVERTING, why)
         return history.mark(status, State.FAILED, why)
 
-    def step(self, relocation: Relocation) -> tuple[list[Action], PoolStatus]:
+    def step(self) -> tuple[list[Action], PoolStatus]:
         steps = Steps(self._pool.spec, self.status, self._roles, self._available, self._context)
         if self._retrying:
             for group in self._broken():
@@ -268,10 +265,7 @@ class _Rollout:
             on_trial=self._is_judged and status.stable != status.target,
             evidence=self._evidence_to_store(state),
         )
-        for role, counts in roles.items():
-            lacks_groups = counts.updated < self._roles[role].wanted
-            roles[role] = replace(counts, reserved=relocation.reservations(status, role, lacks_groups=lacks_groups))
-        return steps.actions, replace(status, roles=roles)
+        return steps.actions, status
 
     def _evidence_to_store(self, state: State) -> str:
         """Return the latest figures at each turn of the rollout, and otherwise only now and then."""

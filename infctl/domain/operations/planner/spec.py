@@ -107,6 +107,22 @@ class Host:
 
 
 @dataclass(frozen=True, slots=True)
+class Move:
+    """One step in making room: a group starts on `target`, and then the one on `source` stops. Either may be empty.
+
+    The role may be `unavailable` groups short afterwards. `awaits_drain_of` names the group on `source` if only an
+    operator may stop it. It is stored as it is.
+    """
+
+    pool: str
+    role: str
+    source: tuple[Host, ...] = ()
+    target: tuple[Host, ...] = ()
+    unavailable: int = 0
+    awaits_drain_of: str = ""
+
+
+@dataclass(frozen=True, slots=True)
 class HostFailure:
     """A group of this template has failed on `nodes`, `count` times so far. It is stored as it is.
 
@@ -131,7 +147,7 @@ class RoleStatus:
     spares: Sequence[str] = ()
     unplaced: int = 0
     why_unplaced: Mapping[str, str] = field(default_factory=dict)
-    reserved: Sequence[Host] = ()
+    moves: Sequence[Move] = ()
     load_seconds: float = 0.0
 
 

@@ -223,6 +223,7 @@ class Steps:
             return
         needless = len(replicas.evicted) + sum(group in self._available for group in new + old) - wanted
         self._retire_some(replicas, replicas.evicted, needless, "")
+        self._retire_moved(replicas)
         self._retire_some(replicas, new, len(new) - wanted, "scaled down")
         # canaries run beside the old groups, unless they need their room
         replacing = stage is Stage.ALL or (stage is Stage.CANARY and self.outcomes[replicas.role].unplaced and goal)
@@ -231,6 +232,13 @@ class Steps:
             for group in old:
                 if group.name in self._down and group.template_hash != self._status.stable:
                     self.retire(group, "its template was abandoned and it does not serve")
+
+    def _retire_moved(self, replicas: Replicas) -> None:
+        """Retire the groups that make room, once the role is no more groups short than their moves allow."""
+        for group in replicas.evicted:
+            move = self._context.inventory.moves.by_group.get(group.name)
+            if move and not self._available.refusal([group], min(move.unavailable, self._spec.rollout.max_unavailable)):
+                self.retire(group, replicas.trouble[group.name])
 
     def _proven(self, replicas: Replicas) -> int:
         return sum(group in self._available for group in replicas.new)

@@ -214,7 +214,7 @@ def test_small_groups_move_for_a_large_one_and_keep_serving(hosts):
     cluster.run(300)
     assert {pool.status.state for pool in cluster.pools.values()} == {"complete"}
     assert (len(cluster.did(Drain)), cluster.fewest_ready) == (hosts, 3)
-    assert not cluster.pools["large"].status.roles["unified"].reserved
+    assert not cluster.pools["large"].status.roles["unified"].moves
 
 
 @pytest.mark.parametrize(("small", "settings"), [(role(2, max_per_node=1), {}), (role(2), {"disruptions": 0})])
