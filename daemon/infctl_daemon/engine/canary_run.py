@@ -65,7 +65,9 @@ class CanaryRun:
 
     async def _is_right(self, rank: int, known: TokenIds) -> bool:
         answer = await self._answer(rank)
-        return await matches_known(answer, known, partial(self._generate, rank), partial(self._score, rank))
+        return await matches_known(
+            answer, known, partial(self._generate, rank), partial(self._score, rank), partial(self._sample, rank)
+        )
 
     async def _answer(self, rank: int) -> TokenIds:
         if rank not in self.answers:
@@ -85,13 +87,25 @@ class CanaryRun:
                 raise
             return None  # some speculative modes refuse log probabilities
 
-    async def _request(self, rank: int, prefix: TokenIds, tokens: int, extra: Mapping[str, Any]) -> GenerateResult:
+    async def _sample(self, rank: int, prefix: TokenIds, sampling: Mapping[str, Any]) -> int:
+        return (await self._request(rank, prefix, 1, {}, sampling)).ids[0]
+
+    async def _request(
+        self,
+        rank: int,
+        prefix: TokenIds,
+        tokens: int,
+        extra: Mapping[str, Any],
+        sampling: Mapping[str, Any] | None = None,
+    ) -> GenerateResult:
         # must not share a prefix with any stream's id: the engine aborts by prefix
         rid = f"canary-{os.urandom(8).hex()}"
         fields = {**ALONE, "cache_salt": self.salt, **extra}
         if self.ranks > 1:
             fields["routed_dp_rank"] = rank
-        result = await self.engine.generate([*self.prompt, *prefix], tokens, rid, self.timeout, fields=fields)
+        result = await self.engine.generate(
+            [*self.prompt, *prefix], tokens, rid, self.timeout, sampling=sampling, fields=fields
+        )
         if result.weight_version and result.weight_version != self.revision:
             why = f"weight version {result.weight_version!r}, expected {self.revision!r}"
             raise Rejected(why, reason=WRONG_REVISION)

@@ -9,6 +9,8 @@ from collections.abc import Mapping
 
 TOLERANCE = 1.5  # in log probability; docs/concepts/health.md has the measurements
 TOP_TOKENS = 20
+# A token within the tolerance is missed in this many draws of another with a chance of (1 + e**-1.5) ** -64, 3e-6.
+DRAWS_OF_LIKELIEST = 64
 
 
 def is_degenerate(top_logprobs: Mapping[int, float]) -> bool:
@@ -26,7 +28,7 @@ def is_near_tie(top_logprobs: Mapping[int, float], token: int, known_token: int)
 
 
 def allowed_unscored(tokens: int) -> int:
-    """Return how many tokens may differ on an engine that gives no log probabilities.
+    """Return how many tokens may differ unexamined on an engine that gives no log probabilities.
 
     Broken decode steps change every second token, because the one after a difference comes from a prefill.
     """

@@ -64,8 +64,9 @@ async def keep_busy(cluster, tokens=3000, clients=2):
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def test_rounding_neither_ends_nor_withholds_a_launch(cluster):
-    admin = await apply_group(cluster)
+@pytest.mark.parametrize("args", [(), ("--speculative-algorithm", "UNO")], ids=["logprobs", "logprobs refused"])
+async def test_rounding_neither_ends_nor_withholds_a_launch(cluster, args):
+    admin = await apply_group(cluster, *args)
     first = await cluster.ready()
     known = await read_known_answer(cluster)
     await break_it(admin, kind="wrong_token", mode="rounding")
@@ -74,7 +75,7 @@ async def test_rounding_neither_ends_nor_withholds_a_launch(cluster):
     assert answer["output_ids"] != known.output_ids
     assert (await cluster.endpoint()).launch == first.launch
 
-    await apply_group(cluster, *EIGHT_RANKS, "--sim-fault", "wrong_token:mode=rounding,dp_rank=0", name="b")
+    await apply_group(cluster, *args, *EIGHT_RANKS, "--sim-fault", "wrong_token:mode=rounding,dp_rank=0", name="b")
     assert (await cluster.ready("b")).generation == 1
     assert (await read_known_answer(cluster)).confirmed
 

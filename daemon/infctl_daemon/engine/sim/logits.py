@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from random import Random
 
 from infctl_daemon.engine.sim.tokens import Vocabulary, mix
 
@@ -104,6 +105,12 @@ class Distribution:
         if self._pool[token] > _FLOOR:
             return token
         return self._whole(1)[0][1]
+
+    def sample(self, top_k: int, temperature: float, salt: int) -> int:
+        """Draw one of the `top_k` most likely tokens."""
+        top = self.top(min(top_k, _LIKELY))
+        weights = [math.exp((logprob - top[0][0]) / temperature) for logprob, _ in top]
+        return Random(self._state ^ salt).choices(top, weights)[0][1]
 
     def flip_near_tie(self, token: int) -> int:
         """Return the second most likely token if `token` is only just ahead of it, and otherwise `token`."""

@@ -48,6 +48,8 @@ class Request:
         "_stop_ids",
         "_stop_patterns",
         "_stops",
+        "_temperature",
+        "_top_k",
         "_vocab",
         "_words",
         "aborted",
@@ -118,6 +120,8 @@ class Request:
         self._stops: list[str] = params["stops"]
         self._longest = max((len(s) for s in self._stops), default=0)
         self._salt: int = params["salt"]
+        self._top_k: int = params.get("top_k", 0)
+        self._temperature: float = params.get("temperature", 0.0)
         self._hold = False
         self._adjust = LogitAdjustments(*params["adjust"])
         self.asked: LogprobRequest | None = LogprobRequest(*params["logs"]) if params["logs"] is not None else None
@@ -129,7 +133,7 @@ class Request:
         self.plain = (
             words is None
             and not (eos_every or self._min_new or self._stops or self._stop_ids or self.asked or self._max_new == 0)
-            and not (constrained or self._stop_patterns)
+            and not (constrained or self._stop_patterns or self._top_k)
             and self._adjust.plain
         )
         self.input_logs: list[Any] = []
@@ -180,6 +184,9 @@ class Request:
             token = first = best_of(allowed, self.state ^ salt, adjust)
         elif first is not None and adjust.plain:
             token = first
+        elif self._top_k and adjust.plain:
+            odds = Distribution(self._vocab, self.state, self._missing, salt=damage, banned=banned)
+            token = odds.sample(self._top_k, self._temperature, self._salt)
         elif adjust.plain:
             token = self._vocab.choose(self.state, salt, self._missing, banned)
         else:
@@ -196,7 +203,7 @@ class Request:
             odds = Distribution(
                 self._vocab, self.state, self._missing, salt=damage, banned=banned, first=first, adjust=adjust
             )
-            if fault == "rounding":
+            if fault == "rounding" and not self._salt:
                 token = odds.flip_near_tie(token)
             if self.asked is not None:
                 self.output_logs.append(self.asked.entry(odds, token))

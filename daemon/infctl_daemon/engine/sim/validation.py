@@ -224,6 +224,8 @@ def _admit(
             "skip_special": _value(params, "skip_special_tokens", True),
             "every": max(1, every),
             "salt": _salt(temperature, top_k, params.get("sampling_seed"), limits),
+            "top_k": top_k if temperature > 0 and top_k > 1 else 0,
+            "temperature": temperature,
             "adjust": adjust,
             "features": _features(params, temperature > 0 and top_k != 1, adjust[:3] != (0, 0, 1), logs is not None),
             "logs": None if logs is None else (logs.start, logs.top, logs.ids),

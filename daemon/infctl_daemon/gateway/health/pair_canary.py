@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -188,9 +188,14 @@ class PairCanary:
         async def generate(prefix: TokenIds) -> TokenIds:
             return tuple(await self._generate([*prompt, *prefix], TOKENS - len(prefix), prefill, decode))
 
+        async def sample(prefix: TokenIds, sampling: Mapping[str, Any]) -> int:
+            fields = {"sampling_params": {**sampling, "max_new_tokens": 1, "ignore_eos": True}}
+            raw = await self._request([*prompt, *prefix], 1, fields, prefill)
+            return (read_cumulative(raw).output_ids or [])[0]
+
         known = await self._known_answer(prefill, prompt)
         answer = await generate(())
-        if await matches_known(answer, tuple(known), generate, partial(self._score, prefill, prompt)):
+        if await matches_known(answer, tuple(known), generate, partial(self._score, prefill, prompt), sample):
             return ""
         return f"it answered {list(answer)}, the known answer is {known}"
 
