@@ -79,6 +79,7 @@ class RoutingTable:
         self._foreign: dict[str, int] = {}
         self.dispatched: dict[str, tuple[int, float]] = {}
         self.changed = asyncio.Event()
+        self.trial_started = asyncio.Event()
         self.on_fault: Callable[[FaultNotice], None] = lambda notice: None
         # endpoint, key and generation arrive by separate watches in any order; any may make a launch routable
         self.on_capacity: Callable[[], None] = lambda: None
@@ -371,6 +372,7 @@ class RoutingTable:
             self.trials.pop(pool, None)
         elif pool not in self.trials or self.trials[pool].template_hash != template_hash:
             self.trials[pool] = TrafficShare(template_hash)
+            self.trial_started.set()
 
     def _pools_changed(self) -> None:
         self._changed()

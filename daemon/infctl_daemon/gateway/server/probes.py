@@ -64,10 +64,12 @@ class RolloutProbes(StreamObserver):
     async def run(self) -> None:
         async with asyncio.TaskGroup() as probes:
             while True:
-                await asyncio.sleep(POLL_INTERVAL)
-                is_leaving = self.context.stopping or self.context.replaced_by or self.context.drained
-                if not self.table.trials or is_leaving:
+                if not self.table.trials:
                     self._chat_models.clear()
+                    self.table.trial_started.clear()
+                    await self.table.trial_started.wait()
+                await asyncio.sleep(POLL_INTERVAL)
+                if self.context.stopping or self.context.replaced_by or self.context.drained:
                     continue
                 for endpoint in self._find_due():
                     self._running.add(endpoint.launch)
