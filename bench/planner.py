@@ -3,7 +3,8 @@
 `python -m bench.run planner [--quick] [--json]`
 
 Each cluster is planned from empty, when settled, and halfway through a rollout without a free GPU, which is the most
-work. One more has a free GPU on every node, and must move groups to make room for a large one.
+work. One more has a free GPU on every node, and must move groups to make room for a large one. In the last two,
+enough GPUs are free but no moves help, so the search runs to its end.
 The figures are the median and the longest of five plans. `--quick` uses 40 nodes.
 """
 
@@ -64,9 +65,9 @@ def measure(nodes: int, pools: int, ranks: int, hosts: int) -> dict[str, dict[st
     return found
 
 
-def measure_relocation(nodes: int) -> dict[str, float]:
+def measure_relocation(nodes: int, *, fits: bool) -> dict[str, float]:
     cluster = ModelCluster(*(node(f"n{n}", GPUS, "NVIDIA H100") for n in range(nodes)))
-    cluster.apply("v1", role(nodes * (GPUS - 1), gpu_model="H100"))
+    cluster.apply("v1", role(nodes * (GPUS - 1), gpu_model="H100", max_per_node=0 if fits else GPUS - 1))
     cluster.store(cluster.plan())
     for new in cluster.plan().actions:
         assert isinstance(new, Create)
@@ -75,12 +76,24 @@ def measure_relocation(nodes: int) -> dict[str, float]:
     cluster.store(cluster.plan())
     cluster.now += 10.0
     figures = timed(cluster)
-    assert cluster.plan().statuses["large"].roles["unified"].moves
+    assert bool(cluster.plan().statuses["large"].roles["unified"].moves) == fits
     return figures
 
 
+def measure_repacking(nodes: int) -> dict[str, float]:
+    cluster = ModelCluster(*(node(f"n{n}", GPUS) for n in range(nodes)))
+    for n in range(20):
+        cluster.apply("v1", role(nodes // 8, 3), name=f"pool{n}")
+    return timed(cluster)
+
+
 async def run(argv: list[str], *, quick: bool) -> dict[str, Any]:
-    results = {name: measure(40 if quick else 1000, *shape) for name, shape in CLUSTERS.items()}
-    results["fragmented"] = {"making room": measure_relocation(40 if quick else 1000)}
+    nodes = 40 if quick else 1000
+    results = {name: measure(nodes, *shape) for name, shape in CLUSTERS.items()}
+    results["fragmented"] = {
+        "making room": measure_relocation(nodes, fits=True),
+        "no solution": measure_relocation(nodes, fits=False),
+        "20 new pools": measure_repacking(nodes),
+    }
     slowest = max(one["p50"] for result in results.values() for one in result.values())
     return make_report(results, ["infctl"], {"slowest_by_target": round(slowest / TARGET_MS, 2)})

@@ -223,3 +223,40 @@ def test_groups_that_cannot_move_are_left_alone(small, settings):
     cluster.apply("v1", small, **settings)
     cluster.run(30).apply("v1", role(1, ranks=4), name="large")
     assert (cluster.run(300).did(Create, Drain), cluster.status.state) == ([], "complete")
+
+
+def test_pool_that_never_fits_starves_no_other():
+    cluster = ModelCluster(*(node(f"n{number}", 8) for number in range(40)))
+    for number in range(5):
+        cluster.apply("v1", role(40), name=f"small{number}")
+    cluster.run(30).apply("v1", role(1, ranks=82, hosts=41), name="a")
+    cluster.apply("v1", role(1, ranks=8), name="b")
+    assert cluster.run(120).pools["b"].status.state == "complete"
+
+
+def swapping(replicas, **settings):
+    """Return a cluster in which chat has all H100s, and must swap with another pool before "late" fits."""
+    cluster = ModelCluster(node("a", 2, "A100"), *(node(f"h{number}", 2, "H100") for number in range(replicas)))
+    cluster.apply("v1", role(1), name="small")
+    cluster.run(30).apply("v1", role(replicas, ranks=2), **settings)
+    cluster.run(30).apply("v1", role(1, gpu_model="H100"), name="late")
+    return cluster
+
+
+def test_swap_survives_long_loads_and_new_leaders():
+    cluster = swapping(2)
+    cluster.load_ticks = 360
+    for _ in range(45):
+        cluster.run(100).memory = Memory()
+        assert {"chat", "small"} <= {group.pool for group in cluster.ready()}
+    assert (len(cluster.ready()), len(cluster.did(Drain))) == (4, 2)
+
+
+@pytest.mark.parametrize(("replicas", "settings"), [(1, {}), (2, {"min_ready": 2}), (2, {"max_unavailable": 0})])
+def test_swap_beyond_the_limits_waits_and_reserves_nothing(replicas, settings):
+    cluster = swapping(replicas, **settings).run(300)
+    assert cluster.did(Drain) == []
+    assert "infctl drain group/" in cluster.pools["late"].status.hint
+    cluster.apply("v1", role(1), name="other")
+    assert cluster.run(120).pools["other"].status.state == "complete"
+    assert "infctl drain" not in cluster.pools["late"].status.hint
