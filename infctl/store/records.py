@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from infctl.domain.group.restart import LONGEST_LOAD
+from infctl.domain.request.poison import PoisonCounts
 from infctl.store.codec import Record
 from infctl.store.gpu_records import FindingRecord, GpuRecord
 from infctl.store.key_usage import KeyUsage
@@ -483,6 +484,7 @@ class GatewayRecord(Record, frozen=True, kw_only=True):
     drained: bool | None = None  # None: its release cannot be drained
     replaced_by: str = ""  # the gateway that took its ports; it only finishes its streams
     queued_by_model: dict[str, int] = msgspec.field(default_factory=dict)
+    poison: dict[str, PoisonCounts] = msgspec.field(default_factory=dict)  # by model
     refused_per_s: dict[str, float] = msgspec.field(default_factory=dict)  # by model, because its groups were full
     sends_probes: bool = False  # it follows `PoolStatus.on_trial`
     snapshot_revision: int = 0

@@ -17,6 +17,7 @@ import msgspec
 from infctl.domain.operations.intents import IntentKind
 from infctl.domain.operations.planner import spec as domain
 from infctl.domain.operations.planner.cluster import Cluster, DrainedBy, Gpu, Group, Load, Node, Pool
+from infctl.domain.request.poison import PoisonCounts
 from infctl.store.controller_records import CONTROLLER
 from infctl.store.intent_records import Intent
 from infctl.store.records import GroupSpec, LaunchLoad, NodeSpec, NodeStatus, PoolSpec
@@ -146,6 +147,7 @@ def _pool(s: Snapshot, spec: PoolSpec) -> Pool:
     models = {spec.model} | {endpoint.model for endpoint in s.endpoints.values() if endpoint.pool == spec.name}
     gateways = s.gateways.values()
     queued = sum(gateway.queued_by_model.get(model, 0) for gateway in gateways for model in models)
+    poison = [counts for gateway in gateways for model, counts in gateway.poison.items() if model in models]
     return Pool(
         spec=convert(spec, domain.PoolSpec),
         template_hash=template_hash(spec),
@@ -153,6 +155,7 @@ def _pool(s: Snapshot, spec: PoolSpec) -> Pool:
         status=convert(status, domain.PoolStatus) if status else None,
         queued=queued if gateways else None,
         refused_per_s=sum(gateway.refused_per_s.get(model, 0.0) for gateway in gateways for model in models),
+        poison=PoisonCounts(sum(counts.suspects for counts in poison), sum(counts.finished for counts in poison)),
         is_probed=any(gateway.sends_probes for gateway in gateways),
     )
 

@@ -78,6 +78,7 @@ from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.telemetry.access_log import AccessLog
 from infctl_daemon.gateway.telemetry.fault_impact import LEASE_EVERY, RETENTION
 from infctl_daemon.gateway.telemetry.load_report import LoadReport
+from infctl_daemon.gateway.telemetry.poison_report import PoisonReport
 from infctl_daemon.gateway.telemetry.publishing import PublishWatcher
 from infctl_daemon.gateway.telemetry.stream_info import StreamInfoCache
 from infctl_daemon.gateway.telemetry.stream_metrics import StreamMetrics
@@ -200,6 +201,7 @@ class Gateway:
         self.stream_info = StreamInfoCache(self.token_log)
         self.stream_metrics = StreamMetrics(context, table)
         self.load = LoadReport(context, table, registry, self.detector.prefills, pairs.unpaired)
+        self._poison = PoisonReport(context=context, registry=registry, replays=self.replays)
         self._probes = RolloutProbes(
             context=context,
             table=table,
@@ -210,7 +212,7 @@ class Gateway:
         )
         table.on_fault = self._fault
         # Telemetry comes first: the others forget a stream when it closes.
-        registry.observers = [self.records, self.stream_info, self.stream_metrics, self.load]
+        registry.observers = [self.records, self.stream_info, self.stream_metrics, self.load, self._poison]
         registry.observers += [self.tracer] if self.tracer else []
         registry.observers += [PublishWatcher(context, table, self._daemons, registry, self.records, self.tracer)]
         registry.observers += [self.requests, self.token_log, self.detector, self.dispatcher, self._probes]
@@ -291,7 +293,7 @@ class Gateway:
 
         self.status = GatewayStatus(
             context, table, registry, self.admission, self.replays, self.breakers, self.journal, self.own_lease,
-            self.token_log.space, auth.limiter, self.load, aborts, usage,
+            self.token_log.space, auth.limiter, self.load, aborts, usage, self._poison,
         )  # fmt: skip
         self.collector = GatewayMetricsCollector(self.status, self.stream_metrics)
         streams = StreamRoutes(context, registry, requests, self.stream_info, self.records, access.knows_operators)

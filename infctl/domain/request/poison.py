@@ -31,6 +31,14 @@ class Blame:
     guilty: str = ""
 
 
+@dataclass(frozen=True, slots=True)
+class PoisonCounts:
+    """Recent requests that were on two engines that crashed and did not finish, and the others that finished since."""
+
+    suspects: int = 0
+    finished: int = 0
+
+
 def blame(marks: Mapping[str, int], aboard: Iterable[str], on_trial: Iterable[str], elsewhere: int = 0) -> Blame:
     """Assign marks for an unexplained crash. `on_trial` is a subset of `aboard`.
 

@@ -18,6 +18,7 @@ FAILING_SHARE = 0.25
 PROBE_TOKENS = 16
 PROBE_INTERVAL = 10.0  # keeps `MIN_SAMPLES` within the last minute
 PROBED_GROUPS = 2  # of the new ones, and as many old ones to compare them with
+WATCH_FOR = 600.0  # seconds after a rollout in which failures still revert it
 
 
 class TrafficShare:

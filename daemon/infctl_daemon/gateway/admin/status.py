@@ -26,6 +26,7 @@ from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.server.readiness import store_state
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.telemetry.load_report import LoadReport
+from infctl_daemon.gateway.telemetry.poison_report import PoisonReport
 from infctl_daemon.gateway.telemetry.usage import UsageMeter
 from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
 
@@ -50,6 +51,7 @@ class GatewayStatus:
     load: LoadReport
     aborts: AbortCheck
     usage: UsageMeter
+    poison: PoisonReport
     _incarnation: str = field(default_factory=lambda: base32(os.urandom(5), 8))
     _started: str = ""
 
@@ -112,6 +114,7 @@ class GatewayStatus:
             drained=context.drained,
             replaced_by=context.replaced_by,
             launches=self.load.loads(),
+            poison=self.poison.count_by_model(),
             trials=self.replays.trials(),
             usage=self.usage.list_recent(),
             started_at=self._started,

@@ -111,7 +111,13 @@ class Assessment:
         loading = any(group.is_starting for group in self.new)
         making_room = self.status.pool in self.context.inventory.moves.pools
         awaits_operator = self.is_waiting or self.has_failed or (self.in_canary and self.has_healthy_canaries)
-        if draining or loading or making_room or awaits_operator:
+        is_in_doubt = bool(self.awaited or self.regressions)
+        # the stable template would have filled the gap if there were room, so the new one is not to blame
+        lacks_nodes = self.on_trial and any(
+            replicas.shortfall and replicas.role in history.role_specs(self.status, self.status.stable)
+            for replicas in roles
+        )
+        if draining or loading or making_room or (lacks_nodes and not is_in_doubt) or awaits_operator:
             return False
         deadline = self.policy.progress_deadline
         if self.evidence:  # gathering it takes time too

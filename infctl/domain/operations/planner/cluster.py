@@ -8,6 +8,7 @@ from enum import StrEnum
 
 from infctl.domain.group.state import ALIVE, Phase
 from infctl.domain.operations.planner.spec import Host, PoolSpec, PoolStatus, RolloutControl
+from infctl.domain.request.poison import PoisonCounts
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +117,7 @@ class Pool:
     status: PoolStatus | None = None
     queued: int | None = None
     refused_per_s: float = 0.0
+    poison: PoisonCounts = field(default_factory=PoisonCounts)
     is_probed: bool = False  # a gateway runs that gathers evidence during a rollout
 
 

@@ -14,9 +14,9 @@ from infctl.domain.operations.planner.regression import (
 )
 from infctl.domain.operations.planner.replicas import Replicas
 from infctl.domain.operations.planner.spec import PoolStatus, RoleStatus, State
+from infctl.domain.routing.trial import WATCH_FOR
 
 MAX_MOVES = 16  # failed groups in one plan; each needs a look at every node
-WATCH_FOR = 600.0  # seconds after a rollout in which failures still revert it
 
 
 def decide(rollout: Assessment) -> PoolStatus:
@@ -55,7 +55,7 @@ def _watch_after_rollout(rollout: Assessment) -> PoolStatus | None:
     for role, replicas in rollout.roles.items():
         groups = [group for group in rollout.new if group.role == role]
         groups += [group for group in replicas.evicted if group.name in moved]
-        if why := find_late_failure(groups, timers, rollout.key):
+        if why := find_late_failure(groups, rollout.pool.poison, timers, rollout.key):
             reverted = replace(status, target=status.previous, stable=status.previous, previous="", promoted=False)
             return history.mark(reverted, State.REVERTING, why)
     return None

@@ -14,6 +14,7 @@ from infctl.domain.model import Role
 from infctl.domain.operations.planner.cluster import Group
 from infctl.domain.operations.planner.evidence import ENOUGH_REQUESTS, Sample
 from infctl.domain.operations.planner.timers import Timers
+from infctl.domain.request.poison import PoisonCounts
 from infctl.domain.routing.trial import MIN_FAILURES, MIN_SAMPLES, is_failing
 
 MIN_RESTARTS = 3
@@ -90,14 +91,15 @@ def find_worse_service(new: Sample, old: Sample, timers: Timers, rollout: Hashab
         yield Regression(why, slow, timers.age("slow prefill", rollout) >= SLOW_FOR)
 
 
-def find_late_failure(groups: Sequence[Group], timers: Timers, rollout: Hashable) -> str:
+def find_late_failure(groups: Sequence[Group], poison: PoisonCounts, timers: Timers, rollout: Hashable) -> str:
     """Say why most groups of a role fail after their rollout, or return "". One host's fault is not the template's."""
     reasons = {crash.groups[0].name: crash.why for crash in find_crashes(groups, (), timers, rollout)}
+    reasons |= {group.name: _regression_of(group, "failed").why for group in groups if group.phase == Phase.FAILED}
+    if _is_poison_to_blame(groups, poison):
+        reasons = {}
     for group in groups:
         load = group.load
-        if group.phase == Phase.FAILED:
-            reasons[group.name] = _regression_of(group, "failed").why
-        elif is_failing(load.failures, load.attempts + load.streams):
+        if is_failing(load.failures, load.attempts + load.streams):
             reasons[group.name] = f"group/{group.name} failed {load.failures} requests in a minute"
     failing_hosts = {group.nodes for group in groups if group.name in reasons}
     if len(failing_hosts) == 1 and any(group.ready and group.nodes not in failing_hosts for group in groups):
@@ -105,6 +107,15 @@ def find_late_failure(groups: Sequence[Group], timers: Timers, rollout: Hashable
     if 2 * len(reasons) <= len(groups) or timers.age("late failure", rollout, groups[0].role) < FAILING_FOR:
         return ""
     return f"{len(reasons)} of {len(groups)} groups fail since the rollout; {next(iter(reasons.values()))}"
+
+
+def _is_poison_to_blame(groups: Sequence[Group], poison: PoisonCounts) -> bool:
+    """Check whether a few requests explain the crashes. A template that most requests crash is broken."""
+    if not poison.suspects:
+        return False
+    may_serve_again = any(group.phase != Phase.FAILED for group in groups)
+    is_too_early = poison.suspects < MIN_FAILURES and may_serve_again
+    return poison.finished > poison.suspects or is_too_early
 
 
 def _regression_of(group: Group, what: str) -> Regression:

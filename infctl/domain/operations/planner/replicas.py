@@ -49,6 +49,11 @@ class Replicas:
         return max(0, self.size - len(self.parked))
 
     @property
+    def shortfall(self) -> int:
+        """How many of the wanted groups have no place, with any template."""
+        return max(0, self.wanted - len(self.new) - len(self.old) - len(self.leaving))
+
+    @property
     def groups(self) -> list[Group]:
         return self.new + self.old + self.evicted + self.parked + self.leaving
 

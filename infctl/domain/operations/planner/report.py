@@ -49,6 +49,11 @@ def describe(
     """Return what the pool most waits for, or "" if its groups are as wanted, and a hint."""
     for role, one in roles.items():
         outcome = outcomes[role]
+        if outcome.refusal and one.shortfall:
+            return (
+                f"no room for {_groups(one, one.shortfall)}, so no old one may stop: {outcome.refusal}",
+                "bring back or add a node, lower replicas or minReady, or raise rollout.maxUnavailable",
+            )
         if outcome.refusal:
             return (
                 f"a new group cannot start beside the old ones, and no old one may stop first: {outcome.refusal}",

@@ -18,7 +18,7 @@ from infctl.domain.operations.planner.availability import PARTNER, Availability
 from infctl.domain.operations.planner.cluster import Group
 from infctl.domain.operations.planner.placement import Placer
 from infctl.domain.operations.planner.replicas import Context, Replicas
-from infctl.domain.operations.planner.spec import PoolSpec, PoolStatus, RoleSpec
+from infctl.domain.operations.planner.spec import PoolSpec, PoolStatus, RoleSpec, State
 
 DOWN_AFTER = 15.0  # until then, a group that is not ready may only be registering again
 RELEASE_TIMEOUT = 30.0  # for a node to report that a stopped group's GPUs are free
@@ -292,7 +292,7 @@ class Steps:
 
     def _make_room(self, replicas: Replicas, spec: RoleSpec, goal: int, stage: Stage) -> None:
         """Retire groups ahead of their replacements, where these cannot start beside them."""
-        outcome, policy = self.outcomes[replicas.role], self._spec.rollout
+        outcome = self.outcomes[replicas.role]
         missing = goal - len(replicas.new) - outcome.created
         if missing <= 0 or (outcome.created and not outcome.unplaced):
             return
@@ -304,13 +304,17 @@ class Steps:
         staying = len(replicas.new) + outcome.created + sum(group.name not in going for group in replicas.old)
         coming = min(room, self._limit(replicas, stage) - staying)
         missing = 0 if staying + coming > replicas.wanted else missing - coming  # a surge is about to be possible
+        max_unavailable = self._spec.rollout.max_unavailable
+        if self._status.history[0].state == State.REVERTING and not going and not outcome.created:
+            # groups that were lost with their node must not keep a failed template in service
+            max_unavailable += replicas.shortfall if max_unavailable else 0
         candidates = self._candidates(replicas, going, stage)
         if missing > 0 and candidates and self._fits_in_the_end(replicas, spec):
-            candidates.sort(key=lambda group: bool(self._available.refusal([group], policy.max_unavailable)))
+            candidates.sort(key=lambda group: bool(self._available.refusal([group], max_unavailable)))
             # with maxSurge 0 there may be room already, and then any old group will do
             sets = ([group] for group in candidates) if room > coming else placer.make_room(candidates, going)
             for _, groups in zip(range(missing), sets, strict=False):
-                if refusal := self._available.refusal(groups, policy.max_unavailable):
+                if refusal := self._available.refusal(groups, max_unavailable):
                     outcome.refusal = refusal
                     break
                 coming += 1

@@ -10,6 +10,7 @@ from infctl.domain.operations.planner.actions import Create, Drain
 from infctl.domain.operations.planner.cluster import Load
 from infctl.domain.operations.planner.history import MAX_HISTORY
 from infctl.domain.operations.planner.timers import Memory
+from infctl.domain.request.poison import PoisonCounts
 from tests.support.model_cluster import ModelCluster, Template, node, role
 
 USUAL = {"attempts": 100, "itl_ms": 20.0, "ttft_ms": 300.0, "prompt_tokens": 100_000, "cached_tokens": 80_000}
@@ -379,3 +380,47 @@ def test_probes_do_not_outweigh_the_only_client_request(failures, final):
     loads["v2"] = Load(probes=6, attempts=6)
     assert cluster.run(400).did(Drain) == []
     assert cluster.run(1600).versions() == {final: 1}
+
+
+def lose_node_in_rollout(lost, seconds):
+    cluster = ModelCluster(*(node(name, 1) for name in "abcde"))
+    cluster.apply("v1", role(5))
+    cluster.run(30).apply("v2", role(5))
+    cluster.run(seconds).set_node(lost, alive=False)
+    return cluster
+
+
+@pytest.mark.parametrize("seconds", [10, 25, 70])
+@pytest.mark.parametrize("lost", "ae")
+def test_lost_node_does_not_fail_a_good_template(lost, seconds):
+    cluster = lose_node_in_rollout(lost, seconds).run(2000)
+    assert (cluster.status.state, len(cluster.ready())) == ("progressing", 4)
+    assert "bring back or add a node" in cluster.status.hint
+    cluster.set_node(lost, alive=True)
+    assert cluster.run(600).versions() == {"v2": 5}
+
+
+def test_revert_proceeds_despite_a_lost_node():
+    cluster = lose_node_in_rollout("e", 90).run(120)
+    assert cluster.versions()["v2"] >= 2
+    cluster.load = lambda group: Load(attempts=100, failures=100 * (group.template_hash == "v2"))
+    assert [group.template_hash for group in cluster.run(900).ready()] == ["v1"] * 4
+    assert cluster.fewest_ready == 3
+
+
+@pytest.mark.parametrize(
+    ("suspects", "finished", "phase", "target"),
+    [
+        (0, 0, "loading", "v1"),
+        (1, 0, "loading", "v2"),
+        (8, 200, "failed", "v2"),
+        (8, 2, "loading", "v1"),
+        (2, 0, "failed", "v1"),
+    ],
+)
+def test_late_crashes_revert_unless_poison_explains_them(suspects, finished, phase, target):
+    cluster = rolling().run(200)
+    cluster.pools["chat"] = replace(cluster.pools["chat"], poison=PoisonCounts(suspects, finished))
+    for name in cluster.groups:
+        cluster.set_group(name, ready=False, phase=phase, restarts=3)
+    assert cluster.run(100).status.target == target
