@@ -83,7 +83,8 @@ def find_worse_service(new: Sample, old: Sample, timers: Timers, rollout: Hashab
         yield Regression(why, failing or with_failures, proven)
     if _decodes_slower(new, old):
         why = f"the inter-token latency of the new groups is {new.itl_ms:.0f} ms, of the old ones {old.itl_ms:.0f} ms"
-        proven = not _is_filling_its_cache(new, old) and timers.age("slow decode", rollout) >= SLOW_FOR
+        # agents' prompts keep arriving, so a prefill must not start the clock again
+        proven = timers.total(("slow decode", rollout), counts_now=not _is_filling_its_cache(new, old)) >= SLOW_FOR
         yield Regression(why, [group for group in new.groups if (group.load.itl_ms or 0) > RATIO * old.itl_ms], proven)
     if _starts_slower(new, old):
         why = f"the time to first token of the new groups is {new.ttft_ms:.0f} ms, of the old ones {old.ttft_ms:.0f} ms"

@@ -55,5 +55,13 @@ class Timers:
         """Return for how many seconds every plan has asked for `key`."""
         return self.now - self.first(key, self.now)
 
+    def total(self, key: Hashable, *, counts_now: bool) -> float:
+        """Like `age`, but the clock stands still in plans that do not count."""
+        asked_at, seconds = self.recall(key, (self.now, 0.0))
+        if counts_now:
+            seconds += self.now - asked_at
+        self.remember(key, (self.now, seconds))
+        return seconds
+
     def memory(self) -> Memory:
         return Memory(self.now, self._after)

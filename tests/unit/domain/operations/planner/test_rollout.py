@@ -424,3 +424,13 @@ def test_late_crashes_revert_unless_poison_explains_them(suspects, finished, pha
     for name in cluster.groups:
         cluster.set_group(name, ready=False, phase=phase, restarts=3)
     assert cluster.run(100).status.target == target
+
+
+def test_occasional_prefills_do_not_excuse_slow_decoding():
+    def load_of(group):
+        load = Load(**USUAL, streams=4, prefill_tokens_per_s=8000.0)
+        return replace(load, itl_ms=60.0, waiting=int(cluster.now % 30 == 0)) if group.template_hash == "v2" else load
+
+    cluster = rolling()
+    cluster.load = load_of
+    assert cluster.run(200).status.state == "reverted"
