@@ -58,10 +58,9 @@ async def matches_known(
         if prefix != known:
             answer = prefix + await generate(prefix)
     # sampling is slow, and warm-up may have skipped it as unsafe too, so it is the last resort
-    if len(unscored) > allowed_unscored(len(known)):
-        for prefix, tokens in unscored.items():
-            if not await _are_likely(tokens, prefix, sample):
-                return False
+    for prefix in list(unscored)[allowed_unscored(len(known)) :]:
+        if not await _are_likely(unscored[prefix], prefix, sample):
+            return False
     return True
 
 
