@@ -91,6 +91,8 @@ def _replicas(ctx: PageContext, page: Page, name: str) -> None:
     if status is None:
         return
     page.fact("Rollout", reason_and_message(status.state, status.message))
+    if any(move.awaits_drain_of for counts in status.roles.values() for move in counts.moves):
+        page.fact("To make room", status.hint)
     if status.evidence:
         page.fact("Evidence", status.evidence)
     page.fact("Template", status.target, f"last complete {status.stable}" * (status.stable not in ("", status.target)))

@@ -96,7 +96,7 @@ async def test_damage_ends_a_busy_launch(cluster, args, fault, evidence):
     async with keep_busy(cluster):
         await wait_for_canaries(cluster, 1)
         await break_it(admin, kind="wrong_token", **fault)
-        notice = await cluster.fault(endpoint.launch)
+        notice = await cluster.fault(endpoint.launch, seconds=180)  # without logprobs, it takes hundreds of draws
     assert notice.reason == "canary-failed"
     assert evidence in notice.evidence
 

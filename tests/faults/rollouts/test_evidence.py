@@ -5,14 +5,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import re
+import shlex
 import sys
 from pathlib import Path
+from random import Random
 
 import aiohttp
 import pytest
 
 from infctl.adapters.free_port import free_port
+from infctl.domain.operations.planner.regression import FAILING_FOR
 from infctl_daemon.engine.sim.model import write_model
+from tests.faults.gateway.test_poison import POISON
 from tests.support.cluster import running
 from tests.support.gpu_cluster import gpu_at, watching
 from tests.support.gpus import FakeGpus
@@ -144,7 +149,100 @@ async def test_groups_avoid_a_gpu_that_another_program_holds(tmp_path):
 
 async def test_bursts_scale_up(operator):
     operator.template |= {"maxRunning": 4, "maxQueued": 8}
-    operator.spec["autoscale"] = {"minReplicas": 2, "maxReplicas": 3}
+    operator.spec["autoscale"] = {"minReplicas": 2, "maxReplicas": 4}
     await operator.roll_out()
-    async with traffic(operator, body(tokens=12), every=15, at_once=80):
-        await operator.until(lambda ready: len(ready) == 3, "a group is added")
+    request = body(tokens=40)
+    async with traffic(operator, request, every=15, at_once=40) as responses:
+        await operator.until(lambda ready: len(ready) == 4, "groups are added")
+    assert errors(responses), "two groups refuse part of a burst"
+    await operator.cluster.settled()
+    assert errors(await asyncio.gather(*(watch(operator.cluster.url, request, timeout=600) for _ in range(40)))) == []
+
+
+@pytest.mark.long
+async def test_poison_prompts_do_not_revert_a_rollout(operator):
+    operator.template["engineArgs"] = ["--sim-poison-token", str(POISON)]
+    await operator.roll_out()
+    operator.template["maxQueued"] = 65
+    await operator.roll_out()
+    async with traffic(operator, body(tokens=3), every=0.5):
+        for _ in range(2):
+            response = await watch(operator.cluster.url, body([5, POISON, 6]), timeout=200)
+            assert response.error["type"] == "poison"
+            await operator.until(lambda ready: len(ready) >= 2, "the engines are back")
+        await asyncio.sleep(2 * FAILING_FOR)
+    assert (await operator.cluster.pool_status()).history[0].state == "complete"
+
+
+@pytest.mark.long
+async def test_template_that_every_client_crashes_is_reverted_late(operator):
+    await operator.roll_out()
+    operator.template["engineArgs"] = ["--sim-poison-token", str(POISON)]
+    await operator.roll_out()
+    request = body([5, POISON, 6], 3)
+    async with traffic(operator, request, every=2):
+        await operator.cluster.settled("reverted", timeout=400)
+    assert errors([await watch(operator.cluster.url, request)]) == []
+
+
+@contextlib.asynccontextmanager
+async def agents(operator, count):
+    """Run conversations of 120,000 tokens that grow by 870 a step. Yields the responses, once all are cached."""
+    responses = []
+    stopping = asyncio.Event()
+    await operator.cluster.settled()
+
+    async def converse(random):
+        prompt = random.choices(range(20, 120), k=120_000)
+        while not stopping.is_set():
+            responses.append(response := await watch(operator.cluster.url, body(prompt, 250), timeout=600))
+            prompt += response.ids + random.choices(range(20, 120), k=870)
+            await asyncio.sleep(1)
+
+    async with asyncio.TaskGroup() as tasks:
+        for seed in range(count):
+            tasks.create_task(converse(Random(seed)))
+        await until(lambda: len(responses) >= 2 * count, 600, "the conversations are cached", every=1)
+        yield responses
+        stopping.set()
+
+
+@pytest.mark.long
+@pytest.mark.timeout(2400)
+@pytest.mark.parametrize("is_good", [True, False], ids=["good", "three times slower"])
+async def test_rollout_under_agent_traffic(operator, is_good):
+    write_model(Path(operator.template["modelPath"]), context=400_000)
+    for key in ("drain", "restart", "health"):
+        del operator.template[key]
+    operator.template["engineArgs"] = ["--max-total-tokens", "3000000"]
+    await operator.roll_out()
+    before = await operator.launches()
+    async with agents(operator, 6) as responses:
+        operator.template["engineArgs"] += ["--sim-decode-seconds", "0.05" if is_good else "0.15"]
+        await operator.apply()
+        await operator.cluster.settled("complete" if is_good else "reverted", timeout=1800)
+    assert errors(responses) == []
+    assert await operator.launches() & before == (set() if is_good else before)
+
+
+@pytest.mark.long
+async def test_hinted_drain_makes_room(tmp_path):
+    with contextlib.closing(FakeGpus(tmp_path, count=3)) as gpus:
+        async with running(tmp_path, (), **watching(tmp_path, gpus)) as cluster:
+            operator = Operator(cluster)
+            operator.spec |= {"replicas": 1, "placement": {}}
+            late = {**operator.spec, "model": "late", "template": dict(operator.template), "placement": {"gpus": ["0"]}}
+            operator.template["tensorParallel"] = 2
+            await operator.roll_out()
+            before = await operator.launches()
+            document = {"apiVersion": "infctl/v1", "kind": "Pool", "metadata": {"name": "late"}, "spec": late}
+            (tmp_path / "late.yaml").write_text(json.dumps(document))
+            await operator.infctl("apply", "-f", str(tmp_path / "late.yaml"), "--yes")
+
+            async def find_command():
+                return re.search(r"`infctl\s+(drain[^`]+)`", await operator.infctl("describe", "pool/late"))
+
+            command = await until(find_command, 120, "the status names a command", every=2)
+            assert await operator.launches() == before
+            await operator.infctl(*shlex.split(command[1]), "--yes")
+            await operator.until(lambda ready: {group.pool for group in ready} == {"tiny", "late"}, "both pools serve")
