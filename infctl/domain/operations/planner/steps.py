@@ -18,7 +18,7 @@ from infctl.domain.operations.planner.availability import PARTNER, Availability
 from infctl.domain.operations.planner.cluster import Group
 from infctl.domain.operations.planner.placement import Placer
 from infctl.domain.operations.planner.replicas import Context, Replicas
-from infctl.domain.operations.planner.spec import PoolSpec, PoolStatus, RoleSpec
+from infctl.domain.operations.planner.spec import PoolSpec, PoolStatus, RoleSpec, State
 
 DOWN_AFTER = 15.0  # until then, a group that is not ready may only be registering again
 RELEASE_TIMEOUT = 30.0  # for a node to report that a stopped group's GPUs are free
@@ -223,6 +223,7 @@ class Steps:
             return
         needless = len(replicas.evicted) + sum(group in self._available for group in new + old) - wanted
         self._retire_some(replicas, replicas.evicted, needless, "")
+        self._retire_moved(replicas)
         self._retire_some(replicas, new, len(new) - wanted, "scaled down")
         # canaries run beside the old groups, unless they need their room
         replacing = stage is Stage.ALL or (stage is Stage.CANARY and self.outcomes[replicas.role].unplaced and goal)
@@ -231,6 +232,13 @@ class Steps:
             for group in old:
                 if group.name in self._down and group.template_hash != self._status.stable:
                     self.retire(group, "its template was abandoned and it does not serve")
+
+    def _retire_moved(self, replicas: Replicas) -> None:
+        """Retire the groups that make room, once the role is no more groups short than their moves allow."""
+        for group in replicas.evicted:
+            move = self._context.inventory.moves.by_group.get(group.name)
+            if move and not self._available.refusal([group], min(move.unavailable, self._spec.rollout.max_unavailable)):
+                self.retire(group, replicas.trouble[group.name])
 
     def _proven(self, replicas: Replicas) -> int:
         return sum(group in self._available for group in replicas.new)
@@ -284,7 +292,7 @@ class Steps:
 
     def _make_room(self, replicas: Replicas, spec: RoleSpec, goal: int, stage: Stage) -> None:
         """Retire groups ahead of their replacements, where these cannot start beside them."""
-        outcome, policy = self.outcomes[replicas.role], self._spec.rollout
+        outcome = self.outcomes[replicas.role]
         missing = goal - len(replicas.new) - outcome.created
         if missing <= 0 or (outcome.created and not outcome.unplaced):
             return
@@ -296,13 +304,17 @@ class Steps:
         staying = len(replicas.new) + outcome.created + sum(group.name not in going for group in replicas.old)
         coming = min(room, self._limit(replicas, stage) - staying)
         missing = 0 if staying + coming > replicas.wanted else missing - coming  # a surge is about to be possible
+        max_unavailable = self._spec.rollout.max_unavailable
+        if self._status.history[0].state == State.REVERTING and not going and not outcome.created:
+            # groups that were lost with their node must not keep a failed template in service
+            max_unavailable += replicas.shortfall if max_unavailable else 0
         candidates = self._candidates(replicas, going, stage)
         if missing > 0 and candidates and self._fits_in_the_end(replicas, spec):
-            candidates.sort(key=lambda group: bool(self._available.refusal([group], policy.max_unavailable)))
+            candidates.sort(key=lambda group: bool(self._available.refusal([group], max_unavailable)))
             # with maxSurge 0 there may be room already, and then any old group will do
             sets = ([group] for group in candidates) if room > coming else placer.make_room(candidates, going)
             for _, groups in zip(range(missing), sets, strict=False):
-                if refusal := self._available.refusal(groups, policy.max_unavailable):
+                if refusal := self._available.refusal(groups, max_unavailable):
                     outcome.refusal = refusal
                     break
                 coming += 1
