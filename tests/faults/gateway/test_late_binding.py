@@ -139,22 +139,17 @@ async def test_a_light_key_is_served_from_a_full_pool(clients):
     assert not any(seen.error for seen in flood if seen.status == 200), "they outwait queueSeconds"
 
 
-@pytest.mark.parametrize(("other", "prompt_tokens"), [("gold", 120), ("light", 1)], ids=["by weight", "by tokens"])
+@pytest.mark.parametrize(("other", "prompt_tokens"), [("gold", 2051), ("light", 1)], ids=["by weight", "by tokens"])
 async def test_keys_share_the_slots(clients, other, prompt_tokens):
-    """Against a key whose requests cost 180 tokens: three times its weight, or a third of its tokens."""
+    """Against a key whose requests cost 3,075 tokens: three times its weight, or a third of its tokens."""
     on_group = await clients.fill()
-    heavy = await clients.queue(8, tokens=SHORT, prompt=new_prompt(120))
-    others = await clients.queue(16, key=other, tokens=SHORT, prompt=new_prompt(prompt_tokens))
-    try:
-        for group in "ab":
-            await clients.fault(group, kind="hold", at=1)
-        for seen in on_group["a"] + on_group["b"]:
-            seen.task.cancel()
-        await started(heavy + others, 8)
-        assert (count_started(heavy), count_started(others)) == (2, 6)
-    finally:
-        for group in "ab":
-            await clients.fault(group, kind="clear")
+    heavy = [clients.send(prompt=new_prompt(2051))[0] for _ in range(8)]
+    others = [clients.send(key=other, prompt=new_prompt(prompt_tokens))[0] for _ in range(16)]
+    await until(lambda: all(seen.status for seen in heavy + others), 30, "all are admitted")
+    for freed, seen in enumerate(on_group["a"] + on_group["b"], 1):
+        seen.task.cancel()
+        await started(heavy + others, freed)
+    assert (count_started(heavy), count_started(others)) == (2, 6)
 
 
 async def test_traffic_elsewhere_puts_no_key_behind_a_flood(clients):
