@@ -146,3 +146,10 @@ def test_bursts_scale_up_and_the_groups_stay(period, load_seconds):
 def test_light_load_scales_down():
     counts, refused = run_scaling("chat", lambda now: 0.5, load_seconds=60, hours=1, replicas=8)
     assert (counts, refused) == ([8, 7, 6, 5, 4, 3, 2], 0)
+
+
+def test_routing_does_not_hide_a_slow_template():
+    """With this seed's long answers, a group that routing avoids looks less than twice as slow."""
+    run = run_rollout(101)
+    assert "3 times slower" in run.setting
+    assert run.state == "reverted" and run.largest_share <= 0.5

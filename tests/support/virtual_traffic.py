@@ -156,9 +156,11 @@ class _Prompt:
         return [self._state(self.engines[endpoint.launch]) for endpoint in endpoints]
 
     def _state(self, engine):
-        """A slow engine is known from the start, which gives it the least traffic to be judged by."""
+        """A slow engine is known from the start. As in a gateway, that does not count while it is on trial."""
         slowdown = engine.defect.slowdown
-        delay = self.request.output * STEP_SECONDS * (slowdown - 1) if slowdown >= SLOW else 0.0
+        share = engine.gateway.share
+        is_on_trial = share and share.template_hash == engine.endpoint.template_hash
+        delay = self.request.output * STEP_SECONDS * (slowdown - 1) if slowdown >= SLOW and not is_on_trial else 0.0
         return CacheState(
             engine.cached(self.request), engine.queued_tokens, PREFILL_RATE / slowdown, decode_delay=delay
         )

@@ -53,7 +53,7 @@ class StragglerMonitor:
         streams = [
             stream
             for launch in stragglers
-            if launch in speeds.slowdown and not self._is_on_trial(launch)
+            if launch in speeds.slowdown and not self.table.is_on_trial(launch)
             for stream in self.registry.streams_on(launch)
             if stream.decoding and stream.contract in CONTINUED
             if not stream.caller.pin and stream.id not in self._moved_ids
@@ -62,13 +62,6 @@ class StragglerMonitor:
             group = self._choose_faster_group(stream, slow_launches)
             if group and self.migrator.move(stream, "the straggler check", group) is None:
                 self._moved_ids.add(stream.id)
-
-    def _is_on_trial(self, launch: str) -> bool:
-        """Return whether a rollout judges the launch's template, which it does by these streams."""
-        record = self.table.record(launch)
-        if record is None or record.pool not in self.table.trials:
-            return False
-        return self.table.trials[record.pool].template_hash == record.template_hash
 
     def _choose_faster_group(self, stream: Stream, slow_launches: tuple[str, ...]) -> str:
         """Return a group with a free slot to which it pays to move the stream, or ""."""

@@ -178,6 +178,13 @@ class RoutingTable:
     def pool(self, name: str) -> PoolSpec | None:
         return self._pools.get(name)
 
+    def is_on_trial(self, launch: str) -> bool:
+        """Return whether a rollout judges the launch's template. It must keep its load: small batches hide slowness."""
+        record = self._launches.get(launch)
+        if record is None or record.pool not in self.trials:
+            return False
+        return self.trials[record.pool].template_hash == record.template_hash
+
     def pair_state(self, prefill: str, decode: str) -> PairState:
         return self._pairs.get(decode, {}).get(prefill, PairState.UNCHECKED)
 

@@ -138,7 +138,7 @@ class PrefixLookup:
             replicas = self._table.prefixes[endpoint.launch]
             replica = replicas[0] if len(replicas) == 1 else self._choose(replicas, endpoint.gateways)
             state = self.state_on(replica)
-        if endpoint.launch in self._table.speeds.slowdown:
+        if endpoint.launch in self._table.speeds.slowdown and not self._table.is_on_trial(endpoint.launch):
             state = state._replace(decode_delay=self._decode_delay(endpoint.launch))
         self._found[endpoint.launch] = replica, state
         return replica, state

@@ -89,6 +89,7 @@ async def test_a_group_is_called_deterministic_only_with_the_version_that_makes_
     await learn_version(asked)
     context: Any = SimpleNamespace(node="n", read_api="", advertise="h")
     asked.running_limit = 0
+    asked.kv_tokens = 0
     written = record(context, asked, 1, "ready")
     assert (written.engine_version, written.deterministic) == (version, exact)
 
