@@ -13,6 +13,7 @@ import sys
 import time
 from collections import Counter
 from dataclasses import asdict
+from functools import partial
 from typing import Any
 
 import httpx
@@ -24,6 +25,7 @@ PROMPTS = 4
 BUCKET_S = 0.25
 TICK_S = 0.05
 BURST_ARRIVAL_S = 1.5  # for a burst to fill the queues
+MAX_POOLED = 100  # httpx scans its whole pool for each request, which would hold a burst up for seconds
 OVERTAKERS = 2  # requests of each kind that must overtake a burst
 _FLOWING = 3  # streams with tokens
 
@@ -50,7 +52,8 @@ class LoadGenerator:
         trust = ssl.create_default_context()
         if self._wish.ca:
             trust.load_verify_locations(self._wish.ca)
-        async with httpx.AsyncClient(timeout=timeout, limits=limits, verify=trust, trust_env=False) as self._http:
+        self._open_http = partial(httpx.AsyncClient, timeout=timeout, limits=limits, verify=trust, trust_env=False)
+        async with self._open_http() as self._http:
             commands = asyncio.create_task(self._listen())
             ticks = asyncio.create_task(self._tick())
             try:
@@ -86,7 +89,11 @@ class LoadGenerator:
         task.add_done_callback(lambda done: self._running.pop(done, None))
 
     async def _serve(self, client: LoadClient, reference: list[int] | None) -> None:
-        emit(kind="answer", **asdict(await client.run(self._http, reference)))
+        if len(self._running) <= MAX_POOLED:
+            emit(kind="answer", **asdict(await client.run(self._http, reference)))
+            return
+        async with self._open_http() as http:
+            emit(kind="answer", **asdict(await client.run(http, reference)))
 
     def _count(self, tokens: int) -> None:
         self._rate[int((time.monotonic() - self._wish.began) / BUCKET_S)] += tokens
