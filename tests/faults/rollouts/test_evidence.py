@@ -151,7 +151,7 @@ async def test_bursts_scale_up(operator):
     operator.template |= {"maxRunning": 4, "maxQueued": 8}
     operator.spec["autoscale"] = {"minReplicas": 2, "maxReplicas": 4}
     await operator.roll_out()
-    request = body(tokens=40)
+    request = body(tokens=80)  # long enough that part of a burst would wait beyond queueSeconds
     async with traffic(operator, request, every=15, at_once=40) as responses:
         await operator.until(lambda ready: len(ready) == 4, "groups are added")
     assert errors(responses), "two groups refuse part of a burst"
