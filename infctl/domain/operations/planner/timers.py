@@ -56,7 +56,7 @@ class Timers:
         return self.now - self.first(key, self.now)
 
     def total(self, key: Hashable, *, counts_now: bool) -> float:
-        """Like `age`, but the clock stands still in plans that do not count."""
+        """Like `age`, but only the time of plans with `counts_now` is added."""
         asked_at, seconds = self.recall(key, (self.now, 0.0))
         if counts_now:
             seconds += self.now - asked_at
