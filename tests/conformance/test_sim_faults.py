@@ -176,8 +176,12 @@ def test_a_detokenizer_that_leaves_with_code_0_is_not_missed(start_sim: Start):
 def test_names_in_shared_memory_outlive_a_killed_tree_and_no_other(start_sim: Start):
     def names(sim: Sim) -> set[str]:
         mapped = procfs.shared_memory(sim.process.pid)
-        return {n for n in os.listdir("/dev/shm") if n in mapped or n.endswith(f"_{sim.pids.get('0')}_0")}
+        suffix = f"_{sim.pids.get('0')}_0"
+        found = {name for name in os.listdir("/dev/shm") if name in mapped or name.endswith(suffix)}
+        # Pids are reused, so an older file with this pid is from a rank that another test killed.
+        return {name for name in found if os.stat(f"/dev/shm/{name}").st_mtime > began - 1}
 
+    began = time.time()
     assert names(start_sim()) == set()
     killed, asked = start_sim("--sim-named-memory"), start_sim("--sim-named-memory")
     left, tidy = names(killed), names(asked)
