@@ -7,6 +7,7 @@ spec:
   model: llama-3.1-8b               # the model name that clients request
   # aliases: [default, gpt-4o-mini] # other names for it
   minReady: 1
+  launchWaitSeconds: 1800           # with no group ready, requests wait this long for one that is starting; 0: off
   routing: cache-aware              # or least-loaded
   seedRequests: false               # true: every sampled request without a seed gets one
   # kvStore: {path: /mnt/kv}        # groups share KV in this folder; see docs/operate/kv-store.md

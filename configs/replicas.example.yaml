@@ -7,6 +7,7 @@ metadata:
 spec:
   model: qwen3-8b
   minReady: 2
+  launchWaitSeconds: 1800           # with no group ready, requests wait this long for one that is starting
   replicas: 4                       # groups qwen-0, qwen-1, ...
   spares: 0                         # extra groups that are loaded, and serve only in place of a missing one
   template:                         # a group's spec without pool, node and hosts; a change rolls out

@@ -60,6 +60,9 @@ class Keys:
     def pool_status(self, pool: str) -> str:
         return f"{self.pools}{pool}/status"
 
+    def pool_launch_time(self, pool: str) -> str:
+        return f"{self.pools}{pool}/launch-time"
+
     def pool_rollout(self, pool: str) -> str:
         return f"{self.pools}{pool}/rollout"
 

@@ -86,6 +86,7 @@ class PoolSpec(Record, frozen=True, kw_only=True):
     aliases: list[str] = msgspec.field(default_factory=list)  # other names for `model`
     routing: str = "cache-aware"
     seed_requests: bool = False  # gateways give a seed to every sampled request without one
+    launch_wait: float = 0.0  # how long requests without a worker may wait for a launch that is on its way
     roles: dict[str, RoleSpec] = msgspec.field(default_factory=dict)  # the groups that the controller keeps running
     rollout: RolloutPolicy = msgspec.field(default_factory=RolloutPolicy)
     restarted_at: str = ""  # set by `infctl rollout restart`; `apply` keeps it

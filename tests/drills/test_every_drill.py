@@ -13,13 +13,14 @@ pytestmark = [pytest.mark.faults, pytest.mark.timeout(1500)]
 
 # Each share has its own cluster. The longest comes first.
 _SPECIAL = {name for name, d in shipped().items() if d.wired or d.replicated or d.kv_store or d.paired}
-_PLAIN = [name for name in shipped() if name not in {*_SPECIAL, "soak"}]
+_PLAIN = [name for name in shipped() if name not in {*_SPECIAL, "soak", "kill-only-replica"}]
 SHARES = [
     pytest.param(["soak"], marks=pytest.mark.long),
     pytest.param(["replace-lost-node"], marks=pytest.mark.long),  # a node counts as lost after a minute
     [name for name, drill in shipped().items() if drill.wired],
     [name for name, drill in shipped().items() if drill.replicated and name != "replace-lost-node"],
     *(_PLAIN[n::3] for n in range(3)),
+    ["kill-only-replica"],
     [name for name, drill in shipped().items() if drill.paired],
     ["lose-kv-store"],
 ]

@@ -89,7 +89,7 @@ async def test_a_download_keys_and_tls_from_a_pasted_line(home, tmp_path):
 
     def use():
         with serving(home, *line.split(), "--engine", "sim") as started:
-            assert "downloading org/tiny" in started.stderr and "cannot survive a crash" in started.stderr
+            assert "downloading org/tiny" in started.stderr and "pause after a crash" in started.stderr
             assert (tmp_path / "models" / "models--org--tiny").is_dir()
             trust = {name: str(authority.folder / "ca.pem") for name in ("SSL_CERT_FILE", "CURL_CA_BUNDLE")}
             env = home.env | trust | {"INFCTL_API_KEY": KEY}

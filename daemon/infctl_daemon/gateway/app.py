@@ -62,12 +62,14 @@ from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.routing.worker_rpc import WorkerRpc
 from infctl_daemon.gateway.scheduler.admission import Admission
 from infctl_daemon.gateway.scheduler.dispatcher import Dispatcher
+from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
 from infctl_daemon.gateway.scheduler.migration import Migrator
 from infctl_daemon.gateway.scheduler.peer_state import PeerState
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.scheduler.router import Router
 from infctl_daemon.gateway.scheduler.slot_queue import SlotQueue
 from infctl_daemon.gateway.scheduler.slots import Slots
+from infctl_daemon.gateway.server.launch_queue import LaunchQueue
 from infctl_daemon.gateway.server.listener import Listener
 from infctl_daemon.gateway.server.model_names import ModelNames
 from infctl_daemon.gateway.server.pipeline import Pipeline
@@ -201,8 +203,9 @@ class Gateway:
         self._stragglers = StragglerMonitor(context=context, table=table, engines=self.engines)
         self.tracer = self._tracer()
         trace_of = self.tracer.context_for if self.tracer else lambda stream, epoch: stream.caller.trace
+        self._launches = LaunchWatch(context=context, table=table, store=self.store)
         self.dispatcher = Dispatcher(
-            *shared, self.detector, self.poller, self.pool, self.last_seen, self._engine_ssl, trace_of
+            *shared, self.detector, self.poller, self.pool, self.last_seen, self._engine_ssl, trace_of, self._launches
         )
         self.stream_info = StreamInfoCache(self.token_log)
         self.stream_metrics = StreamMetrics(context, table)
@@ -276,12 +279,15 @@ class Gateway:
         )
         registry.observers.insert(registry.observers.index(requests), usage)
         auth = self._auth = AuthMiddleware(access, self._log, context.counters)
+        launch_queue = LaunchQueue(context=context, launches=self._launches, pipeline=self.pipeline)
+        self.admission.count_awaiting_launch = launch_queue.__len__
         routes = ClientRoutes(
             context,
             table,
             registry,
             auth,
             self.pipeline,
+            launch_queue,
             self.takeover,
             canceller,
             settings.max_body,
@@ -444,6 +450,7 @@ class Gateway:
             self._once_open(self._probes.run),
             self._once_open(self._drain.run, until_replaced=True),
             self._once_open(SnapshotWriter(self.table, self._snapshot).run, until_replaced=True),
+            self._launches.run(),
             self.stream_metrics.impacts.run(self._write_impact),
         ]
 

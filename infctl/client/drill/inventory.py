@@ -40,6 +40,7 @@ async def read_inventory(target: DrillTarget) -> ClusterLayout:
             allows=policy.drills.enabled,
             live=True,
             pool=_pool(s, target.pool),
+            waits_for_launch=target.pool in s.pools and s.pools[target.pool].launch_wait > 0,
         )
     by = Counter(record.owner for record in running)
     lines = lines_of(cluster.layout.root) if cluster.wired else {}
@@ -62,6 +63,7 @@ async def read_inventory(target: DrillTarget) -> ClusterLayout:
         nodes=tuple(nodes),
         allows=policy.drills.enabled,
         pool=_pool(s, POOL),
+        waits_for_launch=POOL in s.pools and s.pools[POOL].launch_wait > 0,
         paired=cluster.paired,
         kv_store=cluster.kv_store and all(one.kv_identity for one in s.endpoints.values()),
     )

@@ -89,7 +89,7 @@ class LocalCluster:
     With `gpus`, each rank gets a simulated GPU that drills can fail. With `wired`, there are two nodes with one group
     each, and all connections pass through a relay that can block them. With `replicated`, there are two nodes, and
     the controller makes the groups from a template. With `kv_store`, hand-written groups share KV. With `paired`, there
-    are two prefill groups and two decode groups.
+    are two prefill groups and two decode groups. With `single`, there is one group, and requests wait for it.
     """
 
     def __init__(
@@ -102,6 +102,7 @@ class LocalCluster:
         etcd_members: int = 1,
         gateways: int = 1,
         gpus: bool = False,
+        single: bool = False,
         wired: bool = False,
         replicated: bool = False,
         kv_store: bool = False,
@@ -116,6 +117,7 @@ class LocalCluster:
         self.gateways = {f"{GATEWAYD}{n}": f"{GATEWAY}{n}" for n in ("", *(f"-{i}" for i in range(2, gateways + 1)))}
         self.nodes = {NODED: NODE} | ({f"{NODED}-2": f"{NODE}-2"} if wired or replicated else {})
         self.gpus = gpus
+        self.single = single
         self.wired = wired
         self.replicated = replicated
         self.kv_store = kv_store
@@ -135,6 +137,9 @@ class LocalCluster:
             wires.lay(self.layout.root, endpoints, (*self.nodes, *self.gateways), GROUPS)
         ports = wires.ports_of(self.layout.root) if self.wired else None
         made = documents(chosen, gpus=self.gpus, nodes=tuple(self.nodes.values()), ports=ports)
+        if self.single:
+            made = made[:2]
+            made[0]["spec"]["launchWaitSeconds"] = chosen.start_deadline
         if self.paired:
             made = paired_documents(chosen, self.layout)
         names = [document["metadata"]["name"] for document in made[1:]]

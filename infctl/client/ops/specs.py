@@ -91,6 +91,7 @@ def pool_spec(document: PoolDocument) -> PoolSpec:
         min_ready=spec.min_ready,
         routing=spec.routing,
         seed_requests=spec.seed_requests,
+        launch_wait=spec.launch_wait_seconds,
         kv_store=_kv_store(spec.kv_store) if spec.kv_store else None,
         disruptions=spec.budgets.disruptions,
         recovery_tokens=spec.budgets.recovery_tokens,

@@ -90,9 +90,12 @@ def make_plan(
     template = {"engine": engine.value, "python": python, "modelPath": path, **spec, "env": cpu | env}
     template |= {"restart": {"loadDeadlineSeconds": LOAD_DEADLINE}, "health": {"warmup": warm_up}}
     pool = {"model": model, "replicas": replicas, "template": template, "placement": placement}
+    pool["launchWaitSeconds"] = LOAD_DEADLINE
     document = {"apiVersion": "infctl/v1", "kind": "Pool", "metadata": {"name": _pool_name(model)}, "spec": pool}
     if replicas == 1:
-        notes.append("with one replica, streams cannot survive a crash of the engine; use --replicas 2")
+        notes.append(
+            "with one replica, requests pause after a crash until the engine is back; --replicas 2 avoids that"
+        )
     if "client" not in keys and not only_this_host(listen):
         notes.append(f"anyone who can reach {listen} can use the model; set --api-key")
     cache = value_of(arguments.rest, "--download-dir")

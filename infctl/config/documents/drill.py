@@ -63,7 +63,7 @@ class FaultPart(Part):
 
     act: Annotated[str, AfterValidator(_act)]
     part: Annotated[str, AfterValidator(_part)]
-    which: Literal["busy", "idle"] = "busy"
+    which: Literal["busy", "idle", "only"] = "busy"
     after_seconds: Seconds = 0.0
     lasts_seconds: Seconds = 0.0
     count: int = Field(default=1, ge=1, le=10_000)

@@ -54,6 +54,7 @@ class PoolPart(RolePart):
     min_ready: int = Field(default=1, ge=0)
     routing: Literal["cache-aware", "least-loaded"] = "cache-aware"
     seed_requests: bool = False
+    launch_wait_seconds: float = Field(default=0.0, ge=0, le=86_400)
     kv_store: KvStorePart | None = None
     budgets: BudgetsPart = Field(default_factory=BudgetsPart)
     canary: CanaryPart = Field(default_factory=CanaryPart)

@@ -47,10 +47,11 @@ class Part(StrEnum):
 
 
 class Which(StrEnum):
-    """Selects the target with the most or the fewest running streams."""
+    """Selects the target with the most or the fewest running streams, or a pool's only group."""
 
     BUSY = "busy"
     IDLE = "idle"
+    ONLY = "only"
 
 
 # these need network links that only a drill's own cluster has
@@ -134,6 +135,11 @@ class Drill:
     def parity(self) -> bool:
         """Whether the drill compares the gateway with the engine, and touches only its own requests."""
         return all(fault.part is Part.OWN_STREAM for fault in self.faults)
+
+    @property
+    def single(self) -> bool:
+        """Whether the drill needs a pool of one group, whose requests wait for its next launch."""
+        return any(fault.which is Which.ONLY for fault in self.faults)
 
     @property
     def wired(self) -> bool:

@@ -88,6 +88,7 @@ class ClusterLayout:
     allows: bool = False
     live: bool = False
     pool: Pool | None = None
+    waits_for_launch: bool = False  # the pool has `launchWaitSeconds`
     paired: bool = False  # its prefill groups obey the drill's transfer faults
     kv_store: bool = False  # every group uses a KV store that the drill may take away
 
@@ -225,11 +226,15 @@ def _at_group(fault: Fault, scene: ClusterLayout, most: int) -> Hit | PlanRefusa
             f"{down} group{' is' if down == 1 else 's are'} not ready, and one more would exceed the drill's limit",
             "infctl get groups",
         )
-    if len(ready) < 2:
+    if fault.which is Which.ONLY:
+        if len(ready) != 1 or not scene.waits_for_launch:
+            why = "this drill needs a pool with one group and launchWaitSeconds"
+            return PlanRefusal(why, "infctl drill run NAME --fresh")
+    elif len(ready) < 2:
         return PlanRefusal("no other group is ready to take over the streams", "infctl get groups")
     order = sorted(ready, key=lambda group: (group.streams, group.name))
     group = order[-1] if fault.which is Which.BUSY else order[0]
-    moves = fault.which is Which.BUSY
+    moves = fault.which is not Which.IDLE
     if fault.part is Part.GPU:
         if not group.gpus:
             return PlanRefusal(f"no GPU of group/{group.name} is monitored", "infctl dev up --gpus")

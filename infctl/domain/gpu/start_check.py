@@ -14,7 +14,7 @@ from infctl.domain.gpu.devices import Device
 from infctl.domain.gpu.findings.model import Finding
 from infctl.domain.gpu.sample import GpuSample, NodeSample
 from infctl.domain.gpu.status import GpuView
-from infctl.domain.gpu.types import GpuState, normal_pci
+from infctl.domain.gpu.types import FaultClass, GpuState, normal_pci
 
 MIB = 1 << 20
 _UNREPORTED = 1024 * MIB  # assumed for a process if the driver reports no memory use at all
@@ -42,6 +42,17 @@ DEFAULTS = StartRules()
 
 def lifted_by(why: str, setting: str) -> str:
     return f"{why} (to skip this check, set {setting} in node.yaml)"
+
+
+def awaits_check(refusal: str) -> bool:
+    """Check whether a refusal, as a group's status shows it, ends once a GPU check has passed."""
+    return refusal.endswith(lifted_by("", CANARY))
+
+
+def is_held(refusal: str) -> bool:
+    """Check whether a refusal, as a group's status shows it, lasts until a GPU is reset or repaired."""
+    has_finding = any(f" is open ({fault_class})" in refusal for fault_class in FaultClass if fault_class.holds)
+    return has_finding or " is held: " in refusal or refusal.endswith(lifted_by("", WATCH))
 
 
 def unmonitored(sample: NodeSample | None, rules: StartRules, *, fresh: bool = True) -> bool:

@@ -94,6 +94,14 @@ class NoWorker:
 
 
 @value
+class LaunchAwaited:
+    """No worker can serve the attempt now, and its pool lets it wait for one. A `refusal` ends that wait."""
+
+    epoch: Epoch
+    refusal: str = ""
+
+
+@value
 class TransferDone:
     """The prefill finished and the decode worker holds the KV cache."""
 
@@ -214,6 +222,7 @@ RequestEvent = (
     | NothingLeft
     | Dequeued
     | NoWorker
+    | LaunchAwaited
     | TransferDone
     | TokensArrived
     | AttemptFinished

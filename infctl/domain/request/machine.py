@@ -81,6 +81,8 @@ class Request:
     deadline_setting: str = ""
     restartable: bool = False
     dequeued: bool = False  # it has waited for a slot
+    awaiting_since: float = 0.0  # when this attempt first waited for a launch; 0: it has not
+    awaited_at: float = 0.0  # when it last did; `patience` counts from then
 
 
 Step = tuple[Request, tuple[RequestEffect, ...]]
@@ -124,6 +126,8 @@ def step(request: Request, event: RequestEvent, now: float) -> Step:
             return _restart(request), (ev.Rewind(), ev.Dispatch(epoch, 0, request.excluded, recovering=True))
         case ev.NoWorker(epoch, error, message) if _searching(request, epoch):
             return _no_worker(request, error, message, now)
+        case ev.LaunchAwaited(epoch, refusal) if _searching(request, epoch):
+            return _await_launch(request, refusal, now)
         case ev.AttemptFinished(epoch, launch, reason, total) if _live(request, epoch, launch):
             if total != request.committed:
                 return _migrate(request, launch, Break.GAP, f"finished at {total}, committed {request.committed}", now)
@@ -260,7 +264,7 @@ def _migrate(request: Request, lost: str, kind: Break, why: str, now: float, *, 
     spoke = request.phase is Phase.DECODING
     refused = kind is Break.OVERLOADED and not spoke
     again = request.epoch.attempt > 1 and not spoke  # still searching for a worker
-    since = request.searching_since if again else now
+    since = request.searching_since if again and not request.awaited_at else now
     restarts = _may_restart(request) and (not request.replayable or kind is Break.NOT_RESTORED)
     if request.committed and not request.replayable and not restarts:
         return _fail(request, ErrorType.NOT_RECOVERABLE, f"the worker was lost ({kind}): {why}")
@@ -287,6 +291,8 @@ def _migrate(request: Request, lost: str, kind: Break, why: str, now: float, *, 
         lost=f"{kind}: {why}",
         excluded=excluded,
         searching_since=since,
+        awaiting_since=0.0,
+        awaited_at=0.0,
         retries=request.retries + 1 if again else 0,
         waiting=again and kind in _HASTY,
         shed=refused and not request.committed,
@@ -334,6 +340,8 @@ def _move(request: Request, by: str, to: str, now: float) -> Step:
         lost=f"moved by {by}",
         excluded=(),
         searching_since=now,
+        awaiting_since=0.0,
+        awaited_at=0.0,
         retries=0,
         waiting=False,
         shed=False,
@@ -356,11 +364,31 @@ def _no_worker(request: Request, error: ErrorType, message: str, now: float) -> 
         return request, (ev.Dispatch(request.epoch, request.committed, request.excluded, recovering=True), ev.Record())
     if request.phase is Phase.ADMITTED or error is ErrorType.DEADLINE:
         return _fail(request, error, message)
-    if now - request.searching_since >= request.patience:
+    if now - max(request.searching_since, request.awaited_at) >= request.patience:
         why = f"{request.lost}; no replacement within {request.patience:g} s: {message}"
         return _fail(request, ErrorType.UNAVAILABLE, why)
     waiting = replace(request, retries=request.retries + 1, waiting=True)
     return waiting, (ev.SetTimer("retry", request.epoch, _pause(request)),)
+
+
+def _await_launch(request: Request, refusal: str, now: float) -> Step:
+    """Look again later. The next check for progress passes, since no worker has had the chance to make any."""
+    lost = request.lost or "no group could start it"
+    if refusal:
+        return _fail(request, ErrorType.UNAVAILABLE, f"{lost}; {refusal}")
+    waiting = replace(
+        request,
+        phase=Phase.MIGRATING,
+        lost=lost,
+        retries=request.retries + 1,
+        waiting=True,
+        shed=False,
+        checked=-1,
+        awaiting_since=request.awaiting_since or now,
+        awaited_at=now,
+    )
+    timer = ev.SetTimer("retry", request.epoch, _pause(request))
+    return waiting, (timer, ev.Record()) if request.phase is Phase.ADMITTED else (timer,)
 
 
 def _pause(request: Request) -> float:

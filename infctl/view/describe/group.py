@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from infctl.store.records import Generation, GroupSpec, GroupStatus
 from infctl.view.describe.context import MAX_ROWS, STREAM_HEADS, PageContext, count, stream_rows
+from infctl.view.describe.launch_wait import add_launch_wait
 from infctl.view.describe.page import Page
 from infctl.view.humanize import duration
 from infctl.view.state.drains import (
@@ -55,6 +56,7 @@ def describe(ctx: PageContext, name: str) -> Page:
         ready = ctx.ready_in(spec.pool)
         page.fact("Pool", spec.pool, f"model {pool.model}, {ready} ready, {pool.min_ready} needed" if pool
                   else "which does not exist")  # fmt: skip
+        add_launch_wait(ctx, page, pool)
     if spec and spec.template_hash:
         page.fact("Managed by", "the controller", f"from template {spec.template_hash} of pool/{spec.pool}")
     if is_spare(s, name):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from infctl.store.records import KnownAnswer
 from infctl.view.describe.context import PageContext, count
+from infctl.view.describe.launch_wait import add_launch_wait
 from infctl.view.describe.page import Page
 from infctl.view.humanize import reason_and_message, short, some_of
 from infctl.view.state.drains import group_state
@@ -37,6 +38,7 @@ def describe(ctx: PageContext, name: str) -> Page:
     _replicas(ctx, page, name)
     answer = s.answers.get(name)
     page.fact("Routing", pool.routing)
+    add_launch_wait(ctx, page, pool)
     if pool.seed_requests:
         page.fact("Seeds", "every sampled request gets one")
     if pool.kv_store:

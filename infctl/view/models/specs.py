@@ -167,6 +167,7 @@ class PoolSpecView(View, frozen=True, kw_only=True):
     min_ready: int
     routing: str
     seed_requests: bool = False
+    launch_wait_seconds: float = 0.0
     kv_store: KvStoreSpecView | UnsetType = UNSET
     budgets: BudgetsView
     canary: CanaryView
@@ -277,6 +278,7 @@ def pool_spec(pool: PoolSpec) -> PoolSpecView:
         min_ready=pool.min_ready,
         routing=pool.routing,
         seed_requests=pool.seed_requests,
+        launch_wait_seconds=pool.launch_wait,
         kv_store=kv_store_spec(pool.kv_store) if pool.kv_store else UNSET,
         budgets=BudgetsView(disruptions=pool.disruptions, recovery_tokens=pool.recovery_tokens),
         canary=CanaryView(

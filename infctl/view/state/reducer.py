@@ -7,6 +7,7 @@ from typing import TypeVar
 from infctl.store.codec import Record, decode
 from infctl.store.controller_records import ControllerPause, Leader, PoolStatus, RolloutControl
 from infctl.store.intent_records import Hold, Intent, IntentStatus
+from infctl.store.launch_forecast import LaunchTime
 from infctl.store.records import (
     EndpointRecord,
     EventRecord,
@@ -34,7 +35,7 @@ R = TypeVar("R", bound=Record)
 # the snapshot fields filled from each prefix of `Keys`
 FIELDS: dict[str, tuple[str, ...]] = {
     "nodes": ("node_leases", "node_status", "node_specs", "leaders", "pauses"),
-    "pools": ("pools", "pool_revisions", "pool_status", "rollouts", "rollout_revisions", "answers"),
+    "pools": ("pools", "pool_revisions", "pool_status", "rollouts", "rollout_revisions", "answers", "launch_times"),
     "groups": (
         *("groups", "spec_revisions", "group_status", "holds", "generations", "launches", "plans", "parts"),
     ),
@@ -69,6 +70,8 @@ def change(s: Snapshot, parts: tuple[str, ...], value: bytes | None, revision: i
         case ("pools", name, "rollout"):
             _set(s.rollouts, name, RolloutControl, value)
             _set_revision(s.rollout_revisions, name, revision, value)
+        case ("pools", name, "launch-time"):
+            _set(s.launch_times, name, LaunchTime, value)
         case ("pools", name, "answer"):
             _set(s.answers, name, KnownAnswer, value)
         case ("groups", name, "spec"):

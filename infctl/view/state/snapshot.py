@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 from infctl.store.controller_records import ControllerPause, Leader, PoolStatus, RolloutControl
 from infctl.store.intent_records import Hold, Intent, IntentStatus
+from infctl.store.launch_forecast import LaunchTime
 from infctl.store.records import (
     EndpointRecord,
     EventRecord,
@@ -45,6 +46,7 @@ class Snapshot:
     pool_status: dict[str, PoolStatus] = field(default_factory=dict)
     rollouts: dict[str, RolloutControl] = field(default_factory=dict)
     rollout_revisions: dict[str, int] = field(default_factory=dict)
+    launch_times: dict[str, LaunchTime] = field(default_factory=dict)
     answers: dict[str, KnownAnswer] = field(default_factory=dict)
     groups: dict[str, GroupSpec] = field(default_factory=dict)
     spec_revisions: dict[str, int] = field(default_factory=dict)

@@ -28,7 +28,7 @@ from infctl_daemon.gateway.delivery.event_id import EventId, fits, read_event_id
 from infctl_daemon.gateway.delivery.position_waiter import caught_up
 from infctl_daemon.gateway.delivery.response_snapshot import snapshot
 from infctl_daemon.gateway.delivery.response_writer import ResponseWriter
-from infctl_daemon.gateway.delivery.sse_response import SseResponse
+from infctl_daemon.gateway.delivery.sse_response import OPEN_RESPONSE, SseResponse
 from infctl_daemon.gateway.errors import ClientError, invalid, json_response
 from infctl_daemon.gateway.metrics import RETURNS
 from infctl_daemon.gateway.protocols.responses.response import ResponsesEncoder
@@ -165,7 +165,8 @@ class Responder:
         headers = {**headers, "content-type": "text/event-stream", **UNBUFFERED}
         response: web.StreamResponse
         if request.version >= (1, 1):
-            response = SseResponse(request, headers | cors_headers(request))
+            has_begun = OPEN_RESPONSE in request
+            response = request[OPEN_RESPONSE] if has_begun else SseResponse(request, headers | cors_headers(request))
             writer.expect(response)
         else:
             response = web.StreamResponse(headers=headers)

@@ -62,3 +62,6 @@ class SseResponse(web.StreamResponse):
     async def write_eof(self, data: bytes = b"") -> None:
         """Raises ConnectionError."""
         await self._writer.write_eof(data)
+
+
+OPEN_RESPONSE = web.RequestKey("open_response", SseResponse)  # it began while its request waited for a launch

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol
 
-from infctl_daemon.gateway.errors import ErrorShape
+from infctl_daemon.gateway.errors import ClientError, ErrorShape
 from infctl_daemon.gateway.protocols.chat.choice_parser import ChoiceParser
 from infctl_daemon.gateway.protocols.chat.parsed_response import ParsedChatResponseEncoder
 from infctl_daemon.gateway.protocols.chat.remote_parse import WorkerCall
@@ -19,10 +19,15 @@ from infctl_daemon.gateway.protocols.completions.response import CompletionRespo
 from infctl_daemon.gateway.protocols.generate.request import read_generate
 from infctl_daemon.gateway.protocols.generate.response import GenerateResponseEncoder
 from infctl_daemon.gateway.protocols.messages.request import read_messages, render_messages
-from infctl_daemon.gateway.protocols.messages.response import MessagesResponseEncoder, anthropic_error
+from infctl_daemon.gateway.protocols.messages.response import (
+    PING,
+    MessagesResponseEncoder,
+    anthropic_error,
+    anthropic_error_event,
+)
 from infctl_daemon.gateway.protocols.responses.request import read_responses, render_responses, responses_error
-from infctl_daemon.gateway.protocols.responses.response import ResponsesEncoder
-from infctl_daemon.gateway.protocols.sse import ResponseEncoder
+from infctl_daemon.gateway.protocols.responses.response import ResponsesEncoder, responses_error_event
+from infctl_daemon.gateway.protocols.sse import ResponseEncoder, data
 from infctl_daemon.gateway.request.generation import GenerationJob, RequestBatch
 from infctl_daemon.gateway.request.media import AllowedHosts
 from infctl_daemon.gateway.request.prepared import ServedVariant
@@ -68,6 +73,7 @@ class Api:
 
     `native` marks SGLang's own API: the model may be omitted, and responses carry the engine's `meta_info`.
     `error_shape` replaces OpenAI's error format at `path` and below it.
+    `keep_alive` and `error_event` are for a streamed response that has no encoder yet.
     """
 
     path: str
@@ -76,6 +82,8 @@ class Api:
     render: Callable[[Any, int, ServedVariant, WorkerRpc, str], Awaitable[RequestBatch]] | None = None
     native: bool = False
     error_shape: ErrorShape | None = None
+    keep_alive: bytes = b""
+    error_event: Callable[[ClientError], bytes] = lambda error: data(error.body)
 
 
 def _chat_encoder(info: ResponseInfo) -> ResponseEncoder:
@@ -101,6 +109,7 @@ APIS = {
         lambda info: ResponsesEncoder(info.batch, info.created, info.served, info.request_id, info.parser),
         render_responses,
         error_shape=responses_error,
+        error_event=responses_error_event,
     ),
     "messages": Api(
         "/v1/messages",
@@ -108,6 +117,8 @@ APIS = {
         lambda info: MessagesResponseEncoder(info.batch, info.request_id, info.parser),
         render_messages,
         error_shape=anthropic_error,
+        keep_alive=PING,
+        error_event=anthropic_error_event,
     ),
     "generate": Api(
         "/generate",

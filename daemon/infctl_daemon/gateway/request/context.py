@@ -17,6 +17,9 @@ from infctl_daemon.gateway.request.generation import GenerationJob
 from infctl_daemon.gateway.request.options import RequestOptions, read_options
 
 BODY = web.RequestKey("body", bytes)
+# set for a request that has waited for a launch
+DEADLINE_START = web.RequestKey("deadline_start", float)
+REQUEST_ID = web.RequestKey("request_id", str)
 
 
 @value

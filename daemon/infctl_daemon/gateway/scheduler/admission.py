@@ -53,6 +53,7 @@ class Admission:
     ) -> None:
         self.bounds = bounds
         self.slot_queue = slot_queue
+        self.count_awaiting_launch: Callable[[], int] = lambda: 0
         self._table = table
         self._counters = counters
         self._streams = streams
@@ -140,7 +141,7 @@ class Admission:
 
     def stats(self) -> dict[str, Any]:
         return {
-            "waiting": sum(queue.queued for queue in self._queues.values()),
+            "waiting": sum(queue.queued for queue in self._queues.values()) + self.count_awaiting_launch(),
             "waiting_tokens": sum(queue.tokens for queue in self._queues.values()),
             "waiting_for_slot": len(self.slot_queue),
             "retries_left": round(self._left().held(self._now()), 2),

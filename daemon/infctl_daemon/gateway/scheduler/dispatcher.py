@@ -11,6 +11,7 @@ from infctl.domain.model import CONTINUED, FRAMES, Variant
 from infctl.domain.request import events as ev
 from infctl.domain.request import machine
 from infctl.domain.request.events import ErrorType
+from infctl.domain.request.poison import ALONE, LONG
 from infctl.domain.request.replay import FinishHere, plan_replay, required
 from infctl.domain.request.trace_context import TraceParent
 from infctl.domain.routing.selection import NoRoute, why_not
@@ -28,6 +29,8 @@ from infctl_daemon.gateway.routing.circuit_breakers import CircuitBreakers
 from infctl_daemon.gateway.routing.engine_client import EngineClient
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.scheduler.admission import Admission
+from infctl_daemon.gateway.scheduler.crash_history import CrashHistory
+from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
 from infctl_daemon.gateway.scheduler.prefix_lookup import Booking
 from infctl_daemon.gateway.scheduler.prepare import pin
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
@@ -65,6 +68,8 @@ class Dispatcher(StreamObserver):
     last_seen: LastSeen
     engine_tls: ssl.SSLContext | None
     trace_of: Callable[[Stream, Epoch], TraceParent | None]
+    launches: LaunchWatch
+    _crashes: CrashHistory = field(default_factory=CrashHistory)
     _bookings: dict[LiveAttempt | None, Booking] = field(default_factory=dict)
 
     def new_stream(
@@ -112,13 +117,22 @@ class Dispatcher(StreamObserver):
         draft = self.new_stream(state, prepared.jobs[0], prepared.served, prepared.contracts[0], prepared.caller)
         return self.router.choose_variant(draft) or prepared.served.variant
 
-    def dispatch(self, stream: Stream, effect: ev.Dispatch) -> Attempt | ev.NoWorker | FinishHere | None:
+    def dispatch(
+        self, stream: Stream, effect: ev.Dispatch
+    ) -> Attempt | ev.NoWorker | ev.LaunchAwaited | ev.Condemned | FinishHere | None:
         """Find a worker and send it what is left of the request. Return None if the stream waits for a slot."""
+        if stream.state.phase is machine.Phase.ADMITTED and not stream.state.dequeued:
+            marks = self._crashes.find_marks(stream)
+            if marks > ALONE:
+                return ev.Condemned(f"{marks} engines exited while running the same request within the last hour")
+            self.replays.take_over(stream, marks, LONG)
         result = self._dispatch(stream, effect)
         if result is None:
             self.replays.queued(stream)
         else:
             self.admission.slot_queue.release(stream)
+        if isinstance(result, ev.NoWorker):
+            return self.launches.judge(stream, result, awaits_trial=self.replays.awaits_trial(stream))
         return result
 
     def _dispatch(self, stream: Stream, effect: ev.Dispatch) -> Attempt | ev.NoWorker | FinishHere | None:
@@ -238,6 +252,8 @@ class Dispatcher(StreamObserver):
             self.admission.wake()
 
     def closed(self, stream: Stream) -> None:
+        if (marks := self.replays.marks.get(stream.id)) and self.launches.is_enabled(stream.job.request.model):
+            self._crashes.record_end(stream, marks)
         self.replays.forget(stream)
         self.admission.slot_queue.forget(stream)
         if stream.finish_reason and stream.state.epoch == FIRST and stream.placement.launch:

@@ -20,7 +20,7 @@ from infctl.domain.causes import traits
 from infctl.domain.ids import FIRST, Epoch
 from infctl.domain.request import events as ev
 from infctl.domain.request.events import Break, ErrorType
-from infctl.domain.request.machine import RETRY_MOST
+from infctl.domain.request.machine import RETRY_MOST, Phase
 from infctl.domain.request.poison import TRIED, Blame, blame, may_board, proven, trial_delay
 from infctl.domain.routing.peer_load import ALONE, PeerLoad
 from infctl.domain.routing.replay_budget import LONG, BestRate, Wave, at_once, begins, budget, fits, in_time, urgency
@@ -201,6 +201,11 @@ class ReplayQueue:
             for launch in {**self._trials, **elsewhere}
             if not may_board(mine, [*self._marks_on(launch), *elsewhere.get(launch, ())], suspects)
         ]
+
+    def awaits_trial(self, stream: Stream) -> bool:
+        """Return whether other suspects keep it from a worker. A new stream may also have to await our turn."""
+        is_new_suspect = stream.state.phase is Phase.ADMITTED and self.marks.get(stream.id, 0) >= TRIED
+        return is_new_suspect or any(self.barred(stream))
 
     def _marks_on(self, launch: str) -> list[int]:
         return [self.marks.get(sid, 0) for sid in self._trials.get(launch, ())]

@@ -25,7 +25,7 @@ from infctl_daemon.gateway.journal.records import RecordPublisher
 from infctl_daemon.gateway.journal.token_log import TokenLog
 from infctl_daemon.gateway.protocols.registry import APIS, ParsedRequest, ResponseInfo
 from infctl_daemon.gateway.protocols.sse import ResponseEncoder
-from infctl_daemon.gateway.request.context import BODY, RequestContext, context_of
+from infctl_daemon.gateway.request.context import BODY, DEADLINE_START, REQUEST_ID, RequestContext, context_of
 from infctl_daemon.gateway.request.detokenize import detokenizer_of
 from infctl_daemon.gateway.request.generation import RequestBatch
 from infctl_daemon.gateway.request.options import JournalMode
@@ -69,7 +69,8 @@ class Pipeline:
         self, request: web.Request, api: str, parsed: ParsedRequest, target: ResolvedModel
     ) -> web.StreamResponse:
         """Generate every choice of a parsed request. Raises ClientError."""
-        caller, arrived_at = context_of(request, parsed.recovery), self.context.now()
+        caller = context_of(request, parsed.recovery)
+        arrived_at = request.get(DEADLINE_START, self.context.now())
         (timeout, setting), size = self.context.timeout(caller.options.deadline), len(request[BODY])
 
         async def for_variant(served: ServedVariant) -> PreparedRequest:
@@ -133,6 +134,7 @@ class Pipeline:
             if binding is not None:
                 self.idempotency.release(binding)
             raise
+        request_id = request.pop(REQUEST_ID, request_id)
         created, resume = int(time.time()), caller.options.resume
         streams = self._start(request_id, created, prepared, caller, mode)
         try:

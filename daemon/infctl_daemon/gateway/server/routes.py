@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
@@ -34,6 +34,7 @@ from infctl_daemon.gateway.request.size_limits import body_limits, check_json, t
 from infctl_daemon.gateway.resume.remote_cancel import RemoteCanceller
 from infctl_daemon.gateway.resume.takeover import Takeover
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
+from infctl_daemon.gateway.server.launch_queue import LaunchQueue, errors_as_events
 from infctl_daemon.gateway.server.model_names import ModelNames, ResolvedModel
 from infctl_daemon.gateway.server.model_routes import ModelRoutes
 from infctl_daemon.gateway.server.pipeline import Pipeline
@@ -58,6 +59,7 @@ class ClientRoutes:
     registry: StreamRegistry
     auth: AuthMiddleware
     pipeline: Pipeline
+    launch_queue: LaunchQueue
     takeover: Takeover
     canceller: RemoteCanceller
     max_body: int | None
@@ -69,7 +71,7 @@ class ClientRoutes:
     usage: UsageMeter
 
     def app(self) -> web.Application:
-        app = web.Application(middlewares=[typed_errors, self.usage.measure, self.auth.check])
+        app = web.Application(middlewares=[typed_errors, errors_as_events, self.usage.measure, self.auth.check])
         app[ERROR_SHAPES] = {api.path: api.error_shape for api in APIS.values() if api.error_shape}
         for name, api in APIS.items():
             app.router.add_post(api.path, partial(self.generate, name))
@@ -96,8 +98,9 @@ class ClientRoutes:
         target = self.names.resolve(request, parsed.model)
         request[MODEL] = target.model
         rate_limiter = rate_limiter_of(request)
+        size = _size_of(parsed, len(request[BODY]))
         try:
-            rate_limiter.begin_preparing(_size_of(parsed, len(request[BODY])))
+            rate_limiter.begin_preparing(size)
         except ClientError:
             # a repeated request takes no quota, and its original may be what fills the limit
             response = await self.pipeline.idempotency.repeat(request, context_of(request), stream=parsed.stream)
@@ -107,7 +110,10 @@ class ClientRoutes:
         try:
             if isinstance(parsed, ResponsesBody):
                 parsed = await self.responses.translate(parsed, principal_of(request))
-            return await self._serve(request, name, self._with_images(parsed), target)
+            respond = partial(self._serve, request, name, self._with_images(parsed), target)
+            return await self.launch_queue.serve(
+                request, target.model, respond, stream=parsed.stream, choices=size.choices
+            )
         finally:
             rate_limiter.end_preparing()
 
@@ -126,20 +132,26 @@ class ClientRoutes:
                 raise
         return await self.pipeline.serve(request, name, parsed, successor)
 
-    async def count_tokens(self, request: web.Request) -> web.Response:
+    async def count_tokens(self, request: web.Request) -> web.StreamResponse:
         """Count the prompt of a `/v1/messages` request, as a worker renders it."""
         chat = self._with_images(await self._parse(request, read_count_tokens))
-        batch = await render_batch(chat, len(request[BODY]), self._served(request, chat.model), self.pipeline.rpc, "")
-        return json_response({"input_tokens": batch.answers[0].prompt_tokens})
 
-    async def tokenize(self, request: web.Request) -> web.Response:
+        async def count(served: ServedVariant) -> dict[str, int]:
+            batch = await render_batch(chat, len(request[BODY]), served, self.pipeline.rpc, "")
+            return {"input_tokens": batch.answers[0].prompt_tokens}
+
+        return await self._answer(request, chat.model, count)
+
+    async def tokenize(self, request: web.Request) -> web.StreamResponse:
         parsed = self._with_images(await self._parse(request, read_tokenize))
-        served = self._served(request, parsed.model)
-        return json_response(await tokenize(parsed, len(request[BODY]), served, self.pipeline.rpc))
+        size = len(request[BODY])
+        return await self._answer(
+            request, parsed.model, lambda served: tokenize(parsed, size, served, self.pipeline.rpc)
+        )
 
-    async def detokenize(self, request: web.Request) -> web.Response:
+    async def detokenize(self, request: web.Request) -> web.StreamResponse:
         parsed = await self._parse(request, read_detokenize)
-        return json_response(await detokenize(parsed, self._served(request, parsed.model)))
+        return await self._answer(request, parsed.model, partial(detokenize, parsed))
 
     def _with_images(self, parsed: T) -> T:
         """Let a chat load its images, which it does only for a vision model."""
@@ -147,9 +159,16 @@ class ClientRoutes:
             parsed.images = RequestImages(self.images)
         return parsed
 
-    def _served(self, request: web.Request, model: str | None) -> ServedVariant:
-        """Return a variant of the model that the client named. Raises ClientError."""
-        return self.pipeline.variants.best(self.names.resolve(request, model or "").model)
+    async def _answer(
+        self, request: web.Request, name: str | None, make_body: Callable[[ServedVariant], Awaitable[object]]
+    ) -> web.StreamResponse:
+        """Respond with the help of a variant of the model that the client named. Raises ClientError."""
+        model = self.names.resolve(request, name or "").model
+
+        async def respond() -> web.Response:
+            return json_response(await make_body(self.pipeline.variants.best(model)))
+
+        return await self.launch_queue.serve(request, model, respond)
 
     async def _parse(self, request: web.Request, read: Callable[[bytes], T]) -> T:
         """Receive a JSON body within the limits and pass it to `read`. Raises ClientError."""

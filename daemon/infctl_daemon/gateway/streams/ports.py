@@ -57,7 +57,9 @@ class LiveAttempt(Protocol):
 class Dispatch(Protocol[S]):
     """Starts and aborts attempts."""
 
-    def dispatch(self, stream: S, effect: ev.Dispatch) -> LiveAttempt | ev.NoWorker | FinishHere | None:
+    def dispatch(
+        self, stream: S, effect: ev.Dispatch
+    ) -> LiveAttempt | ev.NoWorker | ev.LaunchAwaited | ev.Condemned | FinishHere | None:
         """Return None if the stream waits for a slot."""
 
     def abort(self, launch: str, rid: str, settled: Callable[[], None]) -> None: ...

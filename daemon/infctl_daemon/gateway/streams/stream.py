@@ -478,7 +478,7 @@ class Stream:
             self.complete(ev.NothingLeft(epoch, "stop"), stop)
             return
         result = self._dispatcher.dispatch(self, effect)
-        if isinstance(result, ev.NoWorker):
+        if isinstance(result, ev.NoWorker | ev.LaunchAwaited | ev.Condemned):
             self.feed(result)
         elif isinstance(result, FinishHere):
             self.complete(ev.NothingLeft(epoch, result.reason), result.matched)

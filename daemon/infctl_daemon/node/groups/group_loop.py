@@ -19,6 +19,7 @@ from infctl.domain.group.events import GroupEvent
 from infctl.domain.group.machine import Group, Phase, step
 from infctl.domain.group.restart import RestartPolicy, what_clears
 from infctl.store.codec import encode
+from infctl.store.launch_forecast import LaunchTime
 from infctl.store.records import FaultNotice, GroupSpec, GroupStatus
 from infctl.store.spec_hash import launch_hash
 from infctl.store.stamp import now_text
@@ -80,6 +81,7 @@ class GroupLoop:
         self.executor.on_stuck = self.publish_status
         self._queue: asyncio.Queue[GroupEvent] = asyncio.Queue()
         self._resting_replica = False
+        self._spawned_at: float | None = None  # until the launch is ready
         self.restarts = 0  # since this daemon started
         self._notice: FaultNotice | None = None  # the latest one, if someone else wrote it
         self._remembered = asyncio.Event()
@@ -134,6 +136,7 @@ class GroupLoop:
             self.restarts += bool(before.launch)
         if self.state.phase is not before.phase:
             self.since = now_text()
+            self._time_launch(event, now)
         if self.state is not before:
             self._context.tally.stepped(before, event, self.state, now)
             self._log.debug("step", what=type(event).__name__, phase=self.state.phase)
@@ -142,6 +145,18 @@ class GroupLoop:
             self._notify()
         if (took := time.monotonic() - now) > SLOW_STEP:
             self._log.warning("a step was slow", took_ms=round(took * 1000, 1))
+
+    def _time_launch(self, event: GroupEvent, now: float) -> None:
+        """Store how long a launch took, for the requests that will wait for the pool's next one."""
+        if isinstance(event, ev.Spawned):
+            self._spawned_at = now
+        if self.state.phase is not Phase.READY or self._spawned_at is None or self.executor.launch is None:
+            return
+        pool = self._context.world.pools.get(self.executor.launch.spec.pool)
+        if pool is not None and pool.launch_wait:
+            launch_time = LaunchTime(seconds=round(now - self._spawned_at, 3))
+            self._context.status.set(self._context.keys.pool_launch_time(pool.name), encode(launch_time))
+        self._spawned_at = None
 
     def _notify(self) -> None:
         for notify in tuple(self.listeners):

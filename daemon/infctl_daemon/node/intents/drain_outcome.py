@@ -29,10 +29,13 @@ async def streams_on(store: Store, keys: Keys, launch: str) -> list[str]:
     return found
 
 
-async def count(store: Store, keys: Keys, launch: str, streams: list[str], *, stays: bool = False) -> tuple[int, int]:
+async def count(
+    store: Store, keys: Keys, launch: str, streams: list[str], *, stays: bool = False, may_wait: bool = False
+) -> tuple[int, int]:
     """Wait until every stream's outcome is known, and return (moved, cut). The rest finished or were cancelled.
 
     With `stays` the launch keeps running, so streams still on it are neither cut nor waited for.
+    With `may_wait`, streams without a worker wait for the next launch, and count as moved.
     """
     loop = asyncio.get_running_loop()
     until = loop.time() + SETTLE
@@ -54,7 +57,7 @@ async def count(store: Store, keys: Keys, launch: str, streams: list[str], *, st
             left = open_
         open_ = [] if stays else left
         if open_ and loop.time() >= until:
-            return moved, cut + len(open_)
+            return (moved + len(open_), cut) if may_wait else (moved, cut + len(open_))
         if open_:
             await asyncio.sleep(POLL_INTERVAL)
     return moved, 0 if stays else cut

@@ -106,8 +106,14 @@ class GroupDrain:
             await self.over.wait()
             if self._streams:
                 stays = self.state.gave_up or self.state.result is Result.UNDRAINED
+                pool = self._context.world.pools.get(self._pool)
                 self.moved, self.cut = await drain_outcome.count(
-                    self._context.store, self._context.keys, self.state.launch, self._streams, stays=stays
+                    self._context.store,
+                    self._context.keys,
+                    self.state.launch,
+                    self._streams,
+                    stays=stays,
+                    may_wait=bool(pool and pool.launch_wait),
                 )
             took = asyncio.get_running_loop().time() - self._order.began
             tally.drained(str(self.state.result), took, streams, self.moved, self.cut)

@@ -101,7 +101,7 @@ def test_defaults_of_unsupported_flags_are_accepted(plan):
     line = "--nnodes 1 --node-rank 0 --tokenizer-path org/model --nccl-port 5000"
     _, group, notes = plan(f"{SIM} {line} --weight-version 20260101")
     assert (group["engineArgs"], group["revision"]) == ([], "v20260101")
-    assert "--nccl-port is ignored" in notes and "streams cannot survive a crash" in notes
+    assert "--nccl-port is ignored" in notes and "requests pause after a crash" in notes
 
 
 @pytest.mark.parametrize("flag", sorted({*OURS, *BREAKS} - {"--help"}))

@@ -65,6 +65,7 @@ SOME_EVENTS: tuple[ev.RequestEvent, ...] = (
     ev.NothingLeft(E2, "length"),
     ev.NoWorker(E1, ErrorType.OVERLOADED, "full"),
     ev.Dequeued(E1),
+    ev.LaunchAwaited(E1),
     ev.NoWorker(E2, ErrorType.OVERLOADED, "full"),
     ev.TransferDone(E1, "a-1"),
     ev.TokensArrived(E1, "a-1", 0, 1),

@@ -36,6 +36,10 @@ _ERROR_TYPES = {
 _object = msgspec.json.Decoder(dict[str, Any])
 
 
+def anthropic_error_event(error: ClientError) -> bytes:
+    return event("error", error=anthropic_error(error)["error"])
+
+
 def anthropic_error(error: ClientError) -> dict[str, Any]:
     """Return an error with Anthropic's `type`. `code`, `param` and `retryable` are as on the other routes."""
     fields = error.body["error"]
@@ -74,7 +78,7 @@ class MessagesResponseEncoder(ResponseEncoder):
         return event("message_delta", delta=self._stop(), usage=_usage(usage)) + event("message_stop")
 
     def error_frames(self, error: ClientError, usage: Usage) -> bytes:
-        return event("error", error=anthropic_error(error)["error"])
+        return anthropic_error_event(error)
 
     def body(self, choices: list[dict[str, Any]], usage: Usage) -> dict[str, Any]:
         parts = self._blocks.parts[:-1] if self._blocks.in_call else self._blocks.parts  # `input` cannot show a cut

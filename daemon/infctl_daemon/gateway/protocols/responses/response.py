@@ -99,8 +99,8 @@ class ResponsesEncoder(ResponseEncoder):
 
     def error_frames(self, error: ClientError, usage: Usage) -> bytes:
         """The `error` field makes OpenAI's Python client raise; other clients wait for `response.failed`."""
-        items, body = self._items, error.body["error"]
-        fields = {"code": body["code"], "message": error.message, "param": None, "error": body}
+        items = self._items
+        fields = _error_fields(error)
         if error.code == "moved":  # it goes on at another gateway, so this event must not use up a number
             return event("error", **fields, sequence_number=max(0, self.last_event))
         response = self._ended(usage) | failure(error.error, error.message)
@@ -111,6 +111,16 @@ class ResponsesEncoder(ResponseEncoder):
         if self._items.cut_short:
             response |= {"status": "incomplete", "incomplete_details": {"reason": "max_output_tokens"}}
         return response
+
+
+def responses_error_event(error: ClientError) -> bytes:
+    """Return the only event of a request that failed before it had a response."""
+    return event("error", **_error_fields(error), sequence_number=0)
+
+
+def _error_fields(error: ClientError) -> dict[str, Any]:
+    body = error.body["error"]
+    return {"code": body["code"], "message": error.message, "param": None, "error": body}
 
 
 def failure(error: ErrorType, message: str) -> dict[str, Any]:

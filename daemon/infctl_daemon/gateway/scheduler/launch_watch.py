@@ -1,0 +1,139 @@
+"""Follows the launches of pools that have `launchWaitSeconds`, and decides which streams wait for one.
+
+It watches nothing until a pool has that setting.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from functools import partial
+from typing import Any
+
+from infctl.domain.model import EndpointState
+from infctl.domain.request import events as ev
+from infctl.domain.request.launch_wait import Forecast, Prospect, why_not_wait
+from infctl.domain.request.phases import Phase
+from infctl.domain.routing.selection import NoRoute
+from infctl.ports.store import KeyValue, Store, WatchEvent
+from infctl.store.codec import BadRecord, Record, decode
+from infctl.store.controller_records import ControllerPause, Leader, PoolStatus
+from infctl.store.intent_records import Hold
+from infctl.store.launch_forecast import LaunchTime, forecast_launch, rank
+from infctl.store.records import Generation, GroupSpec, GroupStatus, NodeLease
+from infctl.store.stamp import now_ms
+from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.journal.watch import follow
+from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.streams.stream import Stream
+
+SETTING_POLL_SECONDS = 1.0
+FORECAST_TTL_SECONDS = 0.1
+_FOLDERS = ("groups", "pools", "nodes")
+
+
+class LaunchWatch:
+    """Implements `LaunchRecords`."""
+
+    def __init__(self, *, context: GatewayContext, table: RoutingTable, store: Store) -> None:
+        self._context = context
+        self._table = table
+        self._store = store
+        self.groups: dict[str, GroupSpec] = {}
+        self.group_status: dict[str, GroupStatus] = {}
+        self.generations: dict[str, Generation] = {}
+        self.holds: dict[str, Hold] = {}
+        self.pool_status: dict[str, PoolStatus] = {}
+        self.launch_times: dict[str, LaunchTime] = {}
+        self.node_leases: dict[str, NodeLease] = {}
+        self.leaders: dict[str, Leader] = {}
+        self.pauses: dict[str, ControllerPause] = {}
+        self._by_key: dict[tuple[str, ...], tuple[dict[str, Any], type[Record]]] = {
+            ("groups", "spec"): (self.groups, GroupSpec),
+            ("groups", "status"): (self.group_status, GroupStatus),
+            ("groups", "generation"): (self.generations, Generation),
+            ("groups", "hold"): (self.holds, Hold),
+            ("pools", "status"): (self.pool_status, PoolStatus),
+            ("pools", "launch-time"): (self.launch_times, LaunchTime),
+            ("nodes", "lease"): (self.node_leases, NodeLease),
+            ("nodes", "leader"): (self.leaders, Leader),
+            ("nodes", "pause"): (self.pauses, ControllerPause),
+        }
+        self._unlisted = set(_FOLDERS)
+        self._forecasts: dict[str, Forecast] = {}  # by model
+
+    def is_enabled(self, model: str) -> bool:
+        return any(pool.launch_wait for pool in self._table.pools_of(model))
+
+    def has_worker(self, model: str) -> bool:
+        return not isinstance(self._table.candidates().serving(model), NoRoute)
+
+    def forecast(self, model: str) -> Forecast | None:
+        """Return the model's next launch, or None if its requests do not wait."""
+        if self._unlisted or not self.is_enabled(model):
+            return None
+        if model not in self._forecasts:
+            draining = {record.group for record in self._table.records() if record.state == EndpointState.DRAINING}
+            pools = [pool for pool in self._table.pools_of(model) if pool.launch_wait]
+            self._forecasts[model] = max((forecast_launch(self, pool, draining, now_ms()) for pool in pools), key=rank)
+            asyncio.get_running_loop().call_later(FORECAST_TTL_SECONDS, self._forecasts.pop, model)
+        return self._forecasts[model]
+
+    def judge(self, stream: Stream, no_worker: ev.NoWorker, *, awaits_trial: bool) -> ev.NoWorker | ev.LaunchAwaited:
+        """Decide for a stream that found no worker. `awaits_trial`: other suspects of a crash go first."""
+        model = stream.job.request.model
+        state = stream.state
+        forecast = self.forecast(model)
+        if forecast is None or no_worker.error is not ev.ErrorType.UNAVAILABLE or no_worker.from_start:
+            return no_worker
+        has_worker = self.has_worker(model)
+        if has_worker and awaits_trial:
+            return ev.LaunchAwaited(state.epoch)  # the trials of all suspects on one engine may take minutes
+        if state.phase is Phase.ADMITTED and state.dequeued:
+            return no_worker  # the machine tries the draining groups first
+        is_new = state.phase is Phase.ADMITTED or state.shed
+        if has_worker and (is_new or forecast.prospect is not Prospect.COMING):
+            return no_worker
+        now = self._context.now()
+        refusal = why_not_wait(
+            forecast,
+            waited=now - (state.awaiting_since or now),
+            since_coming=now - max(state.searching_since, state.awaited_at),
+            until_deadline=math.inf if state.no_progress else state.deadline - now,
+        )
+        if refusal and not has_worker:
+            return ev.LaunchAwaited(state.epoch, refusal)
+        if forecast.prospect is Prospect.COMING and not refusal:
+            return ev.LaunchAwaited(state.epoch)
+        return ev.NoWorker(state.epoch, no_worker.error, f"{no_worker.message}: {forecast}")
+
+    async def run(self) -> None:
+        while not any(map(self.is_enabled, self._table.models())):  # noqa: ASYNC110
+            await asyncio.sleep(SETTING_POLL_SECONDS)
+        async with asyncio.TaskGroup() as tasks:
+            for folder in _FOLDERS:
+                prefix = f"{self._context.keys.root}{folder}/"
+                tasks.create_task(follow(self._store, prefix, partial(self._replace, folder), self._apply_events))
+
+    def _replace(self, folder: str, kvs: tuple[KeyValue, ...]) -> None:
+        for key, (records, _) in self._by_key.items():
+            if key[0] == folder:
+                records.clear()
+        for kv in kvs:
+            self._apply(kv.key, kv.value)
+        self._unlisted.discard(folder)
+
+    def _apply_events(self, events: tuple[WatchEvent, ...]) -> None:
+        for event in events:
+            self._apply(event.key, event.value)
+
+    def _apply(self, key: str, value: bytes | None) -> None:
+        match self._context.keys.parts(key):
+            case (folder, name, leaf) if (folder, leaf) in self._by_key:
+                records, record_type = self._by_key[folder, leaf]
+                if value is None:
+                    records.pop(name, None)
+                    return
+                with contextlib.suppress(BadRecord):
+                    records[name] = decode(record_type, value)

@@ -1,0 +1,212 @@
+"""Holds new requests while their model has no worker and a launch is on its way (ADR 23).
+
+They wait unprepared, because only an engine can render a chat. Invariants: the queue holds no more than the launch will
+admit; a streaming client is never left in silence for longer than the keep-alive interval.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import os
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+
+import structlog
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+from infctl.domain.ids import stream_id
+from infctl.domain.request.events import ErrorType
+from infctl.domain.request.launch_wait import Forecast, Prospect, why_not_wait
+from infctl.domain.routing.fair_queue import FairQueue, Waiter
+from infctl.store.stamp import now_ms
+from infctl_daemon.gateway.context import NO_PROGRESS, GatewayContext
+from infctl_daemon.gateway.cors import cors_headers
+from infctl_daemon.gateway.delivery.respond import UNBUFFERED
+from infctl_daemon.gateway.delivery.response_writer import BLANK
+from infctl_daemon.gateway.delivery.sse_response import OPEN_RESPONSE, SseResponse
+from infctl_daemon.gateway.errors import INTERNAL_ERROR, ClientError
+from infctl_daemon.gateway.protocols.registry import APIS
+from infctl_daemon.gateway.request.context import BODY, DEADLINE_START, REQUEST_ID, context_of
+from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
+from infctl_daemon.gateway.server.pipeline import Pipeline
+
+log = structlog.get_logger()
+POLL_SECONDS = 0.1
+UNKNOWN_SECONDS = 30.0  # as long as a stream looks for a replacement
+BYTES_PER_TOKEN = 4
+MAX_WAITS = 4  # a request may be what crashes the engine that renders it
+_API_BY_PATH = {api.path: api for api in APIS.values()}
+
+
+@dataclass(slots=True)
+class _Entry:
+    """`result` is None if the request may go on. A launch was last on its way at `coming_at`."""
+
+    result: asyncio.Future[ClientError | None]
+    deadline: float
+    coming_at: float
+
+
+@dataclass(eq=False, kw_only=True)
+class LaunchQueue:
+    context: GatewayContext
+    launches: LaunchWatch
+    pipeline: Pipeline
+    _queues: dict[str, FairQueue] = field(default_factory=dict)  # by model
+    _entries: dict[str, dict[Waiter, _Entry]] = field(default_factory=dict)
+
+    def __len__(self) -> int:
+        return sum(queue.queued for queue in self._queues.values())
+
+    async def serve(
+        self,
+        request: web.Request,
+        model: str,
+        respond: Callable[[], Awaitable[web.StreamResponse]],
+        *,
+        stream: bool = False,
+        choices: int = 1,
+    ) -> web.StreamResponse:
+        """Call `respond`, and again after the next launch if it lacked a worker. Raises ClientError."""
+        arrived_at = self.context.now()
+        for _ in range(MAX_WAITS):
+            try:
+                return await respond()
+            except ClientError as error:
+                forecast = self.launches.forecast(model) if error.status == 503 else None
+                if forecast is None or self.launches.has_worker(model):
+                    raise
+                error.retry_after = forecast.seconds_left or error.retry_after
+                caller = context_of(request)
+                was_admitted = bool(error.headers)
+                if was_admitted or caller.pin or self.context.stopping:
+                    raise
+            if (repeated := await self.pipeline.idempotency.repeat(request, caller, stream=stream)) is not None:
+                return repeated
+            timeout, setting = self.context.timeout(caller.options.deadline)
+            deadline = math.inf
+            if setting != NO_PROGRESS:
+                request[DEADLINE_START] = arrived_at
+                deadline = arrived_at + timeout
+            tokens = len(request[BODY]) // BYTES_PER_TOKEN
+            waiter = Waiter(caller.tenant, choices, tokens, max(1, tokens), self.context.now())
+            # with an idempotency key, the response and its headers may turn out to be another request's
+            sends_keep_alives = stream and not caller.options.key and request.version >= (1, 1)
+            result = self._join(model, waiter, forecast, deadline)
+            try:
+                while not (await asyncio.wait([result], timeout=self.pipeline.responder.keep_alive))[0]:
+                    if sends_keep_alives:
+                        await _send_keep_alive(request)
+            finally:
+                self._release(model, waiter, None)
+            if (refusal := result.result()) is not None:
+                raise refusal
+        return await respond()
+
+    def _join(
+        self, model: str, waiter: Waiter, forecast: Forecast, deadline: float
+    ) -> asyncio.Future[ClientError | None]:
+        """Raises ClientError if the request may not wait."""
+        now = self.context.now()
+        if why := why_not_wait(forecast, waited=0.0, since_coming=math.inf, until_deadline=deadline - now):
+            raise _unavailable(model, why, forecast)
+        loop = asyncio.get_running_loop()
+        if model not in self._queues:
+            self._queues[model] = FairQueue()
+            self._entries[model] = {}
+            loop.call_later(POLL_SECONDS, self._poll, model)
+        while self._is_full(model, waiter, forecast):
+            self.context.counters["refused"] += 1
+            message = f"too many requests already wait for {model}: {forecast}"
+            error = ClientError(ErrorType.OVERLOADED, message, retry_after=forecast.seconds_left)
+            fits_alone = (
+                waiter.count <= forecast.capacity and waiter.tokens <= self.pipeline.admission.bounds.queued_tokens
+            )
+            if not fits_alone or (heaviest := self._queues[model].heaviest(waiter)) is None:
+                raise error
+            self._release(model, heaviest, error)
+        self.context.counters["queued"] += 1
+        self._queues[model].join(waiter)
+        entry = self._entries[model][waiter] = _Entry(loop.create_future(), deadline, now)
+        return entry.result
+
+    def _is_full(self, model: str, waiter: Waiter, forecast: Forecast) -> bool:
+        bounds = self.pipeline.admission.bounds
+        tokens = sum(queue.tokens for queue in self._queues.values())
+        if len(self) >= bounds.queued or tokens + waiter.tokens > bounds.queued_tokens:
+            return True
+        gateways = max(1, self.pipeline.table.cluster_load.peer_load.gateways)
+        places = math.ceil(forecast.capacity * (1 - bounds.for_recovery - bounds.for_interactive) / gateways)
+        streams = self.pipeline.dispatcher.registry.streams.values()
+        interrupted = sum(stream.job.request.model == model for stream in streams)
+        return interrupted + sum(other.count for other in self._entries[model]) + waiter.count > places
+
+    def _poll(self, model: str) -> None:
+        queue = self._queues[model]
+        forecast = self.launches.forecast(model)
+        if forecast is None or self.launches.has_worker(model) or self.context.stopping:
+            while (first := queue.head()) is not None:
+                queue.serve(first, first.cost)
+                self._release(model, first, None)
+        else:
+            for waiter, entry in list(self._entries[model].items()):
+                if (error := self._judge(model, waiter, entry, forecast)) is not None:
+                    self._release(model, waiter, error)
+        if queue.queued:
+            asyncio.get_running_loop().call_later(POLL_SECONDS, self._poll, model)
+        else:
+            del self._queues[model]
+            del self._entries[model]
+
+    def _judge(self, model: str, waiter: Waiter, entry: _Entry, forecast: Forecast) -> ClientError | None:
+        now = self.context.now()
+        if now >= entry.deadline:
+            return ClientError(ErrorType.DEADLINE, f"the request's deadline passed while it waited: {forecast}")
+        if forecast.prospect is Prospect.COMING:
+            entry.coming_at = now
+        since_coming = now - entry.coming_at
+        if since_coming >= UNKNOWN_SECONDS:
+            return _unavailable(model, str(forecast), forecast)
+        why = why_not_wait(
+            forecast, waited=now - waiter.arrived_at, since_coming=since_coming, until_deadline=entry.deadline - now
+        )
+        return _unavailable(model, why, forecast) if why else None
+
+    def _release(self, model: str, waiter: Waiter, error: ClientError | None) -> None:
+        if (entry := self._entries.get(model, {}).pop(waiter, None)) is not None:
+            self._queues[model].leave(waiter)
+            entry.result.set_result(error)
+
+
+def _unavailable(model: str, why: str, forecast: Forecast) -> ClientError:
+    message = f"no ready group serves {model} now; {why}"
+    return ClientError(ErrorType.UNAVAILABLE, message, retry_after=forecast.seconds_left)
+
+
+async def _send_keep_alive(request: web.Request) -> None:
+    """The first one begins the response. Raises ConnectionError."""
+    if OPEN_RESPONSE not in request:
+        request[REQUEST_ID] = stream_id(int(now_ms()), os.urandom(11))
+        headers = {"x-infctl-request-id": request[REQUEST_ID], "content-type": "text/event-stream", **UNBUFFERED}
+        request[OPEN_RESPONSE] = SseResponse(request, headers | cors_headers(request))
+        await request[OPEN_RESPONSE].prepare(request)
+    await request[OPEN_RESPONSE].write(_API_BY_PATH[request.path].keep_alive or BLANK)
+
+
+@web.middleware
+async def errors_as_events(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Send an error as an event if the response began while the request waited."""
+    try:
+        return await handler(request)
+    except Exception as error:
+        if (response := request.get(OPEN_RESPONSE)) is None:
+            raise
+        if not isinstance(error, ClientError | ConnectionError):
+            log.exception("request.failed", path=request.path)
+        failure = error if isinstance(error, ClientError) else ClientError(ErrorType.INTERNAL, INTERNAL_ERROR)
+        with contextlib.suppress(ConnectionError):
+            await response.write_eof(_API_BY_PATH[request.path].error_event(failure))
+        return response

@@ -1,0 +1,120 @@
+"""Reads from the stored records whether a pool has a launch on its way. Gateways and `describe` share this."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Container
+from dataclasses import replace
+from typing import Protocol
+
+from infctl.domain.gpu.start_check import awaits_check, is_held
+from infctl.domain.group.state import ALIVE, Phase
+from infctl.domain.model import Role
+from infctl.domain.request.launch_wait import Forecast, Prospect
+from infctl.store.codec import Record
+from infctl.store.controller_records import CONTROLLER, ControllerPause, Leader, PoolStatus
+from infctl.store.intent_records import Hold
+from infctl.store.records import Generation, GroupSpec, GroupStatus, NodeLease, PoolSpec
+from infctl.store.stamp import ms_of
+
+_STARTING = ALIVE - {Phase.READY}
+
+
+class LaunchTime(Record, frozen=True, kw_only=True):
+    """`pools/<p>/launch-time`: how long the pool's latest launch took from its spawn to its endpoint."""
+
+    seconds: float
+
+
+class LaunchRecords(Protocol):
+    """Records by the name of their group, pool or node."""
+
+    groups: dict[str, GroupSpec]
+    group_status: dict[str, GroupStatus]
+    generations: dict[str, Generation]
+    holds: dict[str, Hold]
+    pool_status: dict[str, PoolStatus]
+    launch_times: dict[str, LaunchTime]
+    node_leases: dict[str, NodeLease]
+    leaders: dict[str, Leader]
+    pauses: dict[str, ControllerPause]
+
+
+def forecast_launch(records: LaunchRecords, pool: PoolSpec, draining: Container[str], now_ms: float) -> Forecast:
+    """Return the forecast for the pool's most promising group. The groups `draining` have a draining endpoint."""
+    by_role: dict[str, Forecast] = {}
+    for group in records.groups.values():
+        if group.pool == pool.name:
+            forecast = _forecast_group(records, pool, group, draining, now_ms)
+            by_role[group.role] = max(by_role.get(group.role, forecast), forecast, key=rank)
+    for role, spec in pool.roles.items():
+        if role not in by_role and spec.replicas:
+            prospect = Prospect.COMING if _can_create(records, pool, role) else Prospect.UNKNOWN
+            reason = f"pool/{pool.name} waits for the controller to place a group"
+            by_role[role] = Forecast(prospect, reason, capacity=spec.template.max_running + spec.template.max_queued)
+    choices = [by_role[Role.UNIFIED]] if Role.UNIFIED in by_role else []
+    if Role.PREFILL in by_role and Role.DECODE in by_role:
+        worse, better = sorted((by_role[Role.PREFILL], by_role[Role.DECODE]), key=rank)
+        choices.append(better if worse.prospect is Prospect.UNKNOWN else worse)
+    best = max(choices, key=rank, default=Forecast(Prospect.NONE, f"pool/{pool.name} has no group or pair"))
+    launch_time = records.launch_times.get(pool.name)
+    return replace(best, max_wait=pool.launch_wait, duration=launch_time.seconds if launch_time else 0.0)
+
+
+def rank(forecast: Forecast) -> tuple[Prospect, float]:
+    return forecast.prospect, forecast.elapsed
+
+
+def _forecast_group(
+    records: LaunchRecords, pool: PoolSpec, group: GroupSpec, draining: Container[str], now_ms: float
+) -> Forecast:
+    prospect, reason = _judge_group(records, pool, group, draining)
+    status = records.group_status.get(group.name)
+    generation = records.generations.get(group.name)
+    elapsed = 0.0
+    if status and generation and status.phase in _STARTING:
+        with contextlib.suppress(ValueError):
+            elapsed = max(0.0, now_ms - ms_of(generation.at)) / 1000.0
+    capacity = group.max_running + group.max_queued
+    return Forecast(prospect, f"group/{group.name} {reason}", capacity=capacity, elapsed=elapsed)
+
+
+def _judge_group(
+    records: LaunchRecords, pool: PoolSpec, group: GroupSpec, draining: Container[str]
+) -> tuple[Prospect, str]:
+    is_replaceable = bool(group.template_hash) and _can_create(records, pool, group.role)
+    if (hold := records.holds.get(group.name)) is not None:
+        if hold.actor == CONTROLLER and any(role.replicas for role in pool.roles.values()):
+            return Prospect.COMING if is_replaceable else Prospect.UNKNOWN, "is being replaced"
+        return Prospect.NONE, f"is {hold.state}"
+    if group.node not in records.node_leases:
+        prospect = Prospect.COMING if is_replaceable else Prospect.UNKNOWN
+        return prospect, f"is on node/{group.node}, whose daemon is not responding"
+    if (status := records.group_status.get(group.name)) is None:
+        return Prospect.COMING, "is starting"
+    if status.phase == Phase.FAILED:
+        if is_replaceable and _will_revert(records, pool, group):
+            return Prospect.COMING, "has failed, and its rollout will be reverted"
+        return Prospect.NONE, f"has failed ({status.reason}) and is no longer restarted"
+    if status.phase == Phase.READY and group.name not in draining:
+        return Prospect.UNKNOWN, "is running, but cannot take the request"
+    if status.reason == "stuck":
+        return Prospect.UNKNOWN, "has processes that survived SIGKILL"
+    if status.phase in (Phase.IDLE, Phase.CLAIMING) and status.message and not awaits_check(status.message):
+        # other obstacles may pass, such as memory that the last launch has not freed yet
+        prospect = Prospect.NONE if is_held(status.message) else Prospect.UNKNOWN
+        return prospect, f"cannot start: {status.message}"
+    # a drain without a hold is a restart
+    return Prospect.COMING, "is starting" if status.phase in _STARTING else "is restarting"
+
+
+def _can_create(records: LaunchRecords, pool: PoolSpec, role: str) -> bool:
+    """Check that the controller runs, wants a group of the role, and has not failed to place one."""
+    status = records.pool_status.get(pool.name)
+    if not records.leaders or records.pauses or status is None or role not in status.roles:
+        return False
+    return status.roles[role].desired > 0 and not status.roles[role].unplaced
+
+
+def _will_revert(records: LaunchRecords, pool: PoolSpec, group: GroupSpec) -> bool:
+    return pool.rollout.auto_revert and records.pool_status[pool.name].stable not in ("", group.template_hash)

@@ -1,0 +1,215 @@
+"""With `launchWaitSeconds`, the requests of a pool's only group outlive its restart."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import re
+
+import httpx
+import openai
+import pytest
+
+from infctl.store.records import Drain, GroupStatus
+from tests.support.cluster import BIN, running
+from tests.support.gpu_cluster import FAST, SPEC, watching
+from tests.support.gpus import FakeGpus
+from tests.support.lenient_timers import LIMITS
+from tests.support.serve import Home, serving
+from tests.support.stream_client import Seen, body, until, watch
+from tests.support.templated import templated
+
+pytestmark = [pytest.mark.faults, pytest.mark.timeout(500)]
+
+POISON = 79
+STEADY = ("--sim-decode-seconds", "0.02")
+CHAT = {"model": "tiny", "messages": [{"role": "user", "content": "Hello"}], "max_tokens": 8, "temperature": 0}
+
+
+@contextlib.asynccontextmanager
+async def one_group(folder, *sim, wait=300, attempts=5, delay=0.2, limits=LIMITS, **spec):
+    config = folder / "gateway.yaml"
+    settings = {"apiVersion": "infctl/v1", "kind": "GatewayConfig", "keepAliveSeconds": 1, "limits": limits}
+    config.write_text(json.dumps(settings))
+    async with running(
+        folder,
+        ["a"],
+        tp=1,
+        sim=(*STEADY, *sim),
+        gateway=(str(BIN / "infctl-gateway"), "--config", str(config)),
+        pool={"launchWaitSeconds": wait},
+        restart={"firstDelaySeconds": delay, "maxDelaySeconds": delay, "attempts": attempts},
+        patience=200,
+        **spec,
+    ) as cluster:
+        yield cluster
+
+
+async def start_streams(cluster, count, tokens):
+    """Return the future of `count` streams, once each has tokens."""
+    streams = [Seen() for _ in range(count)]
+    results = asyncio.gather(*(watch(cluster.url, body(tokens=tokens), seen, timeout=450) for seen in streams))
+    await until(lambda: all(seen.ids for seen in streams), 60, "every stream runs")
+    return results
+
+
+async def kill_engine(cluster):
+    for process in await cluster.tree("a"):
+        if "scheduler" in " ".join(process.cmdline()):
+            process.kill()
+            break
+
+    async def is_down():
+        status = await cluster.one(cluster.keys.group_status("a"), GroupStatus)
+        return status.phase != "ready" and not (await cluster.get(cluster.admin + "/v1/status"))["routable"]
+
+    await until(is_down, 60, "the group is down")
+
+
+async def count_waiting(cluster, count):
+    async def has_count():
+        return (await cluster.get(cluster.admin + "/v1/status"))["admission"]["waiting"] == count
+
+    await until(has_count, 60, f"{count} requests wait")
+
+
+async def stream_chat(url, timeout=300, **fields):
+    async with openai.AsyncOpenAI(base_url=f"{url}/v1", api_key="none", max_retries=0, timeout=timeout) as client:
+        chunks = await client.chat.completions.create(**CHAT | fields, stream=True)
+        return "".join([chunk.choices[0].delta.content or "" async for chunk in chunks if chunk.choices])
+
+
+async def post(url, path, fields, headers=None):
+    async with httpx.AsyncClient(trust_env=False, timeout=300) as http:
+        return await http.post(url + path, json=fields, headers=headers)
+
+
+def assert_whole(streams, expected):
+    for seen in streams:
+        assert (seen.error, seen.broken, seen.done) == (None, [], True)
+        assert seen.ids == expected.ids
+
+
+async def test_requests_outlive_crash(tmp_path):
+    """The outage is longer than two checks for progress, and than the client's read timeout."""
+    limits = {"noProgressSeconds": 6}
+    async with one_group(tmp_path, "--sim-load-seconds", "2", delay=12, limits=limits) as cluster:
+        url = cluster.url
+        expected = await watch(url, body(tokens=150))
+        expected_chat = await stream_chat(url)
+        streams = await start_streams(cluster, 4, 150)
+        await kill_engine(cluster)
+        new_requests = asyncio.gather(
+            stream_chat(url, timeout=10),
+            watch(url, body(tokens=150)),
+            post(url, "/v1/chat/completions", CHAT),
+            post(url, "/v1/messages", CHAT | {"stream": True}),
+            post(url, "/v1/messages/count_tokens", CHAT),
+            watch(url, body(tokens=10**7)),
+        )
+        hurried = await post(url, "/v1/chat/completions", CHAT, {"x-infctl-deadline": "0.9"})
+        assert hurried.status_code == 503 and "deadline is too near" in hurried.text
+        assert int(hurried.headers["retry-after"]) >= 2
+        chat, completion, whole_chat, message, count, invalid = await new_requests
+        assert_whole([*await streams, completion], expected)
+        assert await cluster.stream(completion.stream) is not None
+    assert chat == expected_chat == whole_chat.json()["choices"][0]["message"]["content"]
+    assert message.text.startswith("event: ping") and "event: message_stop" in message.text
+    assert count.json()["input_tokens"] > 0
+    assert invalid.status == 200 and invalid.error["type"] == "invalid_request"
+
+
+async def test_wait_and_queue_are_bounded(tmp_path):
+    async with one_group(tmp_path, wait=6, delay=600, maxRunning=2, maxQueued=1) as cluster:
+        url = cluster.url
+        streams = await start_streams(cluster, 1, 1000)
+        await kill_engine(cluster)
+        batch = asyncio.create_task(watch(url, body(), headers={"x-infctl-priority": "batch"}))
+        message = asyncio.create_task(post(url, "/v1/messages", CHAT | {"stream": True}))
+        await count_waiting(cluster, 2)
+        with pytest.raises(openai.APIError, match="launchWaitSeconds"):
+            await stream_chat(url)
+        assert (await batch).error["type"] == "overloaded"
+        assert "event: error" in (await message).text
+        assert "launchWaitSeconds" in (await streams)[0].error["message"]
+        _, page, _ = await cluster.cli("describe", "pool/tiny")
+    assert re.search(r"group/a is restarting; expected to serve in about \d+ s", page)
+
+
+async def test_failed_group_fails_requests(tmp_path):
+    async with one_group(tmp_path, attempts=0) as cluster:
+        streams = await start_streams(cluster, 1, 1000)
+        await kill_engine(cluster)
+        assert "no launch is on its way: group/a has failed" in (await streams)[0].error["message"]
+        refused = await watch(cluster.url, body())
+    assert refused.status == 503 and "group/a has failed" in refused.error["message"]
+
+
+@pytest.mark.long
+async def test_held_gpu_fails_requests(tmp_path):
+    (tmp_path / "gpus").mkdir()
+    with contextlib.closing(FakeGpus(tmp_path / "gpus", count=2)) as gpus:
+        options = watching(tmp_path, gpus) | SPEC | {"pool": {"launchWaitSeconds": 300}}
+        async with running(tmp_path, ["a"], sim=FAST, gpus={"a": [0, 1]}, patience=200, **options) as cluster:
+            gpus.nvml.gpu(0, action=1)
+            await until(cluster.faults, 120, "the launch has ended")
+            refused = await watch(cluster.url, body())
+    assert "no launch is on its way: group/a cannot start" in refused.error["message"]
+
+
+async def test_poison_spares_others_and_is_remembered(tmp_path):
+    async with one_group(tmp_path, "--sim-poison-token", str(POISON)) as cluster:
+        expected = await watch(cluster.url, body(tokens=80))
+        streams = await start_streams(cluster, 10, 80)
+        first_try = asyncio.create_task(watch(cluster.url, body(prompt=[5, POISON, 6]), timeout=450))
+
+        async def has_crashed_twice():
+            return len(await cluster.faults()) >= 2
+
+        await until(has_crashed_twice, 200, "two crashes")
+        first_try.cancel()  # as a client does that times out and tries again
+        for _ in range(2):
+            guilty = await watch(cluster.url, body(prompt=[5, POISON, 6]), timeout=450)
+            assert guilty.error["type"] == "poison"
+        assert_whole(await streams, expected)
+        assert len(await cluster.faults()) <= 5  # the first try may have left before its second mark
+
+
+async def test_restart_and_rollout_without_spare_room(tmp_path):
+    async with templated(tmp_path, nodes=1) as cluster:
+
+        async def apply(*flags):
+            template = cluster.template(*STEADY, *flags, drain=Drain(hand_over=0.5, deadline=2, kill_grace=1))
+            await cluster.apply_pool(1, template, max_per_node=1, min_ready=0, launch_wait=300)
+            return await cluster.settled()
+
+        async def keep_asking():
+            answers = []
+            while not is_done.is_set():
+                answers.append(await watch(cluster.url, body(tokens=5)))
+            return answers
+
+        (group,) = await apply()
+        is_done = asyncio.Event()
+        asking = asyncio.create_task(keep_asking())
+        code, _, errors = await cluster.cli("restart", f"group/{group}", "--yes", timeout=200)
+        assert code == 0, errors
+        streams = await start_streams(cluster, 2, 300)
+        await apply("--sim-load-seconds", "1")
+        is_done.set()
+        assert_whole(await asking, await watch(cluster.url, body(tokens=5)))
+        expected = await watch(cluster.url, body(tokens=300))
+        assert_whole(await streams, expected)
+
+
+@pytest.mark.long
+async def test_serve_outlives_slow_load(tmp_path):
+    home = Home(tmp_path)
+    with serving(home, "tiny", "--engine", "sim", "--sim-load-seconds", "45", *STEADY):
+        scheduler = home.scheduler("tiny-0")
+        expected = await watch(home.url, body(tokens=200))
+        streams = await start_streams(home, 8, 200)
+        scheduler.kill()
+        assert await stream_chat(home.url, timeout=25) == await stream_chat(home.url)
+        assert_whole(await streams, expected)
