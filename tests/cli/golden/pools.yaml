@@ -14,6 +14,7 @@ items:
     minReady: 2
     routing: cache-aware
     seedRequests: false
+    launchWaitSeconds: 0.0
     budgets:
       disruptions: 1
       recoveryTokens: 0
