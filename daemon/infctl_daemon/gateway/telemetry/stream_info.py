@@ -75,6 +75,8 @@ def _describe(stream: Stream, journalled: int | None) -> dict[str, Any]:
 
 def _attempts(stream: Stream) -> list[dict[str, Any]]:
     tried = list(stream.history.tried)
+    if not tried:
+        return []
     ends = [one.start for one in tried[1:]] + [stream.state.committed]
     return [_attempt(one, end) for one, end in zip(tried, ends, strict=True)]
 
