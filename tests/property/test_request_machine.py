@@ -240,6 +240,8 @@ class RequestWorld(WeightedWorld):
         event: ev.RequestEvent
         if dispatch.base >= len(ANSWER):
             event = ev.NothingLeft(dispatch.epoch, "length")
+        elif not able and choice % 2:
+            event = ev.LaunchAwaited(dispatch.epoch)
         elif not able:
             event = ev.NoWorker(dispatch.epoch, ErrorType.UNAVAILABLE, "none ready")
         else:

@@ -204,6 +204,7 @@ class Gateway:
         self.tracer = self._tracer()
         trace_of = self.tracer.context_for if self.tracer else lambda stream, epoch: stream.caller.trace
         self._launches = LaunchWatch(context=context, table=table, store=self.store)
+        self.replays.has_one_engine = self._launches.has_one_engine
         self.dispatcher = Dispatcher(
             *shared, self.detector, self.poller, self.pool, self.last_seen, self._engine_ssl, trace_of, self._launches
         )

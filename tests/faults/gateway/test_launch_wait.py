@@ -121,7 +121,7 @@ async def test_requests_outlive_crash(tmp_path):
 
 
 async def test_wait_and_queue_are_bounded(tmp_path):
-    async with one_group(tmp_path, wait=6, delay=600, maxRunning=2, maxQueued=1) as cluster:
+    async with one_group(tmp_path, wait=6, delay=300, maxRunning=2, maxQueued=1) as cluster:
         url = cluster.url
         streams = await start_streams(cluster, 1, 1000)
         await kill_engine(cluster)
@@ -173,7 +173,19 @@ async def test_poison_spares_others_and_is_remembered(tmp_path):
             guilty = await watch(cluster.url, body(prompt=[5, POISON, 6]), timeout=450)
             assert guilty.error["type"] == "poison"
         assert_whole(await streams, expected)
-        assert len(await cluster.faults()) <= 5  # the first try may have left before its second mark
+        assert len(await cluster.faults()) <= 4
+        assert "Traceback" not in cluster.log("gateway"), "the last try ended without an attempt"
+
+
+async def test_poison_after_unrelated_crash(tmp_path):
+    """The others have one mark more than the poison request, and must not be blamed for it."""
+    async with one_group(tmp_path, "--sim-poison-token", str(POISON)) as cluster:
+        expected = await watch(cluster.url, body(tokens=80))
+        streams = await start_streams(cluster, 4, 80)
+        await kill_engine(cluster)
+        guilty = await watch(cluster.url, body(prompt=[5, POISON, 6]), timeout=450)
+        assert guilty.error["type"] == "poison"
+        assert_whole(await streams, expected)
 
 
 async def test_restart_and_rollout_without_spare_room(tmp_path):

@@ -11,7 +11,7 @@ from infctl.domain.model import CONTINUED, FRAMES, Variant
 from infctl.domain.request import events as ev
 from infctl.domain.request import machine
 from infctl.domain.request.events import ErrorType
-from infctl.domain.request.poison import ALONE, LONG
+from infctl.domain.request.poison import ALONE, LONG, TRIED
 from infctl.domain.request.replay import FinishHere, plan_replay, required
 from infctl.domain.request.trace_context import TraceParent
 from infctl.domain.routing.selection import NoRoute, why_not
@@ -124,8 +124,9 @@ class Dispatcher(StreamObserver):
         if stream.state.phase is machine.Phase.ADMITTED and not stream.state.dequeued:
             marks = self._crashes.find_marks(stream)
             if marks > ALONE:
-                return ev.Condemned(f"{marks} engines exited while running the same request within the last hour")
-            self.replays.take_over(stream, marks, LONG)
+                return ev.Condemned("the same request was found to crash engines within the last hour")
+            if marks:
+                self.replays.take_over(stream, max(marks, TRIED), LONG)
         result = self._dispatch(stream, effect)
         if result is None:
             self.replays.queued(stream)
@@ -251,9 +252,16 @@ class Dispatcher(StreamObserver):
         if freed:
             self.admission.wake()
 
-    def closed(self, stream: Stream) -> None:
+    def announced(self, stream: Stream, event: ev.Announce) -> None:
+        if event.kind == "stream.cancelled":  # its client may try again before it has closed
+            self._remember_marks(stream)
+
+    def _remember_marks(self, stream: Stream) -> None:
         if (marks := self.replays.marks.get(stream.id)) and self.launches.is_enabled(stream.job.request.model):
             self._crashes.record_end(stream, marks)
+
+    def closed(self, stream: Stream) -> None:
+        self._remember_marks(stream)
         self.replays.forget(stream)
         self.admission.slot_queue.forget(stream)
         if stream.finish_reason and stream.state.epoch == FIRST and stream.placement.launch:

@@ -69,6 +69,9 @@ class LaunchWatch:
     def has_worker(self, model: str) -> bool:
         return not isinstance(self._table.candidates().serving(model), NoRoute)
 
+    def has_one_engine(self, model: str) -> bool:
+        return self.is_enabled(model) and sum(endpoint.model == model for endpoint in self._table.endpoints()) <= 1
+
     def forecast(self, model: str) -> Forecast | None:
         """Return the model's next launch, or None if its requests do not wait."""
         if self._unlisted or not self.is_enabled(model):

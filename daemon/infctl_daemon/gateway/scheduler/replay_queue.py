@@ -52,6 +52,7 @@ class ReplayQueue:
         self._records = records
         self.marks: dict[str, int] = {}
         self.on_trial: Callable[[], None] = lambda: None
+        self.has_one_engine: Callable[[str], bool] = lambda model: False  # and its requests may wait (ADR 23)
         self._peers = ALONE
         self._tried: dict[str, tuple[float, list[int]]] = {}
         self._tokens_at_crash: dict[str, int] = {}
@@ -137,6 +138,7 @@ class ReplayQueue:
         if unexplained := traits(notice.reason).unexplained:
             verdict = blame(before, suspects, on_trial, others + len(self._peers.trials.get(launch, ())))
             self.marks = {sid: count for sid, count in verdict.marks.items() if sid in self._registry.streams}
+            self._widen_trial([sid for sid, count in self.marks.items() if count > before.get(sid, 0)])
             for sid in set(suspects) - {s.id for s in here}:
                 if self.marks.get(sid, 0) > before.get(sid, 0):
                     self._records.state_changed(self._registry.streams[sid])  # it failed over before the notice
@@ -145,8 +147,19 @@ class ReplayQueue:
                 self._condemn(stream, why)
                 continue
             blamed = self.marks.get(stream.id, 0) > before.get(stream.id, 0)
+            if before.get(stream.id, 0) >= TRIED and self.has_one_engine(stream.job.request.model):
+                blamed = False  # it cannot avoid the other suspects, and marks bound its trials
             stream.feed(ev.LaunchLost(launch, Break.FAULT, why, spends=blamed or not unexplained))
         self.wake()
+
+    def _widen_trial(self, blamed: Sequence[str]) -> None:
+        """On a single engine, try all streams of a crash or none. One that ran free would get the others blamed."""
+        if any(self.marks[sid] >= TRIED for sid in blamed) and self.has_one_engine(self._model_of(blamed[0])):
+            self.marks |= {sid: max(TRIED, self.marks[sid]) for sid in blamed}
+
+    def _model_of(self, stream_id: str) -> str:
+        stream = self._registry.streams.get(stream_id)
+        return stream.job.request.model if stream else ""
 
     def _condemn(self, stream: Stream, why: str) -> None:
         ends = self.marks[stream.id]
@@ -193,6 +206,12 @@ class ReplayQueue:
     def barred(self, stream: Stream) -> Iterable[str]:
         """Return the launches where it could be confused with other suspects on trial."""
         mine, elsewhere = self.marks.get(stream.id, 0), self._peers.trials
+        model = stream.job.request.model
+        if mine < TRIED and (self.marks or elsewhere) and self.has_one_engine(model) and not stream.tokens:
+            # if it crashed the engine, a suspect would be blamed
+            has_suspects = any(count >= TRIED and self._model_of(sid) == model for sid, count in self.marks.items())
+            launches = (endpoint.launch for endpoint in self._table.endpoints() if endpoint.model == model)
+            return [launch for launch in launches if has_suspects or launch in elsewhere]
         if mine < TRIED or not (self._trials or elsewhere):
             return ()
         suspects = sum(count >= TRIED for count in self.marks.values())

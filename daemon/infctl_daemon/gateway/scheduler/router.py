@@ -157,7 +157,7 @@ class Router:
     ) -> Route | NoRoute:
         epoch, exclude, recovering, retry = effect.epoch, effect.exclude, effect.recovering, effect.retry
         wanted = self._requirements(stream)
-        if epoch.attempt > 1 or epoch.term > 1 or stream.id in self._replays.marks:
+        if epoch.attempt > 1 or epoch.term > 1 or any(self._replays.barred(stream)):
             wanted = self._wanted_again(stream, exclude, recovering=recovering, retry=retry)
         # a stream that lost its worker waits for a ready group first, but a slow one is better than an error
         overdue = recovering and stream.context.now() - stream.state.searching_since >= stream.state.patience / 2

@@ -202,8 +202,9 @@ async def errors_as_events(request: web.Request, handler: Handler) -> web.Stream
     try:
         return await handler(request)
     except Exception as error:
-        if (response := request.get(OPEN_RESPONSE)) is None:
+        if OPEN_RESPONSE not in request:
             raise
+        response: SseResponse = request[OPEN_RESPONSE]
         if not isinstance(error, ClientError | ConnectionError):
             log.exception("request.failed", path=request.path)
         failure = error if isinstance(error, ClientError) else ClientError(ErrorType.INTERNAL, INTERNAL_ERROR)
