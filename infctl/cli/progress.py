@@ -93,6 +93,8 @@ def show_plan(plan: DrainPlan, verb: str, *, at_once: bool = False, later: bool 
         io.err(f"  group/{group.name}{owner}: {group.state}{streams}{waits}")
         if group.fate and not at_once and not later:
             io.err(f"    {_fate(group.fate, at(plan.instants.hand_over))}")
+        if group.launch_wait and verb == "restart":
+            io.err(f"    streams and requests with no other group wait up to {duration(group.launch_wait)} for it")
     warn_unresponsive(plan.unheard, plan.executors)
 
 

@@ -42,6 +42,7 @@ class GroupPlan:
     waits: DisruptionBlock | None
     fate: Forecast | None = None
     replaced: bool = False
+    launch_wait: float = 0.0  # its pool's
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,6 +155,7 @@ def _group(
         waits=waits,
         fate=_fate(s, endpoint, sum(load.tokens for load in found), instants, leaving) if endpoint else None,
         replaced=by_node and bool(spec.template_hash) and name in ready and s.pause is None,
+        launch_wait=pool.launch_wait if pool else 0.0,
     )
 
 

@@ -120,6 +120,18 @@ async def test_requests_outlive_crash(tmp_path):
     assert invalid.status == 200 and invalid.error["type"] == "invalid_request"
 
 
+@pytest.mark.long
+async def test_streams_outlive_two_crashes(tmp_path):
+    async with one_group(tmp_path) as cluster:
+        expected = await watch(cluster.url, body(tokens=400))
+        streams = await start_streams(cluster, 12, 400)
+        for _ in range(2):
+            await kill_engine(cluster)
+            assert await stream_chat(cluster.url)
+        assert_whole(await streams, expected)
+        assert all(any("attempt=3" in comment for comment in seen.comments) for seen in await streams)
+
+
 async def test_wait_and_queue_are_bounded(tmp_path):
     async with one_group(tmp_path, wait=6, delay=300, maxRunning=2, maxQueued=1) as cluster:
         url = cluster.url
@@ -177,6 +189,7 @@ async def test_poison_spares_others_and_is_remembered(tmp_path):
         assert "Traceback" not in cluster.log("gateway"), "the last try ended without an attempt"
 
 
+@pytest.mark.long
 async def test_poison_after_unrelated_crash(tmp_path):
     """The others have one mark more than the poison request, and must not be blamed for it."""
     async with one_group(tmp_path, "--sim-poison-token", str(POISON)) as cluster:
@@ -188,6 +201,7 @@ async def test_poison_after_unrelated_crash(tmp_path):
         assert_whole(await streams, expected)
 
 
+@pytest.mark.long
 async def test_restart_and_rollout_without_spare_room(tmp_path):
     async with templated(tmp_path, nodes=1) as cluster:
 

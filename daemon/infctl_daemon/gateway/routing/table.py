@@ -174,6 +174,9 @@ class RoutingTable:
         """Return the pool's replay budget in tokens; 0 means the load of the largest group."""
         return max((pool.recovery_tokens for pool in self.pools_of(model)), default=0)
 
+    def longest_launch_wait(self) -> float:
+        return max((pool.launch_wait for pool in self._pools.values()), default=0.0)
+
     def pool(self, name: str) -> PoolSpec | None:
         return self._pools.get(name)
 

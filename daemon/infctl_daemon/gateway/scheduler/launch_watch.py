@@ -112,7 +112,7 @@ class LaunchWatch:
         return ev.NoWorker(state.epoch, no_worker.error, f"{no_worker.message}: {forecast}")
 
     async def run(self) -> None:
-        while not any(map(self.is_enabled, self._table.models())):  # noqa: ASYNC110
+        while not self._table.longest_launch_wait():  # noqa: ASYNC110
             await asyncio.sleep(SETTING_POLL_SECONDS)
         async with asyncio.TaskGroup() as tasks:
             for folder in _FOLDERS:

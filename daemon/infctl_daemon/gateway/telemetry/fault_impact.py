@@ -110,7 +110,7 @@ class FaultImpactTracker:
             if fault.dirty or self._last(fault) > fault.last_ms:
                 fault.dirty = False
                 yield fault.event, self._event(fault)
-            elif self._context.now() - fault.touched > QUIET:
+            elif self._context.now() - fault.touched > QUIET + self._table.longest_launch_wait():
                 del self._faults[launch]
 
     def _last(self, fault: _Fault) -> float:

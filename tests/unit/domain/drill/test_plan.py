@@ -203,4 +203,5 @@ def test_every_drill_that_is_shipped_can_be_made_where_everything_is_there() -> 
     for drill in shipped().values():
         for fault in drill.faults:
             scene = PAIRS if drill.paired else replace(SCENE, kv_store=True)
-            assert isinstance(aim(fault, scene, drill.limits.groups), Hit), drill.name
+            layout = replace(scene, groups=scene.groups[:1], waits_for_launch=True) if drill.single else scene
+            assert isinstance(aim(fault, layout, drill.limits.groups), Hit), drill.name
