@@ -1,12 +1,14 @@
 """infctl reads every spelling of a flag as the installed SGLang's own parser does."""
 
 import json
+import re
 import subprocess
+from pathlib import Path
 
 import pytest
 
 from infctl.client.serve.arguments import _ALIASES, _SWITCHES
-from infctl.domain.engine.flags import BREAKS, OURS, meanings
+from infctl.domain.engine.flags import BREAKS, OURS, meanings, spells
 from tests.support.real_engine import SGLANG_PYTHON, need_sglang
 
 pytestmark = pytest.mark.sglang
@@ -20,11 +22,19 @@ print(json.dumps([[action.option_strings, action.nargs] for action in parser._ac
 """
 
 
+def flags_in_daemon():
+    daemon = Path(__file__).parents[2] / "daemon/infctl_daemon"
+    sources = [*daemon.glob("engine/*.py"), *daemon.glob("node/launch/*.py")]
+    return {flag for source in sources for flag in re.findall(r'"(--[-a-z0-9]+)"', source.read_text())}
+
+
 def test_each_accepted_spelling_means_what_it_means_to_sglang():
     need_sglang()
     done = subprocess.run([SGLANG_PYTHON, "-c", DUMP], capture_output=True, text=True, timeout=200, check=True)
     options = json.loads(done.stdout.splitlines()[-1])
     every = [name for names, _ in options for name in names]
+    allowed = [name for name in every if not meanings(name)]
+    assert not [(name, flag) for flag in flags_in_daemon() for name in allowed if name != flag and spells(name, flag)]
     for names, nargs in options:
         reserved = bool({*OURS, *BREAKS} & set(names))
         prefixes = {name[:end] for name in names for end in range(3, len(name))}

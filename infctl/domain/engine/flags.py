@@ -101,6 +101,8 @@ BREAKS = {
 INCREMENTAL_OUTPUT = "--incremental-streaming-output"  # gateways apply it, and the engine never gets it
 
 _SHORT = {"-h": "--help"}
+# The engine's flags that begin another flag that infctl reads. An exact match is never an abbreviation.
+_COMPLETE = ("--quantization", "--hicache-storage-backend")
 
 
 def flag_name(argument: str) -> str:
@@ -111,6 +113,8 @@ def flag_name(argument: str) -> str:
 def spells(argument: str, flag: str) -> bool:
     """Check whether the argument is `flag` in any spelling. The engine accepts every unambiguous prefix."""
     name = flag_name(argument)
+    if name in _COMPLETE:
+        return name == flag
     return len(name) > len("--") and flag.startswith(name)
 
 

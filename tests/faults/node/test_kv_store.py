@@ -33,7 +33,7 @@ from tests.support.stream_client import Seen, body, until, watch
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(300)]
 
-SIM = ("--sim-decode-seconds", "0.005", "--sim-load-seconds", "0.1")
+SIM = ("--sim-decode-seconds", "0.005", "--sim-load-seconds", "0.1", "--quantization", "fp8")
 FAILING = f"""#!/bin/sh
 case "$*" in *--enable-hierarchical-cache*) echo '$LAST_WORDS'; exit 1;; esac
 exec {sys.executable} "$@"
