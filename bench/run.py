@@ -29,6 +29,7 @@ NAMES = (
     "gateway",
     "gpu",
     "journal",
+    "kv_read",
     "kv_store",
     "journal_roles",
     "long_lines",

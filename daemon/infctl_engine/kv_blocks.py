@@ -1,13 +1,15 @@
-"""The format of a KV store's folder, for engines, daemons and the CLI alike. It needs only the standard library.
+"""The format of a KV store's folder, for engines, daemons and the CLI alike.
 
     staging/<launch>.<nonce>.<parent>.kv                      allocated, being written, or sealed
     blocks/<identity>/<ab>/<name>/<launch>.<nonce>.<parent>.kv  published
     usage.json                                                the result of the last sweep
 
 A block's name digests its identity and key; `parent` is the name of the block before it in the prompt. The file holds
-the KV, then a seal with the name, the length and a CRC-32.
+the KV, then a seal with the name, the length and a CRC-32. The nonce is 32 random bits, then 32 bits of the KV's
+XXH3, which is several times faster to check. Release 0.2.0 writes a wholly random nonce and checks only the CRC-32, so
+each version reads the other's blocks. SGLang depends on xxhash, so every engine has it.
 
-Invariants: a block becomes visible by one rename, after it is sealed; nothing is returned unless the seal matches; no
+Invariants: a block becomes visible by one rename, after it is sealed; nothing is returned unless a checksum matches; no
 two writes have the same file name, so deleting one can never remove a newer block.
 """
 
@@ -24,6 +26,8 @@ import struct
 import zlib
 from collections.abc import Callable
 from pathlib import Path
+
+import xxhash
 
 STAGING, BLOCKS, USAGE = "staging", "blocks", "usage.json"
 NO_PARENT = "0" * 32
@@ -78,12 +82,13 @@ def write(folder: Path, record: Path, launch: str, parent: str, data: memoryview
 
     There is no fsync: a block that a power cut has torn fails its checksum.
     """
-    staged = folder / STAGING / f"{launch}.{secrets.token_hex(8)}.{parent}.kv"
+    crc = zlib.crc32(data)
+    staged = folder / STAGING / f"{launch}.{secrets.token_hex(4)}{_hash_kv(data, crc)}.{parent}.kv"
     _make_below(folder, staged.parent)
     try:
         with open(os.open(staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
             file.write(data)
-            file.write(_SEAL.pack(_MAGIC, record.name.encode(), data.nbytes, zlib.crc32(data)))
+            file.write(_SEAL.pack(_MAGIC, record.name.encode(), data.nbytes, crc))
         if not wanted():
             return False
         _make_below(folder, record)
@@ -101,22 +106,37 @@ def _make_below(folder: Path, path: Path) -> None:
         path.mkdir(mode=0o700, exist_ok=True)
 
 
-def read(copy: Path, size: int | None = None) -> memoryview:
-    """Return the KV in a published copy, which must have `size` bytes if that is given. Raises BadBlock or OSError."""
-    with open(os.open(copy, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
-        length = os.fstat(file.fileno()).st_size - SEAL_BYTES
-        seal = os.pread(file.fileno(), SEAL_BYTES, max(0, length))
+def _hash_kv(data: memoryview, crc: int) -> str:
+    """Return the second half of a nonce. It covers the seal's CRC-32 too."""
+    digest = xxhash.xxh3_64(seed=crc)
+    digest.update(data)  # releases the GIL
+    return digest.hexdigest()[:8]
+
+
+def read(copy: Path, buffer: memoryview | None = None) -> memoryview:
+    """Return the KV in a published copy, in `buffer` if given, which it must fill. Raises BadBlock or OSError."""
+    # No file object: after each of its extra system calls this thread would wait for the scheduler's GIL.
+    descriptor = os.open(copy, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+    try:
+        length = os.fstat(descriptor).st_size - SEAL_BYTES
+        seal = os.pread(descriptor, SEAL_BYTES, max(0, length))
         if len(seal) != SEAL_BYTES:
             raise BadBlock("corrupt")
-        magic, name, sealed_length, checksum = _SEAL.unpack(seal)
+        magic, name, sealed_length, crc = _SEAL.unpack(seal)
         if magic != _MAGIC or sealed_length != length:
             raise BadBlock("corrupt")
-        if name != copy.parent.name.encode() or size not in (None, length):
+        data = memoryview(bytearray(length)) if buffer is None else buffer
+        if name != copy.parent.name.encode() or data.nbytes != length:
             raise BadBlock("stale")
-        data = bytearray(length)
-        if file.readinto(data) != length or zlib.crc32(data) != checksum:
-            raise BadBlock("corrupt")
-    return memoryview(data)
+        filled = 0
+        while filled < length and (count := os.readv(descriptor, [data[filled:]])):
+            filled += count
+    finally:
+        os.close(descriptor)
+    nonce = copy.name.split(".")[-3]
+    if filled != length or not (nonce.endswith(_hash_kv(data, crc)) or zlib.crc32(data) == crc):
+        raise BadBlock("corrupt")
+    return data
 
 
 def remove(copy: Path) -> None:

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent import futures
 from dataclasses import dataclass
 from functools import partial
+from itertools import cycle
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -70,7 +71,10 @@ class _Threads:
         self._paused_until = time.monotonic() + PAUSE
 
     def run(self, jobs: Iterator[Callable[[], T]]) -> Iterator[T]:
-        """Yield the jobs' results in order, working a few ahead. Raises _Slow, or what a job raises."""
+        """Yield the jobs' results in order. Raises _Slow, or what a job raises.
+
+        Job n + _THREADS starts only when the caller is done with result n.
+        """
         running: deque[futures.Future[T]] = deque()
         try:
             while True:
@@ -125,13 +129,15 @@ class Tier:
     def load(self, keys: Sequence[str], size: int, tokens: int, use: Callable[[int, memoryview], None]) -> int:
         """Call `use` with the index and KV of each leading block that is intact, and return their number.
 
-        It stops once computing would have been faster, with some slack for a hiccup.
+        `use` must copy the KV. Loading stops once computing would have been faster, with some slack for a hiccup.
         """
         loaded, began, rate = 0, time.monotonic(), self._prefill_rate()
         if not self._reads.paused:
             with self._guarded():
                 self._reads.call(partial(blocks.check_private, self._folder))
-                for data in self._reads.run(partial(self._read, key, size) for key in keys):
+                # One for each read in flight. They belong to this call, so a late read cannot reach another's KV.
+                buffers = cycle(memoryview(bytearray(size)) for _ in range(_THREADS))
+                for data in self._reads.run(partial(self._read, key, next(buffers)) for key in keys):
                     if data is None:
                         break
                     use(loaded, data)
@@ -171,10 +177,10 @@ class Tier:
         identity = self._settings.identity
         return blocks.record_of(self._folder, identity, blocks.name_of(identity, key))
 
-    def _read(self, key: str, size: int) -> memoryview | None:
+    def _read(self, key: str, buffer: memoryview) -> memoryview | None:
         for copy in blocks.copies(self._record(key)):
             try:
-                data = blocks.read(copy, size)
+                data = blocks.read(copy, buffer)
             except FileNotFoundError:
                 continue  # evicted just now
             except blocks.BadBlock as bad:

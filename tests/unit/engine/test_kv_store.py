@@ -6,9 +6,11 @@ import multiprocessing
 import os
 import shutil
 import signal
+import struct
 import tempfile
 import threading
 import time
+import zlib
 from pathlib import Path
 
 import msgspec
@@ -103,13 +105,47 @@ def test_a_damaged_block_is_a_miss_and_is_written_again(folder, damage, reason):
     assert (save(tier), load(tier)) == (4, 4)
 
 
+def test_blocks_are_shared_with_release_0_2(folder):
+    save(tier := rank(folder))
+    copy = copy_of(folder, "k1")
+    seal = struct.pack("<8s32sQI", b"infctlK1", copy.parent.name.encode(), SIZE, zlib.crc32(kv_of("k1")))
+    assert copy.read_bytes() == kv_of("k1") + seal
+    released = copy.rename(copy.with_name(f"a-aaaaaaaa.0123456789abcdef.{kv_blocks.NO_PARENT}.kv"))
+    assert load(tier) == 4
+    flip(released, 500)
+    assert load(tier) == 1
+
+
+def test_new_blocks_are_read_without_crc(folder, monkeypatch):
+    save(tier := rank(folder))
+    monkeypatch.delattr(kv_blocks, "zlib")
+    assert load(tier) == 4
+
+
+def test_buffer_is_not_refilled_while_in_use(folder):
+    keys = [f"k{number}" for number in range(12)]
+    save(tier := rank(folder), keys)
+    pages = []
+
+    def copy_slowly(index, data):
+        time.sleep(0.01)
+        pages.append(bytes(data))
+
+    tier.load(keys, SIZE, TOKENS, copy_slowly)
+    assert pages == [kv_of(key) for key in keys]
+
+
 def _die_at(folder, owner, name):
-    setattr(owner, name, lambda *args: os.kill(os.getpid(), signal.SIGKILL))
+    def die(*args):
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    die.pack = die
+    setattr(owner, name, die)
     save(rank(folder), ["k0"])
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-@pytest.mark.parametrize("step", [(kv_blocks.zlib, "crc32"), (Path, "rename")], ids=["writing", "sealed"])
+@pytest.mark.parametrize("step", [(kv_blocks, "_SEAL"), (Path, "rename")], ids=["writing", "sealed"])
 def test_a_killed_writer_leaves_nothing_readable_and_its_orphan_is_swept(folder, step):
     writer = multiprocessing.get_context("fork").Process(target=_die_at, args=(folder, *step))
     writer.start()
