@@ -18,7 +18,7 @@ import sys
 from importlib.util import find_spec
 from typing import Any
 
-from infctl_engine import penalties, prefill_rate, publish_times, replay, seeds
+from infctl_engine import kv_running, penalties, prefill_rate, publish_times, replay, seeds
 
 
 def add_routes(original: replay.Original, *args: Any, **kwargs: Any) -> None:
@@ -38,7 +38,7 @@ def install() -> None:
 
     since_1_0 = find_spec("sglang.srt.sampling.penalties") is not None
     hooks = replay.HOOKS | (
-        penalties.HOOKS | prefill_rate.HOOKS | publish_times.HOOKS | seeds.HOOKS
+        penalties.HOOKS | prefill_rate.HOOKS | publish_times.HOOKS | seeds.HOOKS | kv_running.HOOKS
         if since_1_0
         else penalties.HOOKS_0_5 | seeds.HOOKS_0_5
     )

@@ -10,13 +10,13 @@ from typing import Any
 
 import torch
 from sglang.srt.mem_cache.hicache_storage import HiCacheStorage, PoolHitPolicy, PoolTransferResult, l3_page_span
+from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
 from sglang.srt.mem_cache.utils import get_hash_str
 
 from infctl_engine import prefill_rate
 from infctl_engine.kv_tier import Settings, Tier
 
 _KV = "kv"
-_SHARDED = ("mamba", "draft")  # pools that differ between ranks even where the KV does not
 
 
 class Backend(HiCacheStorage):  # type: ignore[misc]
@@ -26,14 +26,31 @@ class Backend(HiCacheStorage):  # type: ignore[misc]
 
     def __init__(self, config: Any, options: Any = None) -> None:
         self._config = config
+        self.registered_pools: dict[str, Any] = {}
         first = not (config.tp_rank or config.pp_rank or config.attn_cp_rank)
         self._tier = Tier(Settings(**config.extra_config["infctl"]), prefill_rate.measured, first=first)
         get_hash_str(array("q", [0]))  # its first use compiles C++, which would stall the first long prompt
 
+    def on_host_pools_registered(self) -> None:
+        """Report a layout without flat pages, such as MXFP8 or K and V of unequal size."""
+        try:
+            for pool in (self.mem_pool_host, *self.registered_pools.values()):
+                pool.get_dummy_flat_data_page()
+        except Exception as error:
+            self._tier.report_unsupported(str(error))
+
+    def _find_writer(self, pool: str) -> int | str:
+        """Return the rank whose blocks this rank reads. It must agree with SGLang's `should_backup`."""
+        is_mha = isinstance(self.registered_pools.get(pool), MHATokenToKVPoolHost)
+        is_sharded = pool == "mamba" or (pool in ("draft", "draft_swa") and is_mha)
+        if is_sharded or not self._config.is_rank_replicated:
+            return int(self._config.tp_rank)
+        return 0 if pool.startswith("draft") else "all"  # both mean rank 0, and stored keys have both
+
     def _keys(self, pool: str, keys: list[str]) -> list[str]:
         """Add what the daemon's identity cannot know: this rank's share, and the format that the engine chose."""
         c, host = self._config, self.mem_pool_host
-        rank = "all" if c.is_rank_replicated and not pool.startswith(_SHARDED) else c.tp_rank
+        rank = self._find_writer(pool)
         shard = rank, c.tp_size, c.pp_rank, c.pp_size, c.attn_cp_rank, c.attn_cp_size, c.dcp_rank, c.dcp_size
         form = c.model_name, getattr(host, "layout", ""), host.page_size  # the name includes the KV's dtype
         return [f"{pool} {shard} {form} {key}" for key in keys]
@@ -61,6 +78,11 @@ class Backend(HiCacheStorage):  # type: ignore[misc]
     def prefilled(self, rid: str, last_key: str) -> None:
         """Start timing the publishing of a prompt. The plugin calls this, not SGLang."""
         self._tier.times.prefilled(rid, *self._keys(_KV, [last_key]))
+
+    def protect_prompts(self, prompts: list[list[str]]) -> None:
+        """Have these prompts evicted last, in every pool. The plugin calls this, not SGLang."""
+        pools = {_KV, *self.registered_pools}
+        self._tier.protect(self._keys(pool, keys) for keys in prompts for pool in pools)
 
     def batch_exists(self, keys: list[str], extra_info: Any = None) -> int:
         return sum(self._tier.present(self._keys(_KV, keys)))

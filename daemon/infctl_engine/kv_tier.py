@@ -14,7 +14,7 @@ import os
 import threading
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent import futures
 from dataclasses import dataclass
 from functools import partial
@@ -31,6 +31,7 @@ T = TypeVar("T")
 COUNTS = "infctl-kv-counts"  # in the launch's temporary directory: one file per rank, for the daemon
 PUBLISHED = "infctl-kv-published"  # likewise
 PAUSE = 30.0  # seconds without the store after it was too slow
+_PROTECT_SECONDS = 60.0  # outlasts a crash until the replay
 _THREADS = 4
 _WRITE_TIMEOUTS = 10  # no request waits for a write
 
@@ -108,6 +109,8 @@ class Tier:
         self._first = first
         self._reads = _Threads(settings.timeout)
         self._writes = _Threads(settings.timeout * _WRITE_TIMEOUTS)
+        self._protector = futures.ThreadPoolExecutor(1, "infctl-kv")
+        self._protecting: futures.Future[None] | None = None
         self._swept_at = self._written = 0.0  # the last sweep seen, and the bytes written since
         self._logged_at = -math.inf
         self._lock = threading.Lock()
@@ -172,6 +175,28 @@ class Tier:
             if self.times.published(keys[:saved]) and self._first:
                 self._report(PUBLISHED, self.times.seconds)
         return saved
+
+    def protect(self, prompts: Iterable[Iterable[str]]) -> None:
+        """Have these prompts evicted last for a while. Each lists keys from its end backwards. It does not wait."""
+        if self._protecting is None or self._protecting.done():
+            self._protecting = self._protector.submit(self._postdate, prompts)
+
+    def _postdate(self, prompts: Iterable[Iterable[str]]) -> None:
+        """Date each prompt's last stored block ahead. A sweep counts the blocks before it as used at that time too."""
+        used_at = time.time() + _PROTECT_SECONDS
+        with self._guarded():
+            blocks.check_private(self._folder)
+            for keys in prompts:
+                stored = (copy for key in keys for copy in blocks.copies(self._record(key)))
+                if last_copy := next(stored, None):
+                    with contextlib.suppress(FileNotFoundError):
+                        os.utime(last_copy, (used_at, used_at))
+
+    def report_unsupported(self, reason: str) -> None:
+        """Tell the daemon that this model's KV cannot be stored."""
+        log.warning("infctl: the KV store cannot hold this model's KV layout: %s", reason)
+        self._count(unsupported=1)
+        self._report(COUNTS, self.counts)
 
     def _record(self, key: str) -> Path:
         identity = self._settings.identity

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import random
+import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -13,6 +15,7 @@ from infctl.store.kv_store import folder_of
 from infctl.store.records import Secret
 from infctl_daemon.engine.kv_store import PAGE_TOKENS
 from infctl_engine.kv_blocks import NO_PARENT
+from infctl_engine.kv_sweep import Order, sweep
 from tests.support.cluster import Cluster
 from tests.support.stream_client import Seen, body, until, watch
 
@@ -91,3 +94,17 @@ async def damaged_blocks_are_misses(
         assert (seen.ids, seen.cached) == (right.ids, intact * PAGE_TOKENS), damage
         assert not damage or not chain[intact].exists()
         await until(lambda count=count: len(blocks_in(path)) == count, 60, "the block is written again")
+
+
+async def check_running_prompt_is_evicted_last(cluster: Cluster, path: Path, group: str) -> None:
+    """The streams hit the engine's own cache, so they never read their blocks, which are the older ones."""
+    prompt = prompt_of("running")
+    _, running_blocks = await published(cluster, path, group, prompt)
+    _, finished_blocks = await published(cluster, path, group, prompt_of("finished"))
+    newest_use = max(time.time(), *(block.stat().st_mtime for block in blocks_in(path)))
+    async with asyncio.timeout(120):
+        while running_blocks[-1].stat().st_mtime <= newest_use:
+            await watch(cluster.url, body(prompt, 48), group=group)
+    room = (PAGES + 3) * running_blocks[0].stat().st_size
+    sweep(Order(str(folder_of(str(path), "default", "tiny")), size=room, clean=True))
+    assert blocks_in(path) & {*running_blocks, *finished_blocks} == set(running_blocks)

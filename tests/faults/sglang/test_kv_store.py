@@ -1,8 +1,11 @@
 """The shared KV store on the real SGLang, with stand-ins for its CUDA copies."""
 
 import json
+import os
 import shutil
+import subprocess
 from functools import partial
+from pathlib import Path
 
 import pytest
 
@@ -20,7 +23,7 @@ from tests.support.kv_store import (
     published,
     to_engine,
 )
-from tests.support.real_engine import SGLANG_MODEL, fast_python, fast_start, need_sglang, need_sglang_1
+from tests.support.real_engine import SGLANG_MODEL, SGLANG_PYTHON, fast_python, fast_start, need_sglang, need_sglang_1
 from tests.support.stream_client import body, until, watch
 
 pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.long, pytest.mark.timeout(1800)]
@@ -94,3 +97,13 @@ async def test_canary_stores_no_blocks(tmp_path):
         await cluster.ready("a", timeout=900)
         _, blocks = await published(cluster, path, "a", prompt_of("client"))
         assert len(blocks_in(path) - set(blocks)) <= 1  # the daemon's probe of the plugin fills one page
+
+
+def test_draft_pools_and_unsupported_layouts(tmp_path):
+    need_sglang_1()
+    (tmp_path / "kv").mkdir(mode=0o700)
+    root = Path(__file__).parents[3]
+    env = os.environ | {"PYTHONPATH": str(root / "daemon"), "SGLANG_USE_CPU_ENGINE": "1", "TMPDIR": str(tmp_path)}
+    env["PATH"] = f"{Path(SGLANG_PYTHON).parent}:{env['PATH']}"  # for ninja
+    argv = [SGLANG_PYTHON, "-P", root / "tests/support/kv_backend_check.py", tmp_path / "kv"]
+    subprocess.run(argv, env=env, timeout=900, check=True)

@@ -243,6 +243,15 @@ def test_eviction_takes_unused_prompts_first_and_from_their_ends(folder):
     assert tier.present([*KEYS, "k4", "other"], prefix=False) == [True, True, True, False, False, False]
 
 
+def test_partly_stored_running_prompt_is_evicted_last(folder):
+    save(tier := rank(folder))
+    tier.protect([["never stored", "k3", "k1"]])
+    tier._protector.shutdown()
+    save(tier, ["newer", "newest"])
+    sweep(Order(str(folder), size=5 * FILE, clean=True))
+    assert tier.present([*KEYS, "newer", "newest"], prefix=False) == [True] * 4 + [False] * 2
+
+
 def test_a_sweep_deletes_nothing_that_infctl_did_not_write(folder, tmp_path):
     save(rank(folder))
     copy = copy_of(folder, "k0")

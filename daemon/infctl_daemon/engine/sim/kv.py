@@ -92,6 +92,11 @@ class Memory:
             if self._shared:
                 self._shared.save(keys, request.space, known, "" if request.out or request.to_prefill else request.rid)
 
+    def protect(self, running: Sequence[Request]) -> None:
+        """Have the shared store evict these requests' prompts last."""
+        if self._shared and running:
+            self._shared.protect(self._keys(request, request.ids) for request in tuple(running))
+
     def _keys(self, request: Request, ids: Iterable[int]) -> list[int]:
         state, space = self.start(request), request.space
         return [(state := fold(state, token)) ^ space for token in ids]

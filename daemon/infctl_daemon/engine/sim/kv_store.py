@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+import time
+from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 from infctl_daemon.engine.kv_store import PAGE_TOKENS
+from infctl_engine.kv_running import PROTECT_EVERY
 from infctl_engine.kv_tier import Settings, Tier
 
 _BYTES = 4096
@@ -19,6 +21,13 @@ class SharedKv:
     def __init__(self, config: str, prefill_rate: float) -> None:
         self._tier = Tier(Settings(**json.loads(config)["infctl"]), lambda: prefill_rate)
         self._writer = ThreadPoolExecutor(1)
+        self._protect_at = 0.0
+
+    def protect(self, prompts: Iterable[Sequence[int]]) -> None:
+        """Have the prompts with these keys evicted last. They are read in the background, and only now and then."""
+        if time.monotonic() >= self._protect_at:
+            self._protect_at = time.monotonic() + PROTECT_EVERY
+            self._tier.protect(reversed(_pages(keys)) for keys in prompts)
 
     def load(self, keys: Sequence[int], cached: int) -> tuple[int, int] | None:
         """Return the length and state of a prefix longer than `cached`, if the store has one."""

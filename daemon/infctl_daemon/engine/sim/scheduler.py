@@ -105,6 +105,7 @@ class Scheduler:
             used += self._chunked.held_tokens - self._chunked.to_prefill
             pending += self._chunked.to_prefill
         self._memory.trim(used - sum(len(request.ids) for request in self._running))  # their prompts are cached
+        self._memory.protect(self._running)
         for events in self._memory.events:
             events.publish()
         queues = len(self._running), len(self._waiting), used, pending
