@@ -43,6 +43,9 @@ def serve(
     port: Annotated[str, typer.Option("--port", metavar="PORT", help="Port for clients. Default: 30000.")] = "",
     engine: Engine = "sglang",
     python: Annotated[str, typer.Option("--python", metavar="PATH", help="Interpreter that has SGLang.")] = "",
+    kv_store: Annotated[
+        str | None, typer.Option("--kv-store", metavar="DIR", help="Keep KV in this folder, for faster replays.")
+    ] = None,
     cors_origins: Annotated[
         str, typer.Option("--cors-origins", metavar="ORIGIN,...", help="Web origins that may call it, or '*'.")
     ] = "",
@@ -58,7 +61,7 @@ def serve(
     from infctl.cli.runner import run_async
     from infctl.client.serve import run
     from infctl.client.serve.arguments import read_arguments
-    from infctl.client.serve.plan import make_plan, port_of
+    from infctl.client.serve.plan import add_kv_store, make_plan, port_of
 
     kind = parse_engine(engine)
     check_output(output or "yaml", "yaml")
@@ -76,6 +79,8 @@ def serve(
 
     def plan() -> ServePlan:
         made = make_plan(arguments, kind, python, replicas, warm_up=warm_up, dry_run=dry_run)
+        if kv_store is not None:
+            add_kv_store(made, kv_store, dry_run=dry_run)
         for note in made.notes:
             show_progress(f"note: {note}")
         return made

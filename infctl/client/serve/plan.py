@@ -100,6 +100,22 @@ def make_plan(
     return ServePlan(model, document, listen, keys, tls, Path.cwd(), cache, warm_up, notes)
 
 
+def add_kv_store(plan: ServePlan, folder: str, *, dry_run: bool) -> None:
+    """Give the pool a KV store, and create its folder unless this is a dry run. Raises UsageError."""
+    hint = "name a folder that you can write to; its parent must exist"
+    if not folder or folder.startswith("--"):
+        raise UsageError("--kv-store needs a folder", hint=hint)
+    path = os.path.abspath(os.path.expanduser(folder))
+    if not dry_run:
+        try:
+            Path(path).mkdir(exist_ok=True)
+        except OSError as error:
+            raise UsageError(f"--kv-store: cannot create the folder {path}: {error.strerror}", hint=hint) from None
+        if not os.access(path, os.W_OK | os.X_OK):
+            raise UsageError(f"--kv-store: {path} is not writable", hint=hint)
+    plan.document["spec"]["kvStore"] = {"path": path}
+
+
 def _model(arguments: SglangArguments, engine: Engine, layout: Layout, dry_run: bool) -> tuple[str, str]:
     """Return the served name and the group's `modelPath`. Raises UsageError."""
     given = arguments.text("--model-path")
