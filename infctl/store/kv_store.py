@@ -2,9 +2,22 @@
 
 from __future__ import annotations
 
+from enum import StrEnum
 from pathlib import Path
 
 import msgspec
+
+MANY_TOKENS = 1_000_000
+
+
+class KvUse(StrEnum):
+    """What a launch has got out of the store so far."""
+
+    UNSUPPORTED = "unsupported"  # its KV layout cannot be stored
+    UNSHARED = "unshared"  # no other launch can have its identity
+    NOT_REUSED_YET = "not-reused-yet"
+    NEVER_REUSED = "never-reused"  # although it wrote MANY_TOKENS
+    REUSED = "reused"
 
 
 class KvStore(msgspec.Struct, frozen=True, kw_only=True):

@@ -335,6 +335,7 @@ class GroupStatus(Record, frozen=True, kw_only=True):
     spec_revision: int = 0
     launch_hash: str = ""  # of the spec that the launch was started with; "": unknown, or no launch
     kill_at: str = ""  # when a stalled launch will be ended; "" if it is not stalled
+    kv_use: str = ""  # a `KvUse`; "": unknown, or the launch has no KV store
     updated_at: str = ""
 
 

@@ -94,6 +94,7 @@ async def _examine(
         *state.check_timers(s),
         state.check_versions(s, __version__),
         *state.check_plugin(s),
+        *state.check_kv_stores(s),
         *state.check_pools(s),
         *state.check_stale(s, unleased, now_ms()),
         *state.check_orphans(s),

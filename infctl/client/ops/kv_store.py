@@ -14,6 +14,7 @@ from infctl.store.kv_store import KvStore, folder_of
 from infctl.view.models.resources import API_VERSION, Metadata
 from infctl.view.models.specs import kv_store_spec
 from infctl.view.reports.kv_store import KvFolderView, KvStoreReportView, KvStoreStatusView
+from infctl.view.state.kv_use import PoolKvUse, judge_kv_use
 from infctl.view.state.snapshot import Snapshot
 
 PREFIXES = ("pools", "groups", "endpoints")
@@ -45,9 +46,18 @@ async def examine(
     serving = [one for _, one in sorted(s.endpoints.items()) if one.pool == pool and one.role != Role.DECODE]
     current = pool in s.pools and s.pools[pool].kv_store == store
     groups = {one.group: one.kv_identity or None for one in serving if current}
+    use = judge_kv_use(s, pool) if current else PoolKvUse(reused=None)
     return KvStoreReportView(
         api_version=API_VERSION,
         metadata=Metadata(name=pool, created_at=None),
         spec=kv_store_spec(store),
-        status=KvStoreStatusView(folder=str(folder), groups=groups, contents=contents, problem=problem),
+        status=KvStoreStatusView(
+            folder=str(folder),
+            groups=groups,
+            contents=contents,
+            problem=problem,
+            reused=use.reused,
+            warning=use.warning or None,
+            hint=use.hint or None,
+        ),
     )

@@ -16,6 +16,7 @@ from infctl.store.records import EndpointRecord
 from infctl.store.stamp import ms_of
 from infctl.view.doctor.cluster_report import Check
 from infctl.view.humanize import MAX_NAMES, some_of
+from infctl.view.state.kv_use import judge_kv_use
 from infctl.view.state.pool_problems import all_problems, uses_controller
 from infctl.view.state.snapshot import Snapshot
 
@@ -144,6 +145,16 @@ def _plugin_problem(endpoint: EndpointRecord) -> str:
         limits.append("send long answers at a constant cost per token")
     why = endpoint.plugin_problem or "launched by an older infctl-noded"
     return f"cannot {', or '.join(limits)}: {why}" if limits else ""
+
+
+def check_kv_stores(s: Snapshot) -> Iterator[Check]:
+    """Report the KV stores that their pools gain nothing from."""
+    for pool in sorted(s.pools):
+        use = judge_kv_use(s, pool)
+        if use.warning:
+            yield Check("kv store", "warn", f"pool/{pool}: {use.warning}", use.hint)
+        elif use.reused is not None:
+            yield Check("kv store", "ok", f"pool/{pool} has reused {'blocks' if use.reused else 'nothing yet'}")
 
 
 def check_pools(s: Snapshot) -> Iterator[Check]:

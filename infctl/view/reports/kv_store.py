@@ -32,13 +32,17 @@ class KvFolderView(View, frozen=True, kw_only=True):
 class KvStoreStatusView(View, frozen=True, kw_only=True):
     """`groups` maps each serving group to the identity of its KV, or to null if it does not use the store.
 
-    `contents` is null if the folder cannot be read on this host, and `problem` says why.
+    `contents` is null if the folder cannot be read on this host, and `problem` says why. `reused` is whether a serving
+    launch has loaded a block, or null if that is unknown. `warning` says why the pool gains nothing from the store.
     """
 
     folder: str
     groups: dict[str, str | None]
     contents: KvFolderView | None
     problem: str | None
+    reused: bool | None = None
+    warning: str | None = None
+    hint: str | None = None
 
 
 class KvStoreReportView(View, frozen=True, kw_only=True, tag_field="kind", tag="KvStore"):
@@ -75,6 +79,14 @@ def describe(report: KvStoreReportView, *, verified: bool, cleaned: bool) -> Pag
             page.step("Engines refuse these blocks. To delete them:", "infctl kv gc", pool, "--verify")
         elif held.orphans:
             page.step("Daemons sweep orphans. To do it now:", "infctl kv gc", pool)
+    if status.reused is not None:
+        page.fact("Reused", "yes" if status.reused else "nothing since the groups started")
+    if status.warning:
+        page.fact("Warning", status.warning)
+        page.fact("Hint", status.hint or "")
+        if page.tone is Tone.GOOD:
+            page.state = "ineffective"
+            page.tone = Tone.WARN
     blocks = held.by_identity if held else {}
     rows = [
         (group, identity[:12], str(blocks.get(identity, 0)) if held else "-") if identity else (group, "not used", "-")

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import sys
+from pathlib import Path
 
 import aiohttp
 import psutil
@@ -11,14 +12,16 @@ import pytest_asyncio
 
 from infctl.adapters.free_port import free_ports
 from infctl.store.codec import encode
-from infctl.store.kv_store import KvStore, folder_of
+from infctl.store.kv_store import MANY_TOKENS, KvStore, folder_of
 from infctl.store.records import PoolSpec
 from infctl_engine.kv_blocks import NO_PARENT
+from infctl_engine.kv_tier import COUNTS
 from tests.support.cluster import running
 from tests.support.kv_store import (
     PAGES,
     STORED,
     blocks_in,
+    check_running_prompt_is_evicted_last,
     damaged_blocks_are_misses,
     flip_a_byte,
     pool_with_store,
@@ -29,6 +32,7 @@ from tests.support.lenient_timers import lenient_timers
 from tests.support.loopback_hosts import hosts_cluster
 from tests.support.readapi import address
 from tests.support.scrape import scrape
+from tests.support.serve import Home, serving
 from tests.support.stream_client import Seen, body, until, watch
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(300)]
@@ -74,6 +78,11 @@ async def test_damaged_blocks_are_misses_and_are_counted(shared):
     await counted(cluster, "tokens", "recomputed", (3 + 2) * 64)
     listed = await cluster.store.range(cluster.keys.pools.rpartition("pools")[0])
     assert not any(block.parent.name.encode() in kv.value for block in blocks_in(path) for kv in listed.kvs)
+
+
+async def test_running_prompt_is_evicted_last(shared):
+    cluster, path, _ = shared
+    await check_running_prompt_is_evicted_last(cluster, path, "a")
 
 
 async def test_the_commands_find_and_delete_a_corrupt_block(shared):
@@ -150,3 +159,25 @@ async def test_every_host_of_a_launch_uses_the_store_as_its_plan_says(tmp_path):
         identity = (await cluster.ready("g")).kv_identity
         for daemon in cluster.daemons.values():
             assert identity and identity in " ".join(psutil.Process(daemon.part("g")[0].pid).cmdline())
+
+
+async def test_serve_kv_store_and_its_warnings(tmp_path):
+    home = Home(tmp_path)
+    for folder in ("", "missing/kv", __file__):
+        refusal = home.run("serve", "--engine", "sim", "--port", "0", "--kv-store", folder)
+        assert refusal.returncode == 2 and "--kv-store" in refusal.stderr
+    assert f"path: {tmp_path}/kv" in home.infctl("serve", "--engine", "sim", "--kv-store", "kv", "--dry-run")
+    assert not (tmp_path / "kv").exists()
+
+    async def expect(text):
+        await until(lambda: text in home.run("kv", "status").stdout, 60, f"kv status says {text}", every=0.2)
+
+    with serving(home, "--engine", "sim", "--kv-store", "kv"):
+        await expect("nothing since the groups started")
+        await watch(home.url, body(prompt_of("serve"), 4, model=home.model))
+        counts = Path(psutil.Process(home.groups()["demo-0"]["pid"]).environ()["TMPDIR"], COUNTS)
+        await until(lambda: any((tmp_path / "kv").rglob("*.kv")) and counts.exists(), 60, "a block is stored")
+        for count, warning in (("written", "nothing was ever reused"), ("unsupported", "cannot be stored")):
+            (counts / "another-rank.json").write_text(json.dumps({count: MANY_TOKENS}))
+            await expect(warning)
+            assert warning in home.run("doctor", "-o", "json").stdout

@@ -1,18 +1,34 @@
-"""The gateway equals the real SGLang on a model whose BOS and end tokens only its tokenizer knows."""
+"""The gateway equals the real SGLang on a model whose BOS and end tokens only its tokenizer knows.
+
+The same engine loads the KV store's backend, which saves the default suite a start.
+"""
 
 import hashlib
 import json
 import shutil
+from functools import partial
 
 import aiohttp
 import pytest
+import pytest_asyncio
 
 from infctl.client.local.plan import Engine, Layout, profile
 from tests.faults.sglang.test_engine_faults import START_S, engine_of
 from tests.support.cluster import running
-from tests.support.real_engine import SGLANG_MODEL, fast_start, need_sglang
+from tests.support.kv_store import (
+    check_running_prompt_is_evicted_last,
+    damaged_blocks_are_misses,
+    flush,
+    pool_with_store,
+)
+from tests.support.real_engine import SGLANG_MODEL, fast_start, need_sglang, need_sglang_1
 
-pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.timeout(1200)]
+pytestmark = [
+    pytest.mark.faults,
+    pytest.mark.sglang,
+    pytest.mark.asyncio(loop_scope="module"),
+    pytest.mark.timeout(1200),
+]
 
 CONFIG_END, BOS, TOKENIZER_END, SGLANG_END = 1, 2, 3, 6
 
@@ -32,15 +48,31 @@ async def post(http, path, body):
         return await response.json()
 
 
-async def test_bos_and_end_tokens_are_the_engines(tmp_path):
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def cluster(tmp_path_factory):
     need_sglang()
-    model = tmp_path / "weights"
+    folder = tmp_path_factory.mktemp("special")
+    model = folder / "weights"
     write_model(model)
-    sglang = profile(Engine.SGLANG, Layout(tmp_path))
+    sglang = profile(Engine.SGLANG, Layout(folder))
     spec = {"engine": "sglang", "python": sglang.python, "modelPath": str(model), "env": sglang.env | fast_start()}
-    spec |= {"maxRunning": 8, "health": {"warmup": False}}
+    spec |= {"maxRunning": 8, "health": {"warmup": False}, "pool": pool_with_store(folder)}
+    async with running(folder, ("a",), tp=1, sim=sglang.args, patience=START_S, **spec) as started:
+        yield started
+
+
+async def test_kv_store_backend(cluster):
+    need_sglang_1()
+    await damaged_blocks_are_misses(cluster, cluster.folder, "a", "a", partial(flush, cluster, "a"))
+    await check_running_prompt_is_evicted_last(cluster, cluster.folder, "a")
+    _, output, _ = await cluster.cli("kv", "status", "-o", "json")
+    status = json.loads(output)["items"][0]["status"]
+    assert (status["reused"], status["warning"]) == (True, None)
+
+
+async def test_bos_and_end_tokens_are_the_engines(cluster):
+    model = cluster.folder / "weights"
     async with (
-        running(tmp_path, ("a",), tp=1, sim=sglang.args, patience=START_S, **spec) as cluster,
         await engine_of(cluster, "a") as engine,
         aiohttp.ClientSession(cluster.url) as gateway,
     ):

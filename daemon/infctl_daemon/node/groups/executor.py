@@ -199,7 +199,7 @@ class GroupExecutor:
             self.on_health()
 
     def _follow(self, launch: Launch) -> None:
-        for work in lifecycle.watches(self._context, launch):
+        for work in lifecycle.watches(self._context, launch, self.on_health):
             self._background(work)
         self._background(extend_on_progress(self._context, launch, lambda left: self._set_load_deadline(launch, left)))
 

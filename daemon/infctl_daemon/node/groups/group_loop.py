@@ -206,6 +206,7 @@ class GroupLoop:
             hint=hint,
             conditions=self._conditions.now(state, processes, self.executor.findings(state.launch)),
             kill_at=self.executor.kill_at(state.launch),
+            kv_use=launch.kv_use if launch else "",
             spec_revision=known[1] if known else 0,
             launch_hash=launch_hash(launch.spec, launch.pool.model, launch.pool.kv_store)
             if launch and state.phase not in _NO_LAUNCH

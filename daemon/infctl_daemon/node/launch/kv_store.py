@@ -20,7 +20,7 @@ import msgspec
 from infctl.adapters.kv_folder import FolderReport, KvFolderUnusable, sweep
 from infctl.domain.engine.flags import value_of
 from infctl.domain.model import Role
-from infctl.store.kv_store import folder_of
+from infctl.store.kv_store import MANY_TOKENS, KvUse, folder_of
 from infctl.store.spec_hash import launch_hash
 from infctl_daemon.engine import kv_store
 from infctl_daemon.engine.version import Version
@@ -53,6 +53,8 @@ async def arguments(
     scales = value_of(spec.engine_args, "--quantization-param-path") or ""
     contents = await asyncio.to_thread(loaded_contents, launch, scales, time.time())
     launch.kv_identity = kv_store.identity(spec, version, [launch.model.tokenizer_digest, *contents])
+    if launch.name in contents:
+        launch.kv_use = KvUse.UNSHARED
     folder = str(folder_of(store.path, context.keys.cluster, spec.pool))
     return kv_store.arguments(spec, Settings(folder, launch.kv_identity, launch.name, store.size, store.timeout))
 
@@ -126,8 +128,8 @@ async def keep_swept(context: NodeContext, launch: Launch) -> None:
         await asyncio.sleep(SWEEP_EVERY)
 
 
-async def keep_counting(context: NodeContext, launch: Launch) -> None:
-    """Add what the launch's ranks on this host report to the node's counters."""
+async def keep_counting(context: NodeContext, launch: Launch, publish_status: Callable[[], None]) -> None:
+    """Add what the launch's ranks on this host report to the node's counters and the group's status."""
     folder, seen = temporary_of(context, launch.name) / COUNTS, Counter[str]()
     while True:
         now = seen | await asyncio.to_thread(_counts, folder)
@@ -135,7 +137,19 @@ async def keep_counting(context: NodeContext, launch: Launch) -> None:
             for word in words:
                 context.tally.book.count(metric, launch.spec.pool, word, by=now[word] - seen[word])
         seen = now
+        use = _judge_use(now)
+        if launch.kv_use not in (use, KvUse.UNSHARED):
+            launch.kv_use = use
+            publish_status()
         await asyncio.sleep(COUNT_EVERY)
+
+
+def _judge_use(counts: Counter[str]) -> KvUse:
+    if counts["unsupported"]:
+        return KvUse.UNSUPPORTED
+    if counts["reused"]:
+        return KvUse.REUSED
+    return KvUse.NEVER_REUSED if counts["written"] >= MANY_TOKENS else KvUse.NOT_REUSED_YET
 
 
 def _counts(folder: Path) -> Counter[str]:

@@ -120,13 +120,15 @@ def _recorded(context: NodeContext, launch: Launch) -> GroupState:
     )
 
 
-def watches(context: NodeContext, launch: Launch) -> tuple[Coroutine[Any, Any, None], ...]:
+def watches(
+    context: NodeContext, launch: Launch, publish_status: Callable[[], None] = lambda: None
+) -> tuple[Coroutine[Any, Any, None], ...]:
     """Return the background tasks that run as long as the launch does."""
     assert launch.tree is not None
     bounded = log_limit.keep_bounded(log_path(context.state_dir, launch.name))
     found = [launch.tree.keep_scanning(), launch.tree.poll_exits(), bounded]
     if launch.kv_identity:
-        found += kv_store.keep_swept(context, launch), kv_store.keep_counting(context, launch)
+        found += kv_store.keep_swept(context, launch), kv_store.keep_counting(context, launch, publish_status)
     if launch.kv_feed is None:
         return tuple(found)
     sockets = kv_events.sockets(context.run_dir, launch.name, kv_events.count_caches(launch.spec))
