@@ -14,10 +14,11 @@ import os
 import threading
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent import futures
 from dataclasses import dataclass
 from functools import partial
+from itertools import cycle
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -30,6 +31,7 @@ T = TypeVar("T")
 COUNTS = "infctl-kv-counts"  # in the launch's temporary directory: one file per rank, for the daemon
 PUBLISHED = "infctl-kv-published"  # likewise
 PAUSE = 30.0  # seconds without the store after it was too slow
+_PROTECT_SECONDS = 60.0  # outlasts a crash until the replay
 _THREADS = 4
 _WRITE_TIMEOUTS = 10  # no request waits for a write
 
@@ -70,7 +72,10 @@ class _Threads:
         self._paused_until = time.monotonic() + PAUSE
 
     def run(self, jobs: Iterator[Callable[[], T]]) -> Iterator[T]:
-        """Yield the jobs' results in order, working a few ahead. Raises _Slow, or what a job raises."""
+        """Yield the jobs' results in order. Raises _Slow, or what a job raises.
+
+        Job n + _THREADS starts only when the caller is done with result n.
+        """
         running: deque[futures.Future[T]] = deque()
         try:
             while True:
@@ -104,6 +109,8 @@ class Tier:
         self._first = first
         self._reads = _Threads(settings.timeout)
         self._writes = _Threads(settings.timeout * _WRITE_TIMEOUTS)
+        self._protector = futures.ThreadPoolExecutor(1, "infctl-kv")
+        self._protecting: futures.Future[None] | None = None
         self._swept_at = self._written = 0.0  # the last sweep seen, and the bytes written since
         self._logged_at = -math.inf
         self._lock = threading.Lock()
@@ -125,13 +132,15 @@ class Tier:
     def load(self, keys: Sequence[str], size: int, tokens: int, use: Callable[[int, memoryview], None]) -> int:
         """Call `use` with the index and KV of each leading block that is intact, and return their number.
 
-        It stops once computing would have been faster, with some slack for a hiccup.
+        `use` must copy the KV. Loading stops once computing would have been faster, with some slack for a hiccup.
         """
         loaded, began, rate = 0, time.monotonic(), self._prefill_rate()
         if not self._reads.paused:
             with self._guarded():
                 self._reads.call(partial(blocks.check_private, self._folder))
-                for data in self._reads.run(partial(self._read, key, size) for key in keys):
+                # One for each read in flight. They belong to this call, so a late read cannot reach another's KV.
+                buffers = cycle(memoryview(bytearray(size)) for _ in range(_THREADS))
+                for data in self._reads.run(partial(self._read, key, next(buffers)) for key in keys):
                     if data is None:
                         break
                     use(loaded, data)
@@ -167,14 +176,36 @@ class Tier:
                 self._report(PUBLISHED, self.times.seconds)
         return saved
 
+    def protect(self, prompts: Iterable[Iterable[str]]) -> None:
+        """Have these prompts evicted last for a while. Each lists keys from its end backwards. It does not wait."""
+        if self._protecting is None or self._protecting.done():
+            self._protecting = self._protector.submit(self._postdate, prompts)
+
+    def _postdate(self, prompts: Iterable[Iterable[str]]) -> None:
+        """Date each prompt's last stored block ahead. A sweep counts the blocks before it as used at that time too."""
+        used_at = time.time() + _PROTECT_SECONDS
+        with self._guarded():
+            blocks.check_private(self._folder)
+            for keys in prompts:
+                stored = (copy for key in keys for copy in blocks.copies(self._record(key)))
+                if last_copy := next(stored, None):
+                    with contextlib.suppress(FileNotFoundError):
+                        os.utime(last_copy, (used_at, used_at))
+
+    def report_unsupported(self, reason: str) -> None:
+        """Tell the daemon that this model's KV cannot be stored."""
+        log.warning("infctl: the KV store cannot hold this model's KV layout: %s", reason)
+        self._count(unsupported=1)
+        self._report(COUNTS, self.counts)
+
     def _record(self, key: str) -> Path:
         identity = self._settings.identity
         return blocks.record_of(self._folder, identity, blocks.name_of(identity, key))
 
-    def _read(self, key: str, size: int) -> memoryview | None:
+    def _read(self, key: str, buffer: memoryview) -> memoryview | None:
         for copy in blocks.copies(self._record(key)):
             try:
-                data = blocks.read(copy, size)
+                data = blocks.read(copy, buffer)
             except FileNotFoundError:
                 continue  # evicted just now
             except blocks.BadBlock as bad:
