@@ -43,6 +43,7 @@ NAMES = (
     "scale",
     "serve",
     "sim_frames",
+    "standby",
     "start",
     "store",
     "streams",

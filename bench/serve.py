@@ -52,24 +52,32 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
     return make_report(results, ["infctl", "sglang" if real else "sim"], ratios)
 
 
-def measure(root: Path, real: bool, rounds: int) -> dict[str, list[float]]:
+def infctl(root: Path, *words: str) -> str:
+    """Run a command with its state and contexts under `root`."""
     env = {**os.environ, "XDG_STATE_HOME": str(root / "state"), "XDG_CONFIG_HOME": str(root / "config")}
+    argv = [sys.executable, "-m", "infctl.cli.entry", *words]
+    done = subprocess.run(argv, env=env, capture_output=True, text=True, timeout=DEADLINE)
+    if done.returncode:
+        raise RuntimeError(done.stderr)
+    return done.stdout
 
-    def serve(*words: str) -> str:
-        argv = [sys.executable, "-m", "infctl.cli.entry", "serve", *words]
-        done = subprocess.run(argv, env=env, capture_output=True, text=True, timeout=DEADLINE)
-        if done.returncode:
-            raise RuntimeError(done.stderr)
-        return done.stdout
 
+def plan_engine(root: Path, real: bool, *flags: str) -> tuple[tuple[str, ...], dict[str, Any]]:
+    """Return the arguments of `infctl serve`, and the spec with which `plain_start` runs the same engine."""
     if not real:
         subprocess.run(
             [sys.executable, "-m", f"{MODULES['sim']}.model", root / "model"], check=True, capture_output=True
         )
-    words = REAL if real else (str(root / "model"), "--engine", "sim")
-    template = yaml.safe_load(serve(*words, "--dry-run"))["spec"]["template"]
+    words: tuple[str, ...] = REAL if real else (str(root / "model"), "--engine", "sim")
+    words += flags
+    template = yaml.safe_load(infctl(root, "serve", *words, "--dry-run"))["spec"]["template"]
     if template["env"].get(cores.BIND) == cores.AUTO:
         template["env"] |= cores.binding([sorted(os.sched_getaffinity(0))])
+    return words, template
+
+
+def measure(root: Path, real: bool, rounds: int) -> dict[str, list[float]]:
+    words, template = plan_engine(root, real)
     seconds: dict[str, list[float]] = {"plain": [], "first": [], "again": []}
     for _ in range(rounds):
         seconds["plain"].append(plain_start(template))
@@ -77,10 +85,10 @@ def measure(root: Path, real: bool, rounds: int) -> dict[str, list[float]]:
         for name in ("first", "again"):
             began = time.monotonic()
             try:
-                serve(*words, "--port", "0", "--detach")
+                infctl(root, "serve", *words, "--port", "0", "--detach")
                 seconds[name].append(round(time.monotonic() - began, 2))
             finally:
-                serve("--stop")
+                infctl(root, "serve", "--stop")
     return seconds
 
 

@@ -23,6 +23,7 @@ spec:
   maxRunning: 64                    # both caps are required: without them an engine queues without limit
   maxQueued: 128
   enginePlugin: true                # lets requests with grammars or penalties continue after a fault
+  standby: false                    # keep the next launch waiting, so that a restart skips SGLang's imports
   engineArgs: ["--mem-fraction-static", "0.85"]
   env: {}                           # stored and shown in plain text: no secrets
   port: 0                           # 0: chosen by the daemon; a group uses 300 consecutive ports

@@ -18,7 +18,7 @@ import sys
 from importlib.util import find_spec
 from typing import Any
 
-from infctl_engine import penalties, prefill_rate, publish_times, replay, seeds
+from infctl_engine import penalties, prefill_rate, publish_times, replay, seeds, startup
 
 
 def add_routes(original: replay.Original, *args: Any, **kwargs: Any) -> None:
@@ -36,12 +36,14 @@ def install() -> None:
     """Register the hooks for this version of SGLang, which logs and skips one whose target it lacks."""
     from sglang.srt.plugins.hook_registry import HookRegistry, HookType
 
+    startup.keep_precompiled_headers()
     since_1_0 = find_spec("sglang.srt.sampling.penalties") is not None
     hooks = replay.HOOKS | (
         penalties.HOOKS | prefill_rate.HOOKS | publish_times.HOOKS | seeds.HOOKS
         if since_1_0
         else penalties.HOOKS_0_5 | seeds.HOOKS_0_5
     )
+    hooks |= startup.HOOKS
     hooks["managers.tokenizer_manager.TokenizerManager.__init__"] = add_routes
     for target, hook in hooks.items():
         HookRegistry.register(f"sglang.srt.{target}", hook, HookType.AROUND)

@@ -16,6 +16,7 @@ from sglang.srt.managers.io_struct import GenerateReqInput
 from sglang.srt.utils.json_response import dumps_json
 
 from infctl_engine import chat, protocol
+from infctl_engine.features import note_features
 from infctl_engine.frames import ParserFailed, error_event, frames_of
 from infctl_engine.protocol import Options, RenderRequest
 from infctl_engine.replay import COUNT, log
@@ -49,6 +50,7 @@ async def generate(generation: GenerateReqInput, request: Request) -> Response:
     options = msgspec.convert(body.pop(protocol.OPTIONS_FIELD), Options)
     if not options.rendered and (problem := generate_contract_error(body)) is not None:
         return _refusal(problem)
+    note_features(body)
     body.clear()  # the response holds the request, and with it a copy of the prompt
     if options.steps and generation.require_reasoning:
         # With --enable-strict-thinking, SGLang follows the reasoning in a grammar that the gateway does not know of.

@@ -67,6 +67,9 @@ class Keys:
         """Return the key of the expected canary answer, which is written by compare-and-swap."""
         return f"{self.pools}{pool}/answer{'' if role is Role.UNIFIED else f'-{role}'}"
 
+    def pool_features(self, pool: str) -> str:
+        return f"{self.pools}{pool}/features/"
+
     def pool_commit(self, pool: str, model: str) -> str:
         """`model` is a Hugging Face id with its ref."""
         return f"{self.pools}{pool}/commits/{model.replace('/', '%2F')}"

@@ -129,6 +129,13 @@ class ModelCommit(Record, frozen=True, kw_only=True):
     at: str = ""
 
 
+class FeatureUse(Record, frozen=True, kw_only=True):
+    """`pools/<p>/features/<feature>`: when clients last used a sampling feature, to within an hour."""
+
+    feature: str
+    at_ms: float
+
+
 class Restart(msgspec.Struct, frozen=True, kw_only=True):
     first_delay: float = 2.0
     max_delay: float = 60.0
@@ -159,8 +166,8 @@ class Drain(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Health(msgspec.Struct, frozen=True, kw_only=True):
-    """`hang`: how long a stall alone may last before the launch is ended. `warmup`: whether the code paths that
-    compile on first use run before the endpoint is published."""
+    """`hang`: how long a stall alone may last before the launch is ended. `warmup`: whether all code paths that
+    compile on first use run before the endpoint is published, or only those that the pool has been serving."""
 
     hang: float = 300.0
     warmup: bool = True
@@ -198,6 +205,7 @@ class GroupSpec(Record, frozen=True, kw_only=True):
     context_length: int = 0
     deterministic: bool = False
     engine_plugin: bool = True
+    standby: bool = False
     port: int = 0
     engine_args: list[str] = msgspec.field(default_factory=list)
     env: dict[str, str] = msgspec.field(default_factory=dict)
@@ -317,6 +325,15 @@ class Condition(msgspec.Struct, frozen=True, kw_only=True):
     since: str = ""
 
 
+class StandbyStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """A group's standby launch. `phase` is pending, starting, waiting, ending, failed or blocked."""
+
+    phase: str
+    launch: str = ""
+    pid: int = 0
+    message: str = ""
+
+
 class GroupStatus(Record, frozen=True, kw_only=True):
     """`groups/<g>/status`: the owner's latest report. `hint` tells the operator what to do."""
 
@@ -335,6 +352,8 @@ class GroupStatus(Record, frozen=True, kw_only=True):
     spec_revision: int = 0
     launch_hash: str = ""  # of the spec that the launch was started with; "": unknown, or no launch
     kill_at: str = ""  # when a stalled launch will be ended; "" if it is not stalled
+    standby: StandbyStatus | None = None
+    start_seconds: dict[str, float] = msgspec.field(default_factory=dict)  # of each finished stage of the launch
     updated_at: str = ""
 
 

@@ -14,7 +14,7 @@ from infctl.store.kv_store import KvStore
 from infctl.store.records import GroupSpec, PoolSpec
 
 _DEFAULTS = msgspec.to_builtins(GroupSpec(name="", pool="", node="", model_path="", max_running=0, max_queued=0))
-_NOT_LAUNCH_SETTINGS = {"v", "restart", "drain", "created_at", "template_hash"}
+_NOT_LAUNCH_SETTINGS = {"v", "restart", "drain", "standby", "created_at", "template_hash"}
 
 
 def launch_hash(spec: GroupSpec, model: str, kv_store: KvStore | None = None) -> str:

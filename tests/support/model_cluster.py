@@ -35,6 +35,7 @@ class Template:
     max_running: int = 8
     restart: object = None
     drain: object = None
+    standby: bool = False
 
 
 def role(
@@ -147,7 +148,7 @@ class ModelCluster:
                 case Create():
                     self._create(action)
                 case Update(name, template):
-                    self.set_group(name, settings=(template.restart, template.drain))
+                    self.set_group(name, settings=(template.restart, template.drain, template.standby))
                 case Drain(name):
                     self._drain(self.groups[name], action.below_min)
                 case Fence(name):

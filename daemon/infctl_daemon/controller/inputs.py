@@ -98,7 +98,7 @@ def _group(s: Snapshot, spec: GroupSpec, drains: dict[str, Intent], loads: dict[
         template_hash=spec.template_hash,
         default_gpus=spec.ranks_per_host if not spec.placement[0].gpus and uses_gpus(spec) else 0,
         port=spec.port,
-        settings=(spec.restart, spec.drain),
+        settings=(spec.restart, spec.drain, spec.standby),
         ready=endpoint is not None and endpoint.state == "ready",
         phase=status.phase if status else "idle",
         restarts=generation.restarts if generation and generation.created_at == spec.created_at else 0,

@@ -65,7 +65,7 @@ class Writes:
                 kind, message = "updated", "restart and drain settings from the pool's template"
                 template = cast("GroupSpec", action.template)
                 stored = decode_stored(GroupSpec, s.kvs[keys.group_spec(name)].value)
-                updated = replace(spec, restart=template.restart, drain=template.drain)
+                updated = replace(spec, restart=template.restart, drain=template.drain, standby=template.standby)
                 ops = [Put(keys.group_spec(name), stored.encode(updated))]
             case Drain():
                 kind, message = "draining", action.reason

@@ -28,6 +28,7 @@ from infctl_daemon.engine.version import Version
 
 MARK = "INFCTL_LAUNCH"  # environment variable that identifies a launch's processes
 # offsets in a group's range of 300 ports; SGLang itself uses base + 13, and base + 233 and the dozen after it
+GATE_OFFSETS = range(120, 140)
 BOOTSTRAP_OFFSET = 140
 RENDEZVOUS_OFFSET = 260
 RENDEZVOUS_PORTS = 40

@@ -28,6 +28,7 @@ class WarmupStep:
     """One code path. `sampling` goes into the request's sampling parameters, `fields` into its top level."""
 
     name: str
+    feature: str  # as the plugin notes it
     sampling: dict[str, Any]
     fields: dict[str, Any] = field(default_factory=dict)
 
@@ -36,14 +37,15 @@ _FILTERS = {"temperature": 0.7, "top_k": 20, "top_p": 0.9}
 _PENALTIES = {"repetition_penalty": 1.05, "frequency_penalty": 0.1, "presence_penalty": 0.1, "min_new_tokens": 1}
 # The steps most likely to crash an engine come last. There is no min_p: it ends an engine in deterministic mode.
 STEPS = (
-    WarmupStep("penalties", _PENALTIES),
-    WarmupStep("sampling", {"temperature": 0.7}),
-    WarmupStep("top-k and top-p", _FILTERS),
-    WarmupStep("logprobs", {}, {"return_logprob": True, "top_logprobs_num": 2}),
-    WarmupStep("grammar", {"regex": "[a-z]{400}", "ignore_eos": False}),
-    WarmupStep("seeded sampling", {"temperature": 0.7, "sampling_seed": 1}),
-    WarmupStep("seeded top-k and top-p", {**_FILTERS, "sampling_seed": 1}),
+    WarmupStep("penalties", "penalties", _PENALTIES),
+    WarmupStep("sampling", "sampling", {"temperature": 0.7}),
+    WarmupStep("top-k and top-p", "sampling", _FILTERS),
+    WarmupStep("logprobs", "logprobs", {}, {"return_logprob": True, "top_logprobs_num": 2}),
+    WarmupStep("grammar", "grammar", {"regex": "[a-z]{400}", "ignore_eos": False}),
+    WarmupStep("seeded sampling", "seed", {"temperature": 0.7, "sampling_seed": 1}),
+    WarmupStep("seeded top-k and top-p", "seed", {**_FILTERS, "sampling_seed": 1}),
 )
+FEATURES = frozenset(step.feature for step in STEPS)
 
 
 class Warmup:
@@ -73,10 +75,18 @@ class Warmup:
         if self._timeout is not None and not self._timeout.expired():
             self._timeout.reschedule(asyncio.get_running_loop().time() + seconds)
 
-    async def run(self, engine: EngineClient, spec: GroupSpec, seconds: float, report: Callable[[str], None]) -> str:
-        """Run the planned steps on every replica for at most `seconds`. Return why it stopped early, or ""."""
+    async def run(
+        self,
+        engine: EngineClient,
+        spec: GroupSpec,
+        features: frozenset[str],
+        seconds: float,
+        report: Callable[[str], None],
+    ) -> str:
+        """Run the planned steps of `features` on every replica within `seconds`. Return why it stopped early, or ""."""
         prefix = f"warmup-{os.urandom(8).hex()}"  # the engine aborts by prefix
-        steps, failed = STEPS[: self._safe], False
+        steps = [step for step in STEPS[: self._safe] if step.feature in features]
+        failed = False
         self._fallback = 0
         longest = spec.restart.longest_load
         try:
@@ -85,7 +95,7 @@ class Warmup:
                 for number, step in enumerate(steps):
                     report(f"warming up: {step.name} ({number + 1} of {len(steps)})")
                     if not failed:
-                        self._fallback = number
+                        self._fallback = STEPS.index(step)
                     # An engine that is crashing may still send a refusal, so the first refused step is the suspect.
                     failed |= not await _run_step(engine, spec, step, replicas, f"{prefix}-{number}", longest)
         except (TimeoutError, NotReady) as error:

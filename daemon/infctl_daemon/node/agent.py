@@ -183,8 +183,9 @@ class Agent:
 
     async def _live(self, spare: SpareLease) -> None:
         context = self._context
+        standbys = StateFile(context.state_dir / "standby")
         for group in context.state.groups():
-            if (earlier := context.state.read(group)).unfinished:
+            if (earlier := context.state.read(group)).unfinished or standbys.read(group).unfinished:
                 self._loop(group, recorded_policy(earlier.spec))  # adopt or kill it, even without the store
         self._members.remember()
         store, keys = self._store, self._keys
@@ -368,6 +369,7 @@ class Agent:
             stopping = asyncio.ensure_future(self._members.stop(STOP_DEADLINE))
             gone = await asyncio.gather(*(x.wait_idle(STOP_DEADLINE, gone_is_enough=True) for x in loops))
             parts = await stopping
+            await asyncio.gather(*(loop.executor.standby.stop() for loop in loops))
             await asyncio.gather(*(x.wait_idle(STORE_GRACE) for x in loops))
         finally:
             hurrying.cancel()

@@ -86,6 +86,7 @@ class NodeContext:
     hub: HubSettings = HubSettings()
     advertise: str = ""  # the engines' address for gateways; "" means `address`
     read_api: str = ""  # the read API's URL for gateways; "" until it listens
+    is_standby: bool = False  # in the copy that starts a standby, which has its own `state` and `turns`
     _writes: set[asyncio.Task[None]] = field(default_factory=set)
 
     def record_soon(self, work: Coroutine[Any, Any, None]) -> None:
@@ -93,6 +94,10 @@ class NodeContext:
         task = asyncio.get_running_loop().create_task(work)
         self._writes.add(task)
         task.add_done_callback(self._writes.discard)
+
+    def port_owner(self, group: str) -> str:
+        """Return the group's key in `ports`."""
+        return f"{group}/standby" if self.is_standby else group
 
     def log_of(self, group: str, launch: str = "", generation: int = 0) -> Logger:
         """Return a logger bound to the group and, where known, its pool, launch and generation."""

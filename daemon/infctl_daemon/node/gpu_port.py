@@ -11,6 +11,9 @@ class GpuPort(Protocol):
     async def refuse(self, spec: GroupSpec) -> str:
         """Return why the group cannot start on this host's GPUs now, or ""."""
 
+    def refuse_standby(self, spec: GroupSpec) -> str:
+        """Return why no standby may keep the group's GPUs open now, or ""."""
+
     def xid_of(self, pid: int) -> int | None:
         """Return the Xid that recently named this process, if any."""
 
@@ -29,6 +32,9 @@ class GpuPort(Protocol):
 
 class NoGpus:
     async def refuse(self, spec: GroupSpec) -> str:
+        return ""
+
+    def refuse_standby(self, spec: GroupSpec) -> str:
         return ""
 
     def xid_of(self, pid: int) -> int | None:

@@ -71,6 +71,11 @@ def write(folder: Path, record: ExitRecord) -> None:
     _drop_logs(folder, record.group, {e.launch for e in known[:KEPT]})
 
 
+def prune_logs(folder: Path, group: str, current_launch: str) -> None:
+    """Limit the number of logs that a group's standbys leave; they get no record."""
+    _drop_logs(folder, group, {current_launch, *(record.launch for record in read(folder, group))})
+
+
 def groups(folder: Path) -> set[str]:
     """List the groups that have records or logs."""
     logs = (_LOG.fullmatch(path.name) for path in (folder / "logs").glob("*.log"))

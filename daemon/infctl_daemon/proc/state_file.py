@@ -66,6 +66,9 @@ class GroupState(msgspec.Struct, frozen=True, kw_only=True):
     kv_identity: str = ""
     capabilities: list[str] = msgspec.field(default_factory=list)
     plugin_problem: str = ""
+    gate_port: int = 0
+    standby_inputs: str = ""
+    start_seconds: dict[str, float] = msgspec.field(default_factory=dict)
     container: str = ""
     shm: list[str] = msgspec.field(default_factory=list)
 

@@ -49,6 +49,9 @@ def serve(
     warm_up: Annotated[
         bool, typer.Option("--warm-up", help="Test the GPUs and compile sampling code before serving.")
     ] = False,
+    standby: Annotated[
+        bool, typer.Option("--standby", help="Keep the next engine waiting, for short restarts.")
+    ] = False,
     detach: Annotated[bool, typer.Option("--detach", help="Exit once it serves, and leave it running.")] = False,
     stop: Annotated[bool, typer.Option("--stop", help="Stop a running server.")] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Print the pool for infctl apply.")] = False,
@@ -75,7 +78,7 @@ def serve(
         io.err(io.printable(line))
 
     def plan() -> ServePlan:
-        made = make_plan(arguments, kind, python, replicas, warm_up=warm_up, dry_run=dry_run)
+        made = make_plan(arguments, kind, python, replicas, warm_up=warm_up, standby=standby, dry_run=dry_run)
         for note in made.notes:
             show_progress(f"note: {note}")
         return made

@@ -34,7 +34,7 @@ class TakesEffect(StrEnum):
 
 # by top-level key; all other fields need a new launch
 _IMMEDIATE = frozenset(
-    {"aliases", "minReady", "routing", "budgets", "restart", "drain", "xids", "gpuReset", "slo", "drills"}
+    {"aliases", "minReady", "routing", "budgets", "restart", "drain", "standby", "xids", "gpuReset", "slo", "drills"}
     | {"replicas", "spares", "placement", "autoscale", "rollout"}
 )
 _MOVES = frozenset({"node", "hosts"})

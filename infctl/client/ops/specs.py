@@ -179,6 +179,7 @@ def _template(spec: WorkerPart, role: str) -> GroupSpec:
         context_length=spec.context_length,
         deterministic=spec.deterministic,
         engine_plugin=spec.engine_plugin,
+        standby=spec.standby,
         port=spec.port,
         engine_args=list(spec.engine_args),
         env=dict(spec.env),

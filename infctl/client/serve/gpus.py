@@ -10,7 +10,14 @@ from infctl.domain.gpu.start_check import broken, occupied
 
 
 def usable(
-    sample: NodeSample, visible: str | None, replicas: int, ranks: int, *, first: int = 0, step: int = 1
+    sample: NodeSample,
+    visible: str | None,
+    replicas: int,
+    ranks: int,
+    *,
+    first: int = 0,
+    step: int = 1,
+    allowed_pids: frozenset[int] = frozenset(),
 ) -> tuple[list[str], list[str]]:
     """Return the free GPUs as UUIDs, and notes for the user. Raises ConfigError if too few are free.
 
@@ -22,7 +29,7 @@ def usable(
     free: list[Device] = []
     notes = []
     for gpu in gpus[first::step]:
-        why = broken(gpu.gpu) or occupied(gpu).partition(" (to skip")[0]
+        why = broken(gpu.gpu) or occupied(gpu, ours=allowed_pids).partition(" (to skip")[0]
         if why := why or ("NCCL cannot connect MIG instances" if gpu.mig and ranks > 1 else ""):
             notes.append(f"GPU {_label(gpu)} is skipped: {why}")
         elif gpu not in free:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from infctl.adapters import weight_cache
 from infctl.client.local.plan import Engine, Layout
 from infctl.client.serve import gpus, host
 from infctl.client.serve.arguments import SglangArguments
@@ -58,7 +59,14 @@ def port_of(arguments: SglangArguments) -> int:
 
 
 def make_plan(
-    arguments: SglangArguments, engine: Engine, python: str, replicas: int, *, warm_up: bool, dry_run: bool
+    arguments: SglangArguments,
+    engine: Engine,
+    python: str,
+    replicas: int,
+    *,
+    warm_up: bool,
+    standby: bool,
+    dry_run: bool,
 ) -> ServePlan:
     """Look at this machine and plan `replicas` groups. Raises UsageError or ConfigError.
 
@@ -89,9 +97,11 @@ def make_plan(
     cpu = {"SGLANG_USE_CPU_ENGINE": "1", cores.BIND: cores.AUTO} if device == "cpu" else {}
     template = {"engine": engine.value, "python": python, "modelPath": path, **spec, "env": cpu | env}
     template |= {"restart": {"loadDeadlineSeconds": LOAD_DEADLINE}, "health": {"warmup": warm_up}}
+    if standby:
+        template["standby"] = True
     pool = {"model": model, "replicas": replicas, "template": template, "placement": placement}
     document = {"apiVersion": "infctl/v1", "kind": "Pool", "metadata": {"name": _pool_name(model)}, "spec": pool}
-    if replicas == 1:
+    if replicas == 1 and not standby:
         notes.append("with one replica, streams cannot survive a crash of the engine; use --replicas 2")
     if "client" not in keys and not only_this_host(listen):
         notes.append(f"anyone who can reach {listen} can use the model; set --api-key")
@@ -170,7 +180,8 @@ def _placement(
         sample = host.sample_gpus()
         if sample.gpus:
             visible = os.environ.get("CUDA_VISIBLE_DEVICES")
-            free, more = gpus.usable(sample, visible, replicas, ranks, first=first, step=step)
+            caches = weight_cache.find_daemons(sample) if weight_cache.is_client(arguments.rest) else frozenset()
+            free, more = gpus.usable(sample, visible, replicas, ranks, first=first, step=step, allowed_pids=caches)
             notes += more
             return {"gpus": free}
         if not Path("/dev/kfd").exists():  # AMD's GPUs are also `cuda` to SGLang

@@ -223,6 +223,7 @@ async def _forget_last_run(store: Store, keys: Keys, layout: Layout, pool: str) 
             stale += [key(name) for key in (keys.group_status, keys.group_hold, keys.endpoint, keys.group_spec)]
     for first in range(0, len(stale), _OPS_PER_TXN):
         await store.txn([], [Delete(key) for key in stale[first : first + _OPS_PER_TXN]])
+    await store.txn([], [Delete(keys.pool_features(name), prefix=True) for name in pools])
     _note(layout, pool=pool)
 
 

@@ -73,6 +73,7 @@ class WorkerPart(Part):
     context_length: int = Field(default=0, ge=0)
     deterministic: bool = False
     engine_plugin: bool = True
+    standby: bool = False
     port: Port = 0
     engine_args: list[EngineArg] = Field(default_factory=list)
     env: dict[str, PlainText] = Field(default_factory=dict)

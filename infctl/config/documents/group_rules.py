@@ -16,6 +16,7 @@ from infctl.config.validation.values import is_index
 from infctl.config.validation.yaml_source import Document, Path_, Problem
 from infctl.domain.engine import env as engine_env
 from infctl.domain.engine.flags import value_of
+from infctl.domain.group.standby import find_conflict
 
 # (key below spec, message, hint)
 Violation = tuple[Path_, str, str]
@@ -86,7 +87,7 @@ def group_problems(document: Document) -> list[Problem]:
 
 def worker_violations(given: RawGroup) -> Iterator[Violation]:
     """Check the rules that also apply to a pool's template."""
-    for rule in (_engine, _ranks, _gpus, _restart, _drain, _environment):
+    for rule in (_engine, _standby, _ranks, _gpus, _restart, _drain, _environment):
         yield from rule(given)
 
 
@@ -125,6 +126,12 @@ def _engine(given: RawGroup) -> Iterator[Violation]:
             "speculative decoding in engineArgs makes a replayed stream sample differently",
             "remove one of the two: exact continuation is not possible with both",
         )
+
+
+def _standby(given: RawGroup) -> Iterator[Violation]:
+    conflict = find_conflict(hosts=len(given.hosts()), dp=given.size("dataParallel") or 1, port=given("port"))
+    if given("standby") is True and conflict:
+        yield ("standby",), conflict, "remove standby, or change that setting"
 
 
 def _ranks(given: RawGroup) -> Iterator[Violation]:

@@ -82,7 +82,7 @@ BREAKS = {
     "--fastapi-root-path": "the daemon and gateways use fixed paths",
     # processes, start and restart
     "--use-ray": "ranks must be children of the launch so that their exits are detected",
-    "--gated-launch-port": "nothing opens the gate, so the launch would never load",
+    "--gated-launch-port": "nothing would open the gate; spec.standby keeps the next launch waiting at it",
     "--enable-dp-attention": "it changes what spec.dataParallel means; use --attn-dp-size",
     "--elastic-ep-backend": _ELASTIC,
     "--elastic-ep-join-mode": _ELASTIC,

@@ -83,6 +83,7 @@ def describe(ctx: PageContext, name: str) -> Page:
             f"main pid {status.pid}" if status.pid else "",
         )
         page.fact("Restarts", str(group_restarts(s, name)), _policy(spec))
+        _add_start_facts(page, status)
         if status.kill_at:
             left = -(ctx.since(status.kill_at) or 0.0)
             page.fact("Stalled", f"the launch will be terminated in {duration(left)} unless it recovers")
@@ -188,6 +189,15 @@ def _policy(spec: GroupSpec | None) -> str:
     r = spec.restart
     return (f"next launch after {duration(r.first_delay)} to {duration(r.max_delay)}; "
             f"gives up after {r.attempts} failures within {duration(r.interval)}")  # fmt: skip
+
+
+def _add_start_facts(page: Page, status: GroupStatus) -> None:
+    if status.start_seconds:
+        stages = ", ".join(f"{stage} {seconds:.1f}s" for stage, seconds in status.start_seconds.items())
+        page.fact("Start", f"{sum(status.start_seconds.values()):.1f}s", stages)
+    if standby := status.standby:
+        pid = f"main pid {standby.pid}" if standby.pid else ""
+        page.fact("Standby", standby.phase, standby.launch, pid, standby.message)
 
 
 def _advise(

@@ -8,12 +8,12 @@ from typing import Any, TypeVar
 import msgspec
 
 from infctl.store.controller_records import PoolStatus, RoleStatus
-from infctl.store.records import StreamRecord
+from infctl.store.records import StandbyStatus, StreamRecord
 from infctl.view.kinds import Kind
 from infctl.view.models import resources as m
 from infctl.view.models.base import View
 from infctl.view.models.gpu import GpuStatusView
-from infctl.view.models.resources import ConditionView, FaultView, HostPartView
+from infctl.view.models.resources import ConditionView, FaultView, HostPartView, StandbyView
 from infctl.view.models.specs import group_spec, pool_spec
 from infctl.view.state.drains import (
     gateway_phase,
@@ -216,6 +216,8 @@ def _group(s: Snapshot, name: str) -> m.GroupView:
             restarts=group_restarts(s, name),
             hosts=[_host_part(part) for part in host_parts(s, name)],
             kill_at=(status.kill_at or None) if status else None,
+            standby=_standby(status.standby) if status and status.standby else None,
+            start_seconds=status.start_seconds if status else {},
             url=endpoint.url if endpoint else None,
             observed_spec=status.spec_revision == wanted if status and wanted and status.spec_revision else None,
             outdated=is_outdated(s, name),
@@ -226,6 +228,12 @@ def _group(s: Snapshot, name: str) -> m.GroupView:
             else None,
             updated_at=(status.updated_at or None) if status else None,
         ),
+    )
+
+
+def _standby(status: StandbyStatus) -> StandbyView:
+    return StandbyView(
+        phase=status.phase, launch=status.launch or None, pid=status.pid or None, message=status.message or None
     )
 
 

@@ -170,6 +170,15 @@ class PoolView(View, frozen=True, kw_only=True, tag_field="kind", tag="Pool"):
     status: PoolStatusView
 
 
+class StandbyView(View, frozen=True, kw_only=True):
+    """A group's next launch. `phase` is pending, starting, waiting, ending, failed or blocked."""
+
+    phase: str
+    launch: str | None
+    pid: int | None
+    message: str | None
+
+
 class GroupStatusView(View, frozen=True, kw_only=True):
     """The status last reported by the group's owner, the daemon of its node. `hint` suggests a fix.
 
@@ -179,6 +188,8 @@ class GroupStatusView(View, frozen=True, kw_only=True):
 
     `outdated`: it is known to run an older spec or template. `managed`: the controller made it from its pool's
     template. `spare`: it gets requests only while too few other groups are ready.
+
+    `startSeconds`: how long each finished stage of the launch's start took.
     """
 
     phase: str | None
@@ -201,6 +212,8 @@ class GroupStatusView(View, frozen=True, kw_only=True):
     spare: bool
     last_fault: FaultView | None
     kill_at: str | None
+    standby: StandbyView | None
+    start_seconds: dict[str, float]
     updated_at: str | None
 
 

@@ -93,6 +93,7 @@ class GroupSpecView(View, frozen=True, kw_only=True):
     context_length: int
     deterministic: bool
     engine_plugin: bool
+    standby: bool
     port: int
     engine_args: list[str]
     env: dict[str, str]
@@ -342,6 +343,7 @@ def group_spec(spec: GroupSpec) -> GroupSpecView:
         context_length=spec.context_length,
         deterministic=spec.deterministic,
         engine_plugin=spec.engine_plugin,
+        standby=spec.standby,
         port=spec.port,
         engine_args=list(spec.engine_args),
         env=dict(spec.env),

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
 import pytest_asyncio
 
+from infctl.adapters.weight_cache import MODULE
 from tests.support.cluster import Cluster, running
 from tests.support.gpu_cluster import FAST, SPEC, extra, give, gpu_is, looked, says, watching
 from tests.support.gpus import FakeGpus
+from tests.support.standby import process_tree, wait_gone, wait_standby
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 
@@ -72,3 +75,33 @@ async def test_without_any_gpu_a_group_does_not_start_and_says_so(cluster: Clust
         gpus.nvml.say(count=8)
         await cluster.ready("c")
     assert [one.launch for one in await cluster.ready("a", "b")] == [one.launch for one in before]
+
+
+async def test_weight_cache_daemon_blocks_only_other_groups(cluster: Cluster, gpus: FakeGpus) -> None:
+    daemon = await asyncio.create_subprocess_exec("sh", "-c", "read line", MODULE, stdin=asyncio.subprocess.PIPE)
+    try:
+        gpus.nvml.gpu(4, owner=f"{daemon.pid} {30 << 30}")
+        await looked(cluster)
+        async with extra(cluster, "c", 4):
+            await says(cluster, "c", str(daemon.pid), "still using it")
+            await cluster.apply_groups(["c"], tp=1, sim=["--weight-cache-mode", "client"], gpus={"c": [4]})
+            await cluster.ready("c")
+    finally:
+        gpus.nvml.gpu(4, owner="")
+        await daemon.communicate(b"\n")
+
+
+async def test_standby_is_not_foreign_and_ends_for_a_reset(cluster: Cluster, gpus: FakeGpus) -> None:
+    await cluster.apply_groups(["d"], tp=1, sim=FAST, gpus={"d": [7]}, standby=True)
+    (endpoint,) = await cluster.ready("d")
+    standby = await wait_standby(cluster, "d")
+    gpus.nvml.gpu(7, owner=f"{process_tree(standby)[-1].pid} {3 << 30}")
+    await looked(cluster)
+    (await cluster.rank("d", 0)).kill()
+    (endpoint,) = await cluster.ready("d", above=endpoint.generation)
+    assert endpoint.launch == standby.launch
+
+    processes = process_tree(await wait_standby(cluster, "d"))
+    gpus.nvml.gpu(7, action=1, owner="")
+    await gpu_is(cluster, 7, "reset")
+    await wait_gone(processes)

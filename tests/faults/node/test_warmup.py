@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -65,11 +66,11 @@ async def test_no_client_meets_a_first_use_and_the_canary_deadline_does_not_coun
     assert (await cluster.status("a")).restarts == 0 and not await warnings(cluster, "a")
 
 
-async def test_the_switch_turns_it_off(cluster: Cluster) -> None:
+async def test_the_switch_turns_it_off(tmp_path: Path) -> None:
     pauses = ["--sim-first-use-seconds", "600"]
-    await cluster.apply_groups(["off"], tp=1, sim=pauses, health={"warmup": False}, enginePlugin=False)
-    (endpoint,) = await cluster.ready("off")
-    assert first_uses(cluster, endpoint.launch) == 0
+    async with running(tmp_path, ["off"], tp=1, sim=pauses, health={"warmup": False}, enginePlugin=False) as cluster:
+        (endpoint,) = await cluster.ready("off")
+        assert first_uses(cluster, endpoint.launch) == 0
 
 
 async def test_an_engine_that_warm_up_crashes_serves_at_its_next_launch(cluster: Cluster) -> None:
@@ -95,3 +96,22 @@ async def test_warm_up_gives_way_before_the_load_deadline(cluster: Cluster) -> N
     await cluster.ready("c")
     assert await restarts(cluster, "c") == 0
     assert await until(lambda: warnings(cluster, "c"), 20, "a warning") == ["warmup.incomplete"]
+
+
+async def test_relaunch_warms_up_for_what_the_pool_served(tmp_path: Path) -> None:
+    def list_first_uses(launch: str) -> set[str]:
+        return set(re.findall(r"first use of (\w+)", Path(tmp_path, "node", "logs", f"{launch}.log").read_text()))
+
+    pauses = ["--sim-first-use-seconds", "0.01"]
+    async with running(tmp_path, ["a"], tp=1, sim=pauses, restart={"firstDelaySeconds": 0.1}) as cluster:
+        (first,) = await cluster.ready("a")
+        probed = list_first_uses(first.launch)
+        chat = {"model": "tiny", "messages": [{"role": "user", "content": "hi"}], "max_tokens": 2, "seed": 7}
+        async with aiohttp.request("POST", f"{cluster.url}/v1/chat/completions", json=chat) as response:
+            assert response.status == 200
+        (await cluster.rank("a", 0)).kill()
+        (relaunched,) = await cluster.ready("a", above=first.generation)
+        await cluster.apply_groups(["b"], tp=1, sim=pauses)
+        (peer,) = await cluster.ready("b")
+        for endpoint in (relaunched, peer):
+            assert list_first_uses(endpoint.launch) - probed == {"sampled", "seeded"}

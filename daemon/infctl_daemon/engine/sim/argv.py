@@ -67,6 +67,8 @@ class Options:
     tool_call_parser: str | None = None
     mode: str = "null"
     bootstrap_port: int = 8998
+    gate_port: int = 0
+    import_seconds: float = 0.0
     load_seconds: float = 0.3
     load_shards: int = 0
     prefill_rate: float = 8000.0
@@ -170,7 +172,9 @@ def _parser() -> argparse.ArgumentParser:
     engine.add_argument("--tool-call-parser", type=_tool_call_parser)
     engine.add_argument("--disaggregation-mode", choices=("null", "prefill", "decode"), default="null")
     engine.add_argument("--disaggregation-bootstrap-port", type=int, default=8998)
+    engine.add_argument("--gated-launch-port", type=int, default=0)
     sim = p.add_argument_group("simulation (times in seconds)")
+    sim.add_argument("--sim-import-seconds", type=float, default=0.0, help="start time before the launch gate")
     sim.add_argument("--sim-load-seconds", type=float, default=0.3, help="load time before the port is bound")
     sim.add_argument("--sim-load-shards", type=int, default=0, help="steps of the load's progress bar; 0: no bar")
     sim.add_argument("--sim-prefill-rate", type=float, default=8000.0, help="prompt tokens a second")
@@ -254,6 +258,8 @@ def parse(argv: Sequence[str]) -> Options:
         model_path=args.model_path,
         host=args.host,
         port=args.port,
+        gate_port=args.gated_launch_port,
+        import_seconds=args.sim_import_seconds,
         world=world,
         attn_dp_size=args.attn_dp_size,
         nnodes=args.nnodes,

@@ -25,6 +25,7 @@ from infctl_daemon.engine.sim.schema import read_body
 from infctl_daemon.engine.sim.stream import EventStream, Whole
 from infctl_daemon.engine.sim.validation import Limits, Refused
 from infctl_daemon.engine.sim.wire_faults import WireFaults
+from infctl_engine.features import note_features
 from infctl_engine.frames import error_event
 from infctl_engine.token_feed import ParsedDifferently
 
@@ -74,6 +75,7 @@ class Generation:
             out.start()
             wanted = plan(body, self._limits)
             if plugin is not None:
+                note_features(body)
                 out.encode_frame = await plugin.frame_encoder(body)
             out.expect(len(wanted.requests))
             rids = [r.rid for r in wanted.requests]

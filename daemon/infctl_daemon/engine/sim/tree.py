@@ -128,7 +128,12 @@ class Tree:
     def _run_zero(self, near: list[socket.socket]) -> None:
         self._close_unused(self._control_far, self._feed, *near)
         options = self.options
+        time.sleep(options.import_seconds)
         peers = gather(options)
+        if options.gate_port:
+            from infctl_daemon.engine.sim.launch_gate import wait_at_gate  # other launches need no HTTP server here
+
+            wait_at_gate(options)
         _load_weights(options)
         await_loaded(peers, options)
         control, feed = Pipe(self._control_far), Outbox(self._feed)

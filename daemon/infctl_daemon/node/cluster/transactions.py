@@ -108,8 +108,13 @@ class GroupTransactions:
         changed = {"generation": generation, "launch": launch, "owner": self._node, "at": now_text(), "fenced": False}
         return encode(msgspec.structs.replace(before, **changed))
 
-    async def claim_launch(self, spec: GroupSpec, above: int, lease: int) -> Registration | ClaimRejected:
-        """Register a new launch under the next generation and delete older launch records. Raises StoreError."""
+    async def claim_launch(
+        self, spec: GroupSpec, above: int, lease: int, standby: str = ""
+    ) -> Registration | ClaimRejected:
+        """Register a launch under the next generation and delete older launch records. Raises StoreError.
+
+        It gets the id `standby`, unless a claim whose response was lost has used that id up.
+        """
         group, keys = spec.name, self._keys
         key = keys.group_generation(group)
         reads = [Get(key), Get(f"{keys.group(group)}launches/", prefix=True), Get(keys.group_spec(group))]
@@ -122,7 +127,8 @@ class GroupTransactions:
         last = decode(Generation, kv.value) if kv else None
         current = last.generation if last else 0
         generation = 1 + max(current, above)
-        launch = launch_id(group, self._entropy(5))
+        is_unused = standby and (last is None or last.launch != standby)
+        launch = standby if is_unused else launch_id(group, self._entropy(5))
         record = LaunchRecord(launch=launch, group=group, node=self._node, tp=spec.tp, started_at=now_text())
         ops: list[Op] = [Delete(old.key) for old in (before.gets[1] if len(before.gets) > 1 else ())]
         # an endpoint from a previous run may still be attached to that run's lease

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 
+from infctl.adapters import weight_cache
 from infctl.domain.gpu import devices
 from infctl.domain.gpu import events as ev
 from infctl.domain.gpu.findings.state import Findings
@@ -54,7 +55,7 @@ class GpuAdmission:
         self._rules = rules
         self._began = time.monotonic()
 
-    def refuse(self, spec: GroupSpec) -> str:
+    def refuse(self, spec: GroupSpec, standby_pids: frozenset[int]) -> str:
         """Return why the group cannot start now, or "". Starts any checks that it needs."""
         here = next((i for i, host in enumerate(spec.placement) if host.node == self._context.node), 0)
         if not uses_gpus(spec, here):
@@ -65,7 +66,9 @@ class GpuAdmission:
         young = self._sources.age <= PERIODS * self._sources.period and not state.silent and state.monitor_up
         # a pending check is started below and is no reason to refuse
         seen = tuple(replace(view, needs_canary=0) for view in views(state, now))
-        ours = frozenset(use.pid for use in uses if use.pid)
+        ours = frozenset(use.pid for use in uses if use.pid) | standby_pids
+        if sample is not None and weight_cache.is_client(spec.engine_args):
+            ours |= weight_cache.find_daemons(sample)
         rules, ranks = self._rules, spec.ranks_per_host
         if sample is None and time.monotonic() - self._began < FIRST_SAMPLE:
             rules = replace(rules, require_nvml=True)

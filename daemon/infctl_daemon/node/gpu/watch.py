@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from infctl.adapters import weight_cache
 from infctl.config.xid_catalogue import load
 from infctl.domain.gpu import devices
 from infctl.domain.gpu import events as ev
@@ -21,12 +22,13 @@ from infctl.domain.gpu.findings import machine
 from infctl.domain.gpu.findings.app_rules import ended_for
 from infctl.domain.gpu.findings.model import Finding
 from infctl.domain.gpu.sample import NodeSample
-from infctl.domain.gpu.start_check import DEFAULTS, StartRules, occupied, unmonitored
+from infctl.domain.gpu.start_check import DEFAULTS, StartRules, chosen, occupied, unmonitored
 from infctl.domain.gpu.status import views
 from infctl.domain.gpu.types import FaultClass, gpu_name
 from infctl.domain.gpu.xid.decode import Rule
 from infctl.store.gpu_records import FindingRecord, GpuRecord
 from infctl.store.records import GroupSpec
+from infctl_daemon.engine.argv import uses_gpus
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.gpu import findings_store
 from infctl_daemon.node.gpu.actions import GpuActions
@@ -38,6 +40,7 @@ from infctl_daemon.node.gpu.sources import GpuSources
 from infctl_daemon.node.groups.group_loop import GroupLoop
 from infctl_daemon.node.groups.local_view import of_group, of_part
 from infctl_daemon.node.groups.member_loop import MemberLoop
+from infctl_daemon.node.launch.state import Launch
 from infctl_daemon.proc import procfs
 
 SOON, COUNTED = 0.05, 2.0  # seconds until a change is saved and published; COUNTED if only counts changed
@@ -91,7 +94,7 @@ class GpuWatch:
         )  # fmt: skip
         self.orders = GpuActions(context, loops, parts, self.uses)
         self.resets = GpuResetter(
-            context, sources, self.uses, self.feed,
+            context, sources, lambda: self.uses() + self._standby_uses(), self.feed,
             lambda kind, pci, message, finding: self._emit(kind, pci, message, finding),
         )  # fmt: skip
         self._catalogue = load()
@@ -123,14 +126,15 @@ class GpuWatch:
 
     def _find_occupied(self, sample: NodeSample) -> None:
         """Note the GPUs that other programs fill. The text stays, or each sample would change the node's status."""
-        in_use = {use.pci for use in self.uses() if use.started}
+        in_use = {use.pci for use in self.uses() + self._standby_uses() if use.started}
         in_use |= {gpu.pci for gpu in sample.gpus if self.canaries.busy((gpu.pci,))}
         own = in_use | self._in_use  # the sample may still list a process of ours that has just exited
         self._in_use = in_use
+        caches = weight_cache.find_daemons(sample)  # their clients must be placed on these very GPUs
         self._occupied = {
             device.gpu.pci: self._occupied.get(device.gpu.pci, why)
             for device in devices.every(sample.gpus)
-            if not device.mig and device.gpu.pci not in own and (why := occupied(device, self._rules))
+            if not device.mig and device.gpu.pci not in own and (why := occupied(device, self._rules, caches))
         }
 
     def _groups(self) -> dict[str, list[str]]:
@@ -176,7 +180,32 @@ class GpuWatch:
         return xid if time.monotonic() - at <= XID_WINDOW else None
 
     async def refuse(self, spec: GroupSpec) -> str:
-        return self._admission.refuse(spec)
+        trees = [launch.tree for launch in self._standbys() if launch.tree is not None]
+        return self._admission.refuse(spec, frozenset(process.ident.pid for tree in trees for process in tree.living))
+
+    def refuse_standby(self, spec: GroupSpec) -> str:
+        """A GPU that is open cannot be reset, and a check needs it for itself."""
+        pcis = self._standby_gpus(spec)
+        for finding in self.state.open.values():
+            if pcis and finding.pci in ("", *pcis) and finding.fault_class.holds:
+                return f"{self.subject(finding.pci)} has the open finding {finding.key}"
+        return next((f"{self.subject(pci)} needs a check" for pci in pcis if self.state.needs_canary.get(pci)), "")
+
+    def _standbys(self) -> list[Launch]:
+        return [launch for loop in self._loops.values() if (launch := loop.executor.standby.launch)]
+
+    def _standby_gpus(self, spec: GroupSpec) -> list[str]:
+        sample = self._map()
+        if sample is None or not uses_gpus(spec):
+            return []
+        return [device.gpu.pci for device in chosen(sample, spec.placement[0].gpus, spec.ranks, self._rules)]
+
+    def _standby_uses(self) -> tuple[GpuAssignment, ...]:
+        return tuple(
+            GpuAssignment(pci, launch.spec.name, launch.name, rank)
+            for launch in self._standbys()
+            for rank, pci in enumerate(self._standby_gpus(launch.spec))
+        )
 
     def clear(self, pci: str, finding: str, actor: str, reason: str) -> str:
         """Close one finding, or all findings of a GPU, for an operator. Return an error message, or ""."""

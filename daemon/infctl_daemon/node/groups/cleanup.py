@@ -54,8 +54,8 @@ class Cleanup:
                     mark.unlink()
 
 
-def _states(folder: Path) -> tuple[StateFile, StateFile]:
-    return StateFile(folder), StateFile(folder / "parts")
+def _states(folder: Path) -> tuple[StateFile, ...]:
+    return StateFile(folder), StateFile(folder / "parts"), StateFile(folder / "standby")
 
 
 def _groups(folder: Path) -> set[str]:

@@ -19,9 +19,9 @@ from infctl.store.codec import BadRecord
 from infctl.store.records import FaultNotice
 from infctl_daemon.engine import roles
 from infctl_daemon.engine.capabilities import CapabilityCheck
-from infctl_daemon.engine.warmup import Warmup
+from infctl_daemon.engine.warmup import FEATURES, Warmup
 from infctl_daemon.node.context import NodeContext
-from infctl_daemon.node.launch import download, exit_record, hosts, kv_store, lifecycle
+from infctl_daemon.node.launch import download, exit_record, features, gate, hosts, kv_store, lifecycle
 from infctl_daemon.node.launch.adopt import AdoptionFailed, adopt
 from infctl_daemon.node.launch.engine_info import learn_settings
 from infctl_daemon.node.launch.exits import exit_of
@@ -29,6 +29,7 @@ from infctl_daemon.node.launch.health import HealthWatch
 from infctl_daemon.node.launch.load_deadline import extend_on_progress
 from infctl_daemon.node.launch.prepare import learn_special_tokens
 from infctl_daemon.node.launch.registrar import Registrar, fault_fields
+from infctl_daemon.node.launch.standby import Standby
 from infctl_daemon.node.launch.state import Launch, digest
 from infctl_daemon.proc.tree import WatchedProcess
 from infctl_daemon.runtime import crash
@@ -57,6 +58,7 @@ class GroupExecutor:
         self._warmup = Warmup()
         self._capabilities = CapabilityCheck()
         self.launch: Launch | None = None
+        self.standby = Standby(context, group, self._registrar.resolve_pool, lambda: self.on_health())
         self.on_health: Callable[[], None] = lambda: None
         self.stuck = ""  # evidence about processes that survived SIGKILL
         self.waits = ""  # what a launch that is not ready yet is doing or waiting for
@@ -71,6 +73,8 @@ class GroupExecutor:
             case ev.SetTimer(name, launch, delay):
                 if name in self._timers:
                     self._timers[name].cancel()
+                if name == "relaunch" and self.standby.is_waiting:
+                    delay = 0.0  # the standby's own start has kept the launches apart
                 loop = asyncio.get_running_loop()
                 self._timers[name] = loop.call_later(delay, self._post, ev.TimerFired(name, launch))
             case ev.Announce(kind, launch, message, fault):
@@ -147,7 +151,7 @@ class GroupExecutor:
             asyncio.get_running_loop().call_later(1.0, self.start, ev.KillLaunch(launch, "retried"))
 
     async def _claim_launch(self, above: int) -> None:
-        event, launch = await self._registrar.claim_launch(above)
+        event, launch = await self._registrar.claim_launch(above, self.standby)
         self._wait(event.why if isinstance(event, ev.ClaimDeferred) else "")
         if launch is not None:
             self.launch = launch
@@ -172,16 +176,26 @@ class GroupExecutor:
         self._wait(hosts.lock_wait_message(self._context, launch))
         timer = ev.SetTimer("load", name, launch.spec.restart.load_deadline)
         try:
-            pid = await download.start(
-                self._context, launch, lambda one: self._exited(launch, one), lambda: self.start(timer), self._wait
-            )
+            if await self.standby.promote(launch, self._take_over):
+                launch = self._current(name)
+            else:
+                await download.start(
+                    self._context, launch, lambda one: self._exited(launch, one), lambda: self.start(timer), self._wait
+                )
         except StartFailed as error:
             self._post(ev.SpawnFailed(name, error.message, _start_cause(error)))
             return
+        assert launch.tree is not None
+        launch.finish_stage("prepare")
         self._wait("")
         self._follow(launch)
         self._gather(launch, "loading")
-        self._post(ev.Spawned(name, pid))
+        self._post(ev.Spawned(name, launch.tree.main.pid))
+
+    def _take_over(self, standby: Launch) -> None:
+        assert standby.tree is not None
+        self.launch = standby
+        standby.tree.on_exit = lambda process: self._exited(standby, process)
 
     def _gather(self, launch: Launch, state: str) -> None:
         """Report this host's state, and write the plan that the other hosts start from."""
@@ -210,6 +224,7 @@ class GroupExecutor:
     async def remember(self) -> GroupEvent | None:
         """Adopt the previous run's launch, if any, and return the group's first event."""
         state = self._context.state.read(self._group)
+        await self.standby.adopt()
         try:
             launch = await adopt(self._context, self._group, self._exited)
         except AdoptionFailed as lost:
@@ -248,6 +263,7 @@ class GroupExecutor:
         while not launch.ending:
             others = hosts.waiting(self._context, launch)
             self._wait(f"waiting for other hosts: {others}" if others else "")
+            await self._release(launch)
             if await launch.engine.ready():
                 try:
                     version = await launch.engine.weight_version()
@@ -267,12 +283,20 @@ class GroupExecutor:
                         launch.tree.loading = False
                         await self._await_special_tokens(launch, special_tokens)
                         await lifecycle.record(self._context, launch)
+                        launch.finish_stage("engine", launch.engine_stages)
                         skipped = await self._warm_up(launch)
+                        launch.finish_stage("warmup")
                         await self._prove_capabilities(launch, skipped)
                         self._wait("")
                         self._post(ev.EngineLoaded(name, launch.spec.ranks))
                         return
             await asyncio.sleep(READY_POLL)
+
+    async def _release(self, launch: Launch) -> None:
+        """Open the gate of a launch that was a standby, once it has reached it."""
+        if launch.gate_port and await gate.release(self._context, launch):
+            launch.gate_port = 0
+            launch.finish_stage("standby")
 
     async def _await_special_tokens(self, launch: Launch, learning: asyncio.Task[str]) -> None:
         """A launch serves without them rather than not at all."""
@@ -287,14 +311,15 @@ class GroupExecutor:
 
     async def _warm_up(self, launch: Launch) -> list[str]:
         """Warm the engine up, and return the names of the steps that it skips as unsafe."""
-        if not launch.spec.health.warmup or launch.ending:
+        wanted = FEATURES if launch.spec.health.warmup else await features.read_recent(self._context, launch.spec.pool)
+        if not wanted or launch.ending:
             return []
         assert launch.engine is not None and launch.canary is not None
         if skipped := [step.name for step in self._warmup.plan(launch.spec)]:
             launch.canary.use_logprobs = "logprobs" not in skipped
             names = ", ".join(skipped)
             self._warn(launch, "warmup.skipped", f"an earlier launch failed during warm-up; skipping {names}")
-        if why := await self._warmup.run(launch.engine, launch.spec, self._time_left(), self._wait):
+        if why := await self._warmup.run(launch.engine, launch.spec, wanted, self._time_left(), self._wait):
             self._warn(launch, "warmup.incomplete", f"{self.waits or 'warm-up'} did not finish: {why}")
         return skipped
 
@@ -336,6 +361,7 @@ class GroupExecutor:
             self._post(ev.CanaryFailed(name, wrong.why))
             return
         launch.checked = True
+        launch.finish_stage("checks")
         await lifecycle.record(context, launch)
         crash.point("checked")
         self._post(ev.CanaryPassed(name))
@@ -417,6 +443,7 @@ class GroupExecutor:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+        await self.standby.close()
 
 
 def _start_cause(failure: Exception) -> Cause:

@@ -128,6 +128,7 @@ class GroupLoop:
         before = self.state
         self.state, effects = step(before, event, now)
         self._context.recorder.step("group", self.name, now, event, effects)
+        self.executor.standby.follow(self.state, self.executor.launch)
         for effect in effects:
             self.executor.start(effect)
         if isinstance(event, ev.LaunchClaimed) and self.state is not before:
@@ -206,6 +207,8 @@ class GroupLoop:
             hint=hint,
             conditions=self._conditions.now(state, processes, self.executor.findings(state.launch)),
             kill_at=self.executor.kill_at(state.launch),
+            standby=self.executor.standby.status,
+            start_seconds=launch.start_seconds if launch else {},
             spec_revision=known[1] if known else 0,
             launch_hash=launch_hash(launch.spec, launch.pool.model, launch.pool.kv_store)
             if launch and state.phase not in _NO_LAUNCH

@@ -70,7 +70,7 @@ async def _adopt(context: NodeContext, group: str, on_exit: Callable[[Launch, Wa
     launch.tree = tree
     launch.starting.set()
     if state.port:
-        context.ports[group] = state.port
+        context.ports[context.port_owner(group)] = state.port
         context.reserved.take(state.port, state.address)
     await record(context, launch)
     return launch
@@ -120,6 +120,9 @@ def _rebuilt(context: NodeContext, state: GroupState) -> Launch:
     launch.started, launch.key_path = state.started, path
     launch.running_limit = state.running_limit
     launch.kv_feed = KvFeed(launch.name, count_caches(spec)) if state.kv_events else None
+    launch.gate_port = state.gate_port
+    launch.standby_inputs = state.standby_inputs
+    launch.start_seconds = state.start_seconds
     launch.kv_identity = state.kv_identity
     launch.capabilities, launch.plugin_problem = state.capabilities, state.plugin_problem
     launch.checked = state.stage == "checked"

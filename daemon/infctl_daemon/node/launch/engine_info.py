@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -62,8 +63,29 @@ async def learn_settings(launch: Launch, timeout: float) -> bool:
     except (NotReady, TimeoutError):
         return False
     launch.running_limit = engine_settings.running_limit(settings, launch.spec.dp)
+    launch.engine_stages = _read_stages(settings)
     launch.token_limit = engine_settings.token_limit(settings)
     return True
+
+
+class _StartupTime(msgspec.Struct):
+    load_weight: float = 0.0
+    kv_cache_allocation: float = 0.0
+    cuda_graph: dict[str, float] = {}
+
+
+def _read_stages(settings: dict[str, Any]) -> dict[str, float]:
+    """Return the seconds that SGLang reports for parts of its start."""
+    try:
+        times = msgspec.convert(settings.get("startup_time"), _StartupTime)
+    except msgspec.ValidationError:
+        return {}
+    stages = {
+        "weights": times.load_weight,
+        "cache": times.kv_cache_allocation,
+        "graphs": sum(times.cuda_graph.values()),
+    }
+    return {stage: seconds for stage, seconds in stages.items() if seconds > 0}
 
 
 async def _learn_content(launch: Launch) -> None:

@@ -19,7 +19,7 @@ from infctl.domain.errors import ConfigError, StartFailed
 from infctl_daemon.engine import argv as command_line
 from infctl_daemon.engine import kv_events, roles
 from infctl_daemon.node.context import NodeContext
-from infctl_daemon.node.launch import kv_store
+from infctl_daemon.node.launch import features, kv_store
 from infctl_daemon.node.launch.prepare import key_path, prepare
 from infctl_daemon.node.launch.spawn_request import remove_temporary, spawn_request
 from infctl_daemon.node.launch.state import ExitInfo, Launch
@@ -115,6 +115,9 @@ def _recorded(context: NodeContext, launch: Launch) -> GroupState:
         kv_identity=launch.kv_identity,
         capabilities=launch.capabilities,
         plugin_problem=launch.plugin_problem,
+        gate_port=launch.gate_port,
+        standby_inputs=launch.standby_inputs,
+        start_seconds=launch.start_seconds,
         container=launch.container.name if living and launch.container else "",
         shm=sorted(tree.shm) if tree and living else [],
     )
@@ -124,7 +127,7 @@ def watches(context: NodeContext, launch: Launch) -> tuple[Coroutine[Any, Any, N
     """Return the background tasks that run as long as the launch does."""
     assert launch.tree is not None
     bounded = log_limit.keep_bounded(log_path(context.state_dir, launch.name))
-    found = [launch.tree.keep_scanning(), launch.tree.poll_exits(), bounded]
+    found = [launch.tree.keep_scanning(), launch.tree.poll_exits(), bounded, features.keep_reporting(context, launch)]
     if launch.kv_identity:
         found += kv_store.keep_swept(context, launch), kv_store.keep_counting(context, launch)
     if launch.kv_feed is None:
@@ -168,7 +171,8 @@ async def end(context: NodeContext, launch: Launch, on_stuck: Callable[[str], No
             launch.remains = await _forget(context, launch.container)
         crash.point("killed")
         await asyncio.to_thread(_sweep, launch, tree)  # while the state file still lists the names
-        if launch.kv_feed is not None or launch.pool.kv_store:
+        features.report(context, launch)
+        if not context.is_standby and (launch.kv_feed is not None or launch.pool.kv_store):
             log = await asyncio.to_thread(_end_of_log, context, launch)
             if launch.kv_feed is not None and kv_events.blamed(log):
                 context.kv_events_failed.add(launch.spec.name)

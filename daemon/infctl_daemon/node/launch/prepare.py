@@ -29,7 +29,7 @@ from infctl_daemon.engine.identity import ModelIdentity
 from infctl_daemon.engine.version import Version
 from infctl_daemon.engine.version import check as check_version
 from infctl_daemon.node.context import NodeContext
-from infctl_daemon.node.launch import kv_store
+from infctl_daemon.node.launch import gate, kv_store
 from infctl_daemon.node.launch.cores import core_binding
 from infctl_daemon.node.launch.kv_feed import KvFeed
 from infctl_daemon.node.launch.state import Launch
@@ -84,6 +84,7 @@ async def prepare(context: NodeContext, launch: Launch) -> command_line.EngineCo
     events = _kv_events(context, launch, version, warn)
     launch.plugin_problem = plugin.why_off(spec) or _host_without_plugin(context, launch)
     shared = await kv_store.arguments(context, launch, version, warn)
+    gated = gate.add_gate(context, launch) if context.is_standby else ()
     _plan(launch, rendezvous)
     launch.key_path = key_path(context, launch.name)
     command = command_line.build(
@@ -104,7 +105,7 @@ async def prepare(context: NodeContext, launch: Launch) -> command_line.EngineCo
     await asyncio.to_thread(write_durably, launch.key_path, command_line.key_file(launch.api_key))
     attach_engine(context, launch, launch.model)
     env = {**command.env, **core_binding(context, spec, launch.pool)}
-    return replace(command, argv=(*command.argv, *events, *shared), env=env)
+    return replace(command, argv=(*command.argv, *events, *shared, *gated), env=env)
 
 
 def _kv_events(context: NodeContext, launch: Launch, version: Version, warn: Callable[[str], None]) -> tuple[str, ...]:
@@ -243,7 +244,8 @@ def _plan(launch: Launch, rendezvous: int) -> None:
 
 async def _port(context: NodeContext, spec: GroupSpec) -> int:
     """Return the group's fixed port, its previous port, or a free one. Raises StartFailed."""
-    had = context.ports.get(spec.name) or context.state.read(spec.name).port
+    owner = context.port_owner(spec.name)
+    had = context.ports.get(owner) or context.state.read(spec.name).port
     wanted, wait = spec.port or had, PORT_WAIT if spec.port else 1.0
     promised = await asyncio.to_thread(procfs.promised_ports)
     port = 0
@@ -252,14 +254,14 @@ async def _port(context: NodeContext, spec: GroupSpec) -> int:
     if not port and spec.port:
         raise StartFailed(f"port {spec.port} is taken by another process", reason="PortTaken")
     if not port:
-        others = {p for g, p in context.ports.items() if g != spec.name} | promised
+        others = {p for g, p in context.ports.items() if g != owner} | promised
         take = partial(context.reserved.take, host=context.address)
-        port = ports.choose(f"{context.state_dir}/{spec.name}", others, context.address, take)
+        port = ports.choose(f"{context.state_dir}/{owner}", others, context.address, take)
         if not port:
             raise StartFailed(f"no free port between {ports.FIRST} and {ports.LAST}", reason="PortTaken")
     if had and had != port:
         context.reserved.release(had)
-    context.ports[spec.name] = port
+    context.ports[owner] = port
     return port
 
 

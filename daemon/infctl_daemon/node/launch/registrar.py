@@ -17,12 +17,13 @@ from infctl.store.codec import BadRecord, decode
 from infctl.store.controller_records import PoolStatus
 from infctl.store.intent_records import Hold
 from infctl.store.pool_revisions import pool_for_revision
-from infctl.store.records import FaultNotice, Secret
+from infctl.store.records import FaultNotice, GroupSpec, PoolSpec, Secret
 from infctl.store.stamp import now_ms
 from infctl_daemon.node.cluster.fault_notices import FaultNotices
 from infctl_daemon.node.cluster.transactions import ClaimRejected
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch import endpoint, engine_info, hosts, lifecycle
+from infctl_daemon.node.launch.standby import Standby
 from infctl_daemon.node.launch.state import Launch
 from infctl_daemon.runtime import crash
 
@@ -42,7 +43,7 @@ class Registrar:
         self._group = group
         self.notices = FaultNotices(context.node, group)
 
-    async def claim_launch(self, above: int) -> tuple[GroupEvent, Launch | None]:
+    async def claim_launch(self, above: int, standby: Standby) -> tuple[GroupEvent, Launch | None]:
         """Claim the next launch, or defer if a prerequisite is missing."""
         context = self._context
         known = context.world.specs.get(self._group)
@@ -55,12 +56,13 @@ class Registrar:
             return ev.ClaimDeferred(why), None
         if why := await context.gpus.refuse(known[0]):
             return ev.ClaimDeferred(why), None
+        standby_id = await standby.offer()
         state = context.state.read(self._group)
         lease = context.lease()
         crash.point("claim")
         async with asyncio.timeout(STORE_DEADLINE):
             pool_status = await self._read_pool_status(pool.name) if known[0].template_hash else None
-            got = await context.claims.claim_launch(known[0], max(above, state.generation), lease)
+            got = await context.claims.claim_launch(known[0], max(above, state.generation), lease, standby_id)
         if isinstance(got, ClaimRejected):
             return ev.ClaimRefused("", got.why), None
         if got.before < state.generation:
@@ -76,6 +78,13 @@ class Registrar:
         spec = context.world.specs.get(self._group, known)[0]
         pool = pool_for_revision(context.world.pools.get(spec.pool, pool), pool_status, spec.template_hash)
         return ev.LaunchClaimed(got.launch, got.generation), Launch(got.launch, spec, pool, got.generation, lease=lease)
+
+    async def resolve_pool(self, spec: GroupSpec) -> PoolSpec | None:
+        """Return the pool as a launch of this spec would get it."""
+        async with asyncio.timeout(STORE_DEADLINE):
+            pool_status = await self._read_pool_status(spec.pool) if spec.template_hash else None
+        pool = self._context.world.pools.get(spec.pool)
+        return pool_for_revision(pool, pool_status, spec.template_hash) if pool else None
 
     async def _read_pool_status(self, pool: str) -> PoolStatus | None:
         """Read the pool's revisions. The status changes with every replica, so nodes do not watch it."""

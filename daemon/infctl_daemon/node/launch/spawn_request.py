@@ -9,6 +9,7 @@ import tempfile
 from dataclasses import replace
 from pathlib import Path
 
+from infctl.domain.engine.flags import value_of
 from infctl_daemon.engine import plugin
 from infctl_daemon.engine.argv import EngineCommand
 from infctl_daemon.node.context import NodeContext
@@ -48,4 +49,6 @@ def spawn_request(context: NodeContext, launch: Launch, command: EngineCommand) 
     for word in command.argv:  # the key file and certificates
         if Path(word).is_relative_to(context.run_dir):
             user.share(Path(word), context.run_dir)
-    return replace(request, user=user, cwd=temporary)
+    # SGLang's default folder for persisted CUDA graphs is in the working directory
+    persists_graphs = value_of(launch.spec.engine_args, "--cuda-graph-persistence") is not None
+    return replace(request, user=user, cwd=user.home if persists_graphs and user.home.is_dir() else temporary)

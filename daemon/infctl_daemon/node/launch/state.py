@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import secrets
+import time
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -12,7 +13,7 @@ import msgspec
 
 from infctl.config.host_address import LOOPBACK, in_url
 from infctl.domain.causes import Precedence
-from infctl.store.records import GroupSpec, LaunchPlan, PoolSpec
+from infctl.store.records import FeatureUse, GroupSpec, LaunchPlan, PoolSpec
 from infctl_daemon.engine import roles
 from infctl_daemon.engine.canary import Canary
 from infctl_daemon.engine.client import EngineClient, Parsers
@@ -56,6 +57,8 @@ class Launch:
     port: int = 0
     encrypted: bool = False  # the engine serves TLS
     bootstrap_port: int = 0  # of a prefill worker
+    gate_port: int = 0  # of a standby, until it is released
+    standby_inputs: str = ""  # a digest of what it was prepared from, if it began as a standby
     engine: EngineClient | None = None
     canary: Canary | None = None
     kv_feed: KvFeed | None = None  # if the engine publishes KV events to this daemon
@@ -67,6 +70,10 @@ class Launch:
     tree: ProcessTree | None = None
     key_path: Path | None = None
     started: float = 0.0  # epoch seconds
+    start_seconds: dict[str, float] = field(default_factory=dict)  # of each finished stage of the start
+    stage_began: float = field(default_factory=time.monotonic)
+    engine_stages: dict[str, float] = field(default_factory=dict)  # the seconds that SGLang itself reports
+    reported_features: dict[str, FeatureUse] = field(default_factory=dict)
     checked: bool = False  # its canary has passed
     parsers: Parsers | None = None  # once they are known
     version: str = ""  # the engine's, once reported
@@ -81,6 +88,15 @@ class Launch:
     hurry: asyncio.Event = field(default_factory=asyncio.Event)
     recording: asyncio.Lock = field(default_factory=asyncio.Lock)
     remains: ExitInfo | None = None  # set once it has ended
+
+    def finish_stage(self, stage: str, parts: dict[str, float] | None = None) -> None:
+        """Note the time since the previous stage. `parts` of it are listed as stages of their own."""
+        now = time.monotonic()
+        parts = parts or {}
+        remainder = max(0.0, now - self.stage_began - sum(parts.values()))
+        stages = {name: round(seconds, 2) for name, seconds in {stage: remainder, **parts}.items()}
+        self.start_seconds = self.start_seconds | stages
+        self.stage_began = now
 
     @property
     def url(self) -> str:

@@ -84,7 +84,7 @@ class Group:
     template_hash: str = ""
     default_gpus: int = 0  # how many GPUs it takes on each host without naming them
     port: int = 0
-    settings: tuple[object, object] = (None, None)  # `restart` and `drain` of its spec
+    settings: tuple[object, object, bool] = (None, None, False)  # `restart`, `drain` and `standby` of its spec
     ready: bool = False  # it has an endpoint in the state `ready`
     phase: str = "idle"  # "idle" also while it has no status of its own
     restarts: int = 0

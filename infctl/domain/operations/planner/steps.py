@@ -167,7 +167,8 @@ class Steps:
         if replicas.spec:
             template = replicas.spec.template
             for group in replicas.new + replicas.old + replicas.evicted + replicas.parked:
-                if group.settings != (template.restart, template.drain) and group.name not in self._retired:
+                settings = (template.restart, template.drain, template.standby)
+                if group.settings != settings and group.name not in self._retired:
                     self.actions.append(Update(group.name, template))
                     self._retired.add(group.name)
 

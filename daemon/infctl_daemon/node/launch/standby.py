@@ -1,0 +1,369 @@
+"""Keeps a group's next launch waiting at SGLang's launch gate (ADR 22).
+
+Invariants: a standby has no generation and no key in the store; it starts only while the group is ready, so the launch
+after a failed one is cold; it is used only if a cold start would run the same; its failure never touches the group.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import os
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+
+from infctl import __version__
+from infctl.config.host_address import LOOPBACK
+from infctl.domain.errors import StartFailed, StoreError
+from infctl.domain.group.restart import RestartPolicy
+from infctl.domain.group.standby import expects_launch, find_conflict
+from infctl.domain.group.state import Group, Phase
+from infctl.domain.ids import launch_id
+from infctl.store.records import GroupSpec, PoolSpec, StandbyStatus
+from infctl.store.spec_hash import launch_hash
+from infctl_daemon.engine import plugin
+from infctl_daemon.node.context import NodeContext
+from infctl_daemon.node.launch import download, gate, lifecycle
+from infctl_daemon.node.launch.adopt import AdoptionFailed, adopt
+from infctl_daemon.node.launch.engine_info import adapters_of
+from infctl_daemon.node.launch.prepare import attach_engine, check_engine
+from infctl_daemon.node.launch.state import Launch
+from infctl_daemon.node.launch_lock import LaunchLock
+from infctl_daemon.proc import exit_records, log_limit
+from infctl_daemon.proc.state_file import StateFile
+from infctl_daemon.proc.tree import WatchedProcess
+
+POLL_SECONDS = 0.25
+INPUTS_POLL_SECONDS = 30.0
+STOP_DEADLINE = 10.0
+RETRY = RestartPolicy(first_delay=2.0, max_delay=600.0)
+
+
+class Standby:
+    """One group's standby. `resolve_pool` returns the pool as a launch of that spec would get it."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        group: str,
+        resolve_pool: Callable[[GroupSpec], Awaitable[PoolSpec | None]],
+        on_change: Callable[[], None],
+    ) -> None:
+        self._context = context
+        self._standby_context = replace(
+            context, state=StateFile(context.state_dir / "standby"), turns=LaunchLock(), is_standby=True
+        )
+        self._state = self._standby_context.state
+        self._group = group
+        self._resolve_pool = resolve_pool
+        self._on_change = on_change
+        self._group_state = Group(group)
+        self._phase_began = time.monotonic()
+        self._active_launch: Launch | None = None
+        self._lock = asyncio.Lock()  # the standby is either supervised or taken
+        self._supervisor: asyncio.Task[None] | None = None
+        self._watch: asyncio.Task[None] | None = None
+        self._is_stopped = False
+        self._failure = ""  # of the current standby
+        self._failure_count = 0
+        self._retry_at = 0.0
+        self._gate_deadline = 0.0
+        self._checked_settings: tuple[GroupSpec, PoolSpec | None] | None = None
+        self._next_inputs_check = 0.0
+        self.launch: Launch | None = None
+        self.status: StandbyStatus | None = None
+
+    @property
+    def is_waiting(self) -> bool:
+        return self.status is not None and self.status.phase == "waiting" and not self._failure
+
+    @property
+    def _spec(self) -> GroupSpec | None:
+        """The group's latest spec, if it asks for a standby."""
+        entry = self._context.world.specs.get(self._group)
+        return entry[0] if entry and entry[0].standby and not self._is_stopped else None
+
+    def follow(self, group: Group, active_launch: Launch | None) -> None:
+        """Note the group's state after a step, and supervise a standby if one is wanted."""
+        if group.phase is not self._group_state.phase:
+            self._phase_began = time.monotonic()
+        self._group_state = group
+        self._active_launch = active_launch
+        if self._spec is not None:
+            self._ensure_supervisor()
+
+    def _ensure_supervisor(self) -> None:
+        if self._supervisor is None or self._supervisor.done():
+            self._supervisor = asyncio.create_task(self._supervise(), name=f"standby:{self._group}")
+
+    async def adopt(self) -> None:
+        """Take over the previous run's standby. What is left of a broken one is ended in the background."""
+        recorded = self._state.read(self._group)
+        if not recorded.unfinished:
+            return
+        if recorded.launch == self._context.state.read(self._group).launch:
+            self._state.remove(self._group)  # that daemon died while it promoted the standby
+            return
+        with contextlib.suppress(AdoptionFailed):
+            if launch := await adopt(self._standby_context, self._group, self._note_exit):
+                self._begin(launch)
+        self._ensure_supervisor()
+
+    async def _supervise(self) -> None:
+        if self.launch is None and self._state.read(self._group).unfinished:
+            await lifecycle.end_recorded(self._standby_context, self._group, self._report_stuck)
+        while self.launch is not None or self._spec is not None:
+            try:
+                await self._reconcile()
+            except (StoreError, TimeoutError):
+                pass  # nothing changes on an inconclusive response (R5)
+            except Exception as error:
+                self._context.log_of(self._group).exception("cannot supervise the standby")
+                self._set_status("failed", str(error))
+                await asyncio.sleep(INPUTS_POLL_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
+        self.status = None
+        self._on_change()
+
+    async def _reconcile(self) -> None:
+        if not self._context.world.listed and not self._is_stopped:
+            return
+        async with self._lock:
+            spec = self._spec
+            obstacle = self._find_obstacle(spec) if spec else "it is no longer wanted"
+            if spec is None or obstacle:
+                await self._end(obstacle)
+                self._set_status("blocked", obstacle)
+            elif self.launch is not None:
+                await self._check(self.launch, spec)
+            elif self._group_state.phase is Phase.READY and time.monotonic() >= self._retry_at:
+                await self._start(spec)
+            elif not self._failure_count:
+                self._set_status("pending", "it starts once the group is ready")
+
+    def _find_obstacle(self, spec: GroupSpec) -> str:
+        """Return why the group must not have a standby now, or ""."""
+        if conflict := find_conflict(hosts=len(spec.placement), dp=spec.dp, port=spec.port):
+            return conflict
+        if self._context.address != LOOPBACK and (why_off := plugin.why_off(spec)):
+            return f"{gate.EXPOSED}, but {why_off}"
+        if not expects_launch(self._group_state, time.monotonic() - self._phase_began):
+            return "the group is stopped"
+        if self._active_launch is not None and self._active_launch.spec.placement != spec.placement:
+            return "the next launch uses other GPUs"
+        return self._context.gpus.refuse_standby(spec)
+
+    async def _start(self, spec: GroupSpec) -> None:
+        pool = await self._resolve_pool(spec)
+        if pool is None:
+            return
+        launch = Launch(launch_id(self._group, os.urandom(5)), spec, pool, generation=0)
+        launch.standby_inputs = await digest_inputs(self._context, spec, pool)
+        await asyncio.to_thread(self._state.write, self._state.read(self._group).begun(launch.name, lease=0))
+        self._standby_context.cores = dict(self._context.cores)
+        self._begin(launch)
+
+    def _begin(self, launch: Launch) -> None:
+        self.launch = launch
+        self._failure = ""
+        self._watch = asyncio.create_task(self._run(launch))
+        self._extend_deadline(launch)
+        self._set_status("starting")
+
+    def _extend_deadline(self, launch: Launch) -> None:
+        self._gate_deadline = time.monotonic() + launch.spec.restart.load_deadline
+
+    async def _run(self, launch: Launch) -> None:
+        """Spawn the standby unless it was adopted, and keep track of its processes."""
+        try:
+            if launch.tree is None:
+                await download.start(
+                    self._standby_context,
+                    launch,
+                    lambda process: self._note_exit(launch, process),
+                    lambda: self._extend_deadline(launch),
+                )
+            assert launch.tree is not None
+            log = exit_records.log_path(self._context.state_dir, launch.name)
+            await asyncio.gather(launch.tree.keep_scanning(), log_limit.keep_bounded(log))
+        except Exception as error:
+            self._failure = str(error) or type(error).__name__
+
+    def _note_exit(self, launch: Launch, process: WatchedProcess) -> None:
+        if not launch.ending and not self._failure and (exited := lifecycle.exit_event(launch, process)):
+            title, status = exited
+            log = exit_records.log_path(self._context.state_dir, launch.name)
+            self._failure = f"{title} ended with {status or 'an unknown status'}; see {log}"
+
+    async def _check(self, launch: Launch, spec: GroupSpec) -> None:
+        if failure := self._find_failure(launch):
+            await self._fail(failure)
+        elif await self._is_outdated(launch, spec):
+            await self._end("the spec, the model or the software has changed")
+        elif launch.tree is not None and not self.is_waiting and await gate.is_waiting(self._context, launch):
+            await launch.tree.scan(deep=True)
+            launch.tree.loading = False
+            self._set_status("waiting")
+            self._emit("standby.waiting", launch, "at the launch gate")
+
+    def _find_failure(self, launch: Launch) -> str:
+        if self._failure:
+            return self._failure
+        if launch.tree is not None and launch.tree.stopped:
+            return "one of its processes was stopped by a signal"
+        if self.is_waiting:
+            return ""
+        if launch.tree is not None and gate.is_exposed(launch):
+            return f"{gate.EXPOSED}, but the plugin did not load"
+        if time.monotonic() > self._gate_deadline:
+            return f"it did not reach its launch gate within {launch.spec.restart.load_deadline:g} s"
+        return ""
+
+    async def _is_outdated(self, launch: Launch, spec: GroupSpec) -> bool:
+        settings = (spec, self._context.world.pools.get(spec.pool))
+        if settings == self._checked_settings and time.monotonic() < self._next_inputs_check:
+            return False
+        self._checked_settings = settings
+        self._next_inputs_check = time.monotonic() + INPUTS_POLL_SECONDS
+        pool = await self._resolve_pool(spec)
+        return pool is not None and launch.standby_inputs != await digest_inputs(self._context, spec, pool)
+
+    async def offer(self) -> str:
+        """Return the standby's launch id for the group to claim. End one that is of no use, and return ""."""
+        async with self._lock:
+            launch = self.launch
+            spec = self._spec
+            if launch is None:
+                return ""
+            self._checked_settings = None
+            has_spawned = launch.starting.is_set()
+            if spec is None or launch.tree is None or not has_spawned or await self._is_outdated(launch, spec):
+                await self._end("it does not match the next launch")
+                return ""
+            await launch.tree.scan()
+            failure = self._find_failure(launch)
+            if not failure and self.is_waiting and not await gate.is_waiting(self._context, launch):
+                failure = "its launch gate does not respond"
+            if failure:
+                await self._fail(failure)
+                return ""
+            return launch.name
+
+    async def promote(self, claim: Launch, take_over: Callable[[Launch], None]) -> bool:
+        """Hand the standby to `take_over` in place of `claim`. Return False if the claim must be started cold."""
+        async with self._lock:
+            launch = self.launch
+            if launch is None:
+                return False
+            matches = launch.name == claim.name and _hash_settings(launch) == _hash_settings(claim)
+            if not matches or self._failure or claim.ending:
+                with contextlib.suppress(OSError):  # a cold start reports a broken disk
+                    await self._end("it does not match the next launch")
+                return False
+            # No await until `take_over`: an exit or a kill must find the launch with one of its two owners.
+            assert launch.tree is not None and launch.model is not None
+            context = self._context
+            launch.spec = claim.spec
+            launch.pool = claim.pool
+            launch.generation = claim.generation
+            launch.lease = claim.lease
+            launch.stage_began = claim.stage_began
+            attach_engine(context, launch, launch.model)
+            launch.tree.loading = True
+            launch.tree.on_change = lambda: context.record_soon(lifecycle.record(context, launch))
+            self._standby_context.turns.leave(self._group, launch.name)
+            context.turns.found(self._group, launch.name)
+            context.ports[self._standby_context.port_owner(self._group)] = context.ports.get(self._group, 0)
+            context.ports[self._group] = launch.port
+            self._failure_count = 0
+            take_over(launch)
+            await self._forget()
+            await lifecycle.record(context, launch)  # also waits for earlier writes to the standby's file
+            self._state.remove(self._group)
+            return True
+
+    async def _fail(self, why: str) -> None:
+        await self._end(why, "standby.failed")
+        self._failure_count += 1
+        self._retry_at = time.monotonic() + RETRY.delay(self._failure_count)
+        self._set_status("failed", why)
+
+    async def _end(self, why: str, event: str = "standby.ended") -> None:
+        if (launch := self.launch) is None:
+            return
+        self._set_status("ending", why)
+        await lifecycle.end(self._standby_context, launch, self._report_stuck)
+        await self._forget()
+        self._state.remove(self._group)
+        await asyncio.to_thread(exit_records.prune_logs, self._context.state_dir, self._group, self._group_state.launch)
+        self._emit(event, launch, why)
+
+    async def _forget(self) -> None:
+        await _cancel(self._watch)
+        self.launch = None
+        self._set_status("pending", "it starts once the group is ready")
+
+    def _report_stuck(self, evidence: str) -> None:
+        self._set_status("ending", f"processes survived SIGKILL: {evidence}")
+
+    def _set_status(self, phase: str, message: str = "") -> None:
+        launch = self.launch
+        pid = launch.tree.main.pid if launch and launch.tree else 0
+        status = StandbyStatus(phase=phase, launch=launch.name if launch else "", pid=pid, message=message)
+        if status != self.status:
+            self.status = status
+            self._on_change()
+
+    def _emit(self, kind: str, launch: Launch, message: str) -> None:
+        self._context.log_of(self._group, launch.name).info(kind, message=message)
+        self._context.events.emit(kind, f"group/{self._group}", message=message, launch=launch.name)
+
+    async def stop(self) -> None:
+        """End the standby, and start no other."""
+        self._is_stopped = True
+        if self._supervisor is not None:
+            await asyncio.wait([self._supervisor], timeout=STOP_DEADLINE)
+
+    async def close(self) -> None:
+        """Stop supervising. The standby keeps waiting for the next daemon."""
+        await _cancel(self._supervisor)
+        await _cancel(self._watch)
+
+
+async def _cancel(task: asyncio.Task[None] | None) -> None:
+    if task is not None:
+        task.cancel()
+        await asyncio.wait([task])
+
+
+def _hash_settings(launch: Launch) -> str:
+    return launch_hash(launch.spec, launch.pool.model, launch.pool.kv_store)
+
+
+async def digest_inputs(context: NodeContext, spec: GroupSpec, pool: PoolSpec) -> str:
+    """Digest what a launch's command and model revision are made from. A standby reads its weights long after that."""
+    try:
+        engine_version = await check_engine(context, spec, lambda _: None)
+    except StartFailed:
+        engine_version = ()  # the start itself reports why
+    settings = launch_hash(spec, pool.model, pool.kv_store)
+    paths = [spec.model_path, spec.tokenizer, *adapters_of(spec.engine_args).values()]
+    inputs = (
+        (settings, pool.routing, pool.canary_revision),
+        (__version__, engine_version),
+        (context.address, context.engine_tls is None, context.containers.user),
+        (spec.name in context.kv_events_failed, context.kv_store_failures.get(settings, 0)),
+        [await asyncio.to_thread(_stat_files, path) for path in paths if os.path.isabs(path)],
+    )
+    return hashlib.sha256(repr(inputs).encode()).hexdigest()
+
+
+def _stat_files(path: str) -> list[tuple[str, int, int]]:
+    """Return the name, size and change time of a file, or of each file in a folder. Blocking."""
+    try:
+        names = sorted(entry.path for entry in os.scandir(path) if entry.is_file()) if os.path.isdir(path) else [path]
+        return [(name, stat.st_size, stat.st_ctime_ns) for name, stat in zip(names, map(os.stat, names), strict=True)]
+    except OSError:
+        return []

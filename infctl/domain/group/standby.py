@@ -1,0 +1,29 @@
+"""Decides whether a group can have a standby launch, and when one is still of use."""
+
+from __future__ import annotations
+
+from infctl.domain.causes import Cause
+from infctl.domain.group.state import Group, Phase
+
+RESTART_GAP_SECONDS = 10.0  # a restart leaves the group idle until its hold is removed
+
+
+def find_conflict(*, hosts: int, dp: int, port: int) -> str:
+    """Return why a group with these settings cannot have a standby, or ""."""
+    if hosts > 1:
+        return "a standby needs a group on one host"
+    if dp > 1:
+        return "a standby needs dataParallel: 1, because SGLang has one launch gate for all replicas"
+    if port:
+        return "a standby needs a port of its own, so the group's port cannot be fixed"
+    return ""
+
+
+def expects_launch(group: Group, seconds_in_phase: float) -> bool:
+    """Check whether the group may be launched again without further action by an operator."""
+    is_restarting = group.end_reason == Cause.OPERATOR
+    if group.phase is Phase.IDLE:
+        return is_restarting and seconds_in_phase < RESTART_GAP_SECONDS
+    if group.phase is Phase.ENDING:
+        return is_restarting or bool(group.wanted)
+    return group.phase is not Phase.FAILED
