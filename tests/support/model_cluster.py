@@ -172,7 +172,7 @@ class ModelCluster:
             taken = {gpu for one in hosts for gpu in one.gpus}
             taken |= {gpu.uuid for gpu in here.gpus if gpu.groups or (gpu.held and not gpu.check_due)}
             assert not taken & set(host.gpus), "a GPU was given out twice, or is held"
-        settings = (action.template.restart, action.template.drain)
+        settings = (action.template.restart, action.template.drain, action.template.standby)
         self.groups[action.group] = Group(
             action.group, action.pool, action.hosts, action.role, action.template_hash,
             port=action.template.port, settings=settings, max_running=action.template.max_running,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -122,7 +121,8 @@ async def test_fixed_port_is_refused(cluster: Cluster) -> None:
 async def test_starting_standby_is_used(tmp_path: Path) -> None:
     async with running(tmp_path, ["a"], sim=["--sim-import-seconds", "10"], **SPEC) as cluster:
         standby = await wait_standby(cluster, "a", "starting")
-        await asyncio.sleep(2)  # until it is spawned
+        if not standby.pid:
+            standby = await wait_standby(cluster, "a", "starting", after=standby)
         assert await crash(cluster) == standby.launch
 
 

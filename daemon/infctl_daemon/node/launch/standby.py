@@ -186,6 +186,8 @@ class Standby:
                     lambda: self._extend_deadline(launch),
                 )
             assert launch.tree is not None
+            if not launch.ending and not self.is_waiting:
+                self._set_status("starting")  # now with its pid
             log = exit_records.log_path(self._context.state_dir, launch.name)
             await asyncio.gather(launch.tree.keep_scanning(), log_limit.keep_bounded(log))
         except Exception as error:
