@@ -29,6 +29,7 @@ items:
     contextLength: 0
     deterministic: false
     enginePlugin: true
+    standby: false
     port: 0
     engineArgs: []
     env:
@@ -81,6 +82,8 @@ items:
       launch: a-old
       at: '2026-01-02T03:04:05.678Z'
     killAt: null
+    standby: null
+    startSeconds: {}
     updatedAt: '2026-01-02T03:04:05.678Z'
 - apiVersion: infctl/v1
   kind: Group
@@ -108,6 +111,7 @@ items:
     contextLength: 0
     deterministic: false
     enginePlugin: true
+    standby: false
     port: 0
     engineArgs: []
     env: {}
@@ -146,4 +150,6 @@ items:
     spare: false
     lastFault: null
     killAt: null
+    standby: null
+    startSeconds: {}
     updatedAt: null

@@ -8,8 +8,8 @@ from http.server import BaseHTTPRequestHandler
 from socketserver import ThreadingTCPServer
 from typing import Any
 
+from infctl.config.host_address import LOOPBACK
 from infctl_daemon.engine.sim.argv import Options
-from infctl_engine.startup import GATE_HOST
 
 log = logging.getLogger("sim")
 
@@ -38,7 +38,7 @@ def wait_at_gate(options: Options) -> None:
         def log_message(self, format: str, *args: Any) -> None:
             """SGLang's gate has no access log."""
 
-    host = options.host if options.plugin == "missing" else GATE_HOST
+    host = options.host if options.plugin == "missing" else LOOPBACK
     threading.Thread(target=_Server((host, options.gate_port), Handler).serve_forever, daemon=True).start()
     log.info("Gated launch waiting for activation. rank=0")
     activated.wait()

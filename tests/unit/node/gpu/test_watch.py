@@ -93,7 +93,11 @@ class Host:
             launch="l1", gone=False, phase=Phase.READY, end_reason="", end_evidence="", generation=1
         )
         self.loops["g"] = SimpleNamespace(
-            name="g", state=state, since="", executor=SimpleNamespace(launch=launch), post=self.posted.append
+            name="g",
+            state=state,
+            since="",
+            executor=SimpleNamespace(standby=SimpleNamespace(launch=None), launch=launch),
+            post=self.posted.append,
         )
 
     def look(self, *gpus: GpuSample, **fields: Any) -> None:
