@@ -44,6 +44,7 @@ NAMES = (
     "scale",
     "serve",
     "sim_frames",
+    "standby",
     "start",
     "store",
     "streams",

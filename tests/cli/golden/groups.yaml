@@ -29,6 +29,7 @@ items:
     contextLength: 0
     deterministic: false
     enginePlugin: true
+    standby: false
     port: 0
     engineArgs: []
     env:
@@ -82,6 +83,8 @@ items:
       launch: a-old
       at: '2026-01-02T03:04:05.678Z'
     killAt: null
+    standby: null
+    startSeconds: {}
     updatedAt: '2026-01-02T03:04:05.678Z'
 - apiVersion: infctl/v1
   kind: Group
@@ -109,6 +112,7 @@ items:
     contextLength: 0
     deterministic: false
     enginePlugin: true
+    standby: false
     port: 0
     engineArgs: []
     env: {}
@@ -148,4 +152,6 @@ items:
     slow: false
     lastFault: null
     killAt: null
+    standby: null
+    startSeconds: {}
     updatedAt: null
