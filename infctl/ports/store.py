@@ -116,6 +116,11 @@ class TxnResult(Struct, frozen=True):
     revision: int
     gets: tuple[tuple[KeyValue, ...], ...] = ()
     deleted: int = 0
+    revisions: dict[str, int] | None = None  # of the keys that were put, from a store without a global revision
+
+    def revision_of(self, key: str) -> int:
+        """Return the revision of a key that the transaction has put."""
+        return self.revision if self.revisions is None else self.revisions[key]
 
 
 class Lease(Struct, frozen=True):

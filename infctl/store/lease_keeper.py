@@ -16,7 +16,8 @@ from typing import Self
 
 from infctl.domain.errors import InvariantBroken, LeaseLost, StoreError
 from infctl.domain.lease import LeaseClock, LeaseState
-from infctl.ports.store import Lease, Store
+from infctl.ports.request_store import RequestStore
+from infctl.ports.store import Lease
 
 _log = logging.getLogger(__name__)
 
@@ -32,7 +33,7 @@ class LeaseKeeper:
 
     def __init__(
         self,
-        store: Store,
+        store: RequestStore,
         ttl_s: float,
         clock: Callable[[], float] = time.monotonic,
         *,

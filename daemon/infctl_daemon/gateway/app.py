@@ -15,6 +15,7 @@ import structlog
 from infctl.config.host_address import only_this_host
 from infctl.domain.errors import Conflict, NotReady
 from infctl.domain.model import Limits
+from infctl.ports.request_store import RequestStore
 from infctl.ports.store import Store
 from infctl.ports.tls import TlsFiles
 from infctl.store.codec import encode
@@ -115,6 +116,7 @@ class Gateway:
     def __init__(self, settings: GatewaySettings, store: Store, tokenizers: TokenizerCache) -> None:
         self.settings = settings
         self.store = store
+        self.request_store: RequestStore = store
         self.context = GatewayContext(settings.name, Keys(settings.cluster), settings.limits, Recorder("gateway"))
         self._log = logging.get("gateway", gateway=settings.name)
         self._sessions: list[aiohttp.ClientSession] = []

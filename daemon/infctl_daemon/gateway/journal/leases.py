@@ -15,7 +15,7 @@ import structlog
 
 from infctl.domain.errors import StoreError
 from infctl.domain.lease import LeaseState
-from infctl.ports.store import Store
+from infctl.ports.request_store import RequestStore
 from infctl.store.lease_keeper import LeaseKeeper
 
 log = structlog.get_logger()
@@ -26,7 +26,7 @@ KEYS_PER_LEASE = 128
 class HeldLease:
     """Keeps a lease of `ttl` seconds alive. `lost` counts confirmed losses; `on_new` runs after each replacement."""
 
-    def __init__(self, store: Store, ttl: float, on_new: Callable[[], None] = lambda: None) -> None:
+    def __init__(self, store: RequestStore, ttl: float, on_new: Callable[[], None] = lambda: None) -> None:
         self._store = store
         self._ttl = ttl
         self._on_new = on_new
@@ -73,7 +73,7 @@ class HeldLease:
 class LeasePool:
     """Held leases for up to KEYS_PER_LEASE streams each. It grows with the peak of streams, one lease ahead."""
 
-    def __init__(self, store: Store, ttl: float, on_new: Callable[[], None]) -> None:
+    def __init__(self, store: RequestStore, ttl: float, on_new: Callable[[], None]) -> None:
         self._new = partial(HeldLease, store, ttl, on_new)
         self._streams: dict[HeldLease, set[str]] = {}
         self._lease_of: dict[str, HeldLease] = {}
@@ -116,7 +116,7 @@ class RotatingLease:
     The old lease serves until the new one is granted.
     """
 
-    def __init__(self, store: Store, *, ttl: float, every: float) -> None:
+    def __init__(self, store: RequestStore, *, ttl: float, every: float) -> None:
         self._store = store
         self.ttl = ttl
         self._every = every

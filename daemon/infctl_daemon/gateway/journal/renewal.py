@@ -13,7 +13,8 @@ from dataclasses import dataclass, field
 import structlog
 
 from infctl.domain.errors import StoreError
-from infctl.ports.store import Compare, Get, Put, Store
+from infctl.ports.request_store import RequestStore
+from infctl.ports.store import Compare, Get, Put
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.txn_batch import batches
 from infctl_daemon.gateway.streams.request_registry import ClientRequest, RequestRegistry
@@ -33,7 +34,7 @@ class JournalRenewal:
     """`lease` returns the newest lease, or 0."""
 
     context: GatewayContext
-    store: Store
+    store: RequestStore
     requests: RequestRegistry
     lease: Callable[[], int]
     _renewed_at: dict[str, float] = field(default_factory=dict)  # by request; at first, when it was seen

@@ -11,7 +11,8 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from infctl.ports.store import Compare, Get, Put, Store, TxnResult
+from infctl.ports.request_store import RequestStore
+from infctl.ports.store import Compare, Get, Put, TxnResult
 
 MAX_OPS = 100  # etcd's limit is 128
 MAX_BYTES = 1_000_000  # of values; etcd's limit is 1.5 MiB including overhead
@@ -55,7 +56,7 @@ class _Pending:
 class TxnBatcher:
     """Callers must not put the same key concurrently."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: RequestStore) -> None:
         self._store = store
         self._waiting: deque[_Pending] = deque()
         self._sent: set[asyncio.Task[None]] = set()

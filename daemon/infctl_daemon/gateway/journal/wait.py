@@ -6,10 +6,11 @@ import asyncio
 from collections.abc import Iterable
 from contextlib import aclosing
 
-from infctl.ports.store import Events, Relist, Store
+from infctl.ports.request_store import RequestStore
+from infctl.ports.store import Events, Relist
 
 
-async def wait_for_change(store: Store, prefixes: Iterable[str], since: int, seconds: float) -> int:
+async def wait_for_change(store: RequestStore, prefixes: Iterable[str], since: int, seconds: float) -> int:
     """Return the revision of the first change under any prefix after `since`, or `since` on a timeout."""
     watches = [asyncio.create_task(_first(store, prefix, since), name="watch") for prefix in prefixes]
     try:
@@ -21,7 +22,7 @@ async def wait_for_change(store: Store, prefixes: Iterable[str], since: int, sec
         await asyncio.gather(*watches, return_exceptions=True)
 
 
-async def _first(store: Store, prefix: str, since: int) -> int:
+async def _first(store: RequestStore, prefix: str, since: int) -> int:
     async with aclosing(store.watch(prefix, start_revision=since + 1)) as items:  # type: ignore[type-var]
         async for item in items:
             if isinstance(item, Events | Relist):

@@ -16,7 +16,8 @@ import structlog
 from msgspec import Struct
 
 from infctl.domain.errors import LeaseLost, StoreError
-from infctl.ports.store import Get, Put, Store
+from infctl.ports.request_store import RequestStore
+from infctl.ports.store import Get, Put
 from infctl.store.stream_lookup import LEISURE
 from infctl_daemon.gateway.streams.fence import Fence
 
@@ -54,7 +55,7 @@ class JournalWriter:
     Leases are read at send time; a value waits while its lease is 0.
     """
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: RequestStore) -> None:
         self._store = store
         self._pending: dict[str, _Value] = {}
         self._wake = asyncio.Event()
@@ -223,7 +224,7 @@ class JournalWriter:
         self.written += len(batch)
         for key, value in batch.items():
             if value.fence is not None and value.fence.key == key:
-                value.fence.revision = done.revision
+                value.fence.revision = done.revision_of(key)
             if self._pending.get(key) is value:
                 del self._pending[key]
             if value.written is not None:

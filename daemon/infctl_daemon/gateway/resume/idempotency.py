@@ -18,7 +18,8 @@ from aiohttp import web
 
 from infctl.domain.errors import StoreError
 from infctl.domain.request.events import ErrorType
-from infctl.ports.store import Compare, Delete, Get, KeyValue, Put, Store
+from infctl.ports.request_store import RequestStore
+from infctl.ports.store import Compare, Delete, Get, KeyValue, Put
 from infctl.store.codec import BadRecord, decode, encode
 from infctl.store.stamp import ms_of, now_ms, now_text
 from infctl.store.stream_records import IdemRecord
@@ -49,7 +50,7 @@ class IdempotencyKeys:
     def __init__(
         self,
         context: GatewayContext,
-        store: Store,
+        store: RequestStore,
         takeover: Takeover,
         lease: Callable[[], int],
         wait: Callable[[], float],
