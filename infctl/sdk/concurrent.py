@@ -83,6 +83,7 @@ class AsyncClient(Calls[AsyncStream], ToolExecutor[httpx.AsyncClient]):
     def __init__(self, addresses: str | Sequence[str], **settings: Any) -> None:
         self.settings = settings_of(addresses, settings)
         self.http = httpx.AsyncClient(headers=self.settings.headers, verify=self.settings.tls, limits=LIMITS)
+        self._cancelled_calls = set()
 
     def _stream(self, course: StreamSession) -> AsyncStream:
         return AsyncStream(self, course)
@@ -101,6 +102,9 @@ class AsyncClient(Calls[AsyncStream], ToolExecutor[httpx.AsyncClient]):
                     raise
 
     async def close(self) -> None:
+        """Close the connections, once the blocking tools whose callers were cancelled have returned."""
+        if self._cancelled_calls:
+            await asyncio.wait(self._cancelled_calls)
         await self.http.aclose()
 
     async def __aenter__(self) -> AsyncClient:

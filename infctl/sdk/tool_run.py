@@ -44,7 +44,7 @@ class Invoke:
     """Call `function`, and perform the steps of `renewal` until it returns."""
 
     function: Callable[[], Any]
-    renewal: Steps[None]
+    renewal: Callable[[], Steps[None]]
 
 
 T = TypeVar("T")
@@ -88,7 +88,7 @@ class Tool:
 
     def _run(self, key: str, arguments: Mapping[str, Any], claim_id: str, action: str) -> Steps[Any]:
         def invoke(function: Callable[..., Any]) -> Invoke:
-            return Invoke(partial(function, key, **arguments), self._renew(key, claim_id))
+            return Invoke(partial(function, key, **arguments), partial(self._renew, key, claim_id))
 
         def record(**outcome: Any) -> Steps[dict[str, Any]]:
             return self._send(f"{key}/result", {"claim_id": claim_id, **outcome})

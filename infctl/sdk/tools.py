@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import contextvars
 import functools
 import inspect
 import threading
@@ -23,6 +25,7 @@ Http = TypeVar("Http", httpx.Client, httpx.AsyncClient)
 class ToolExecutor(Generic[Http]):
     settings: Settings
     http: Http
+    _cancelled_calls: set[asyncio.Task[Any]]  # of an AsyncClient; their threads may still run
 
     def tool(
         self,
@@ -57,8 +60,23 @@ class ToolExecutor(Generic[Http]):
 
             return functools.wraps(function)(blocking)
 
+        is_async = inspect.iscoroutinefunction(function) and inspect.iscoroutinefunction(compensate or function)
+
         async def concurrent(call: Any, /, **arguments: Any) -> Any:
-            return await _perform_async(http, tool.execute(call, arguments))
+            cancelled = asyncio.Event()
+            execution = _perform_async(http, tool.execute(call, arguments), cancelled)
+            if is_async:
+                return await execution
+            # A thread cannot be cancelled, so a task of its own holds the claim and records the outcome.
+            task = asyncio.create_task(execution, name="infctl-tool")
+            try:
+                return await asyncio.shield(task)
+            except asyncio.CancelledError:
+                cancelled.set()
+                task.cancel()
+                self._cancelled_calls.add(task)
+                task.add_done_callback(self._cancelled_calls.discard)
+                raise
 
         return functools.wraps(function)(concurrent)
 
@@ -88,14 +106,15 @@ def _perform(http: httpx.Client, steps: Steps[Any], stop: threading.Event) -> An
 
 def _invoke(http: httpx.Client, step: Invoke) -> Any:
     returned = threading.Event()
-    threading.Thread(target=_perform, args=(http, step.renewal, returned), name="infctl-lease", daemon=True).start()
+    threading.Thread(target=_perform, args=(http, step.renewal(), returned), name="infctl-lease", daemon=True).start()
     try:
         return step.function()
     finally:
         returned.set()
 
 
-async def _perform_async(http: httpx.AsyncClient, steps: Steps[Any]) -> Any:
+async def _perform_async(http: httpx.AsyncClient, steps: Steps[Any], cancelled: asyncio.Event) -> Any:
+    """Perform the steps. Once `cancelled` is set, no further function is called."""
     resume: Callable[[Any], Any] = steps.send
     value: Any = None
     while True:
@@ -108,7 +127,9 @@ async def _perform_async(http: httpx.AsyncClient, steps: Steps[Any]) -> Any:
                 with links():
                     value = await http.request(**_request(step))
             elif isinstance(step, Invoke):
-                value = await _invoke_async(http, step)
+                if cancelled.is_set():
+                    raise asyncio.CancelledError
+                value = await _invoke_async(http, step, cancelled)
             else:
                 value = None
                 await asyncio.sleep(step)
@@ -117,13 +138,23 @@ async def _perform_async(http: httpx.AsyncClient, steps: Steps[Any]) -> Any:
             resume, value = steps.throw, error
 
 
-async def _invoke_async(http: httpx.AsyncClient, step: Invoke) -> Any:
-    """Call the function; a blocking one in a thread, so that it does not hold up the renewals."""
-    renewal = asyncio.create_task(_perform_async(http, step.renewal), name="infctl-lease")
+async def _invoke_async(http: httpx.AsyncClient, step: Invoke, cancelled: asyncio.Event) -> Any:
+    """Call the function; a blocking one in a thread, which is awaited even after a cancellation."""
+
+    def start_renewal() -> asyncio.Task[None]:
+        return asyncio.create_task(_perform_async(http, step.renewal(), cancelled), name="infctl-lease")
+
+    renewal = start_renewal()
     try:
-        result = (
-            step.function() if inspect.iscoroutinefunction(step.function) else await asyncio.to_thread(step.function)
-        )
+        if inspect.iscoroutinefunction(step.function):
+            return await step.function()
+        thread = asyncio.get_running_loop().run_in_executor(None, contextvars.copy_context().run, step.function)
+        while not thread.done():
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.wait([thread])
+            if renewal.cancelling():  # `asyncio.run` cancels every task before it waits for the threads
+                renewal = start_renewal()
+        result = thread.result()
         return await result if inspect.isawaitable(result) else result
     finally:
         renewal.cancel()

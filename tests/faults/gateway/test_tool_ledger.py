@@ -3,6 +3,7 @@
 import asyncio
 import json
 import sys
+import threading
 from subprocess import PIPE
 
 import httpx
@@ -13,7 +14,7 @@ from tokenizers import Tokenizer
 
 from infctl.adapters.free_port import free_port
 from infctl.ports.store import Delete
-from infctl.sdk import AsyncClient, ToolConflict, ToolFailed, ToolOutcomeUnknown, Unavailable
+from infctl.sdk import RUN_AGAIN, AsyncClient, DeadlinePassed, ToolConflict, ToolFailed, ToolOutcomeUnknown, Unavailable
 from infctl.store.codec import decode, encode
 from infctl.store.stream_records import SegmentRecord
 from tests.support import paying_agent
@@ -187,6 +188,42 @@ async def generate(http, url, **headers):
     """Return the request id and the tool call of a new chat."""
     response = await http.post(f"{url}/v1/chat/completions", json=chat(ONE_CALL), headers=headers)
     return response.headers["x-infctl-request-id"], response.json()["choices"][0]["message"]["tool_calls"][0]
+
+
+@pytest.mark.parametrize("ending", ["client closes", "loop ends"])
+async def test_cancelled_blocking_tool_pays_once(cluster, client, http, database, ending):
+    _, call = await generate(http, cluster.url)
+    started = threading.Event()
+    timed_out = threading.Event()
+    bank_responds = threading.Event()
+
+    def pay(key, invoice):
+        if not started.is_set():
+            started.set()
+            bank_responds.wait(60)
+        return sql(database, "insert into payments values (?, ?) returning rowid", key, invoice)[0][0]
+
+    async def give_up():
+        impatient = AsyncClient(cluster.url, tls=False)
+        impatient.http.headers["connection"] = "close"  # no socket outlives the loop
+        payment = asyncio.create_task(impatient.tool(pay, lease=3)(call))
+        await until(started.is_set, 30, "the tool runs")
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(payment, 0.01)
+        timed_out.set()
+        if ending == "client closes":
+            await impatient.close()
+
+    first_caller = asyncio.create_task(asyncio.to_thread(asyncio.run, give_up()))
+    try:
+        await until(timed_out.is_set, 30, "the first caller gives up")
+        with pytest.raises(DeadlinePassed):
+            await client.tool(pay, compensate=lambda key, invoice: RUN_AGAIN, wait=4.5)(call)
+    finally:
+        bank_responds.set()
+        await first_caller
+    assert await client.tool(pay)(call) == 1
+    assert len(sql(database, "select * from payments")) == 1
 
 
 def assert_refused(response):

@@ -85,7 +85,17 @@ async def scene():
         yield made
 
 
-async def test_concurrent_callers_share_one_run(scene):
+async def test_concurrent_callers_share_one_run(scene, monkeypatch):
+    txn = scene.store.txn
+    writes = []
+
+    async def write_after_all_have_read(compares, *ops, **options):
+        if compares:
+            writes.append(ops)
+            await until(lambda: len(writes) >= 5, 10, "every claim has found the call unclaimed")
+        return await txn(compares, *ops, **options)
+
+    monkeypatch.setattr(scene.store, "txn", write_after_all_have_read)
     release = asyncio.Event()
     pay = scene.tool(release.wait)
     callers = asyncio.gather(*(pay(scene.key, invoice=1) for _ in range(5)))
