@@ -115,6 +115,10 @@ compiler: ## Install a C compiler, with which tests build a fake NVML library (n
 nginx: ## Fetch nginx, which a test puts in front of the gateway (needs apt)
 	@.ci/nginx.sh
 
+.PHONY: valkey
+valkey: ## Install Valkey or Redis into the cache, for the tests of the request store (needs micromamba or apt)
+	@.ci/valkey.sh
+
 .PHONY: promtool
 promtool: ## Unpack Prometheus into the cache, for the tests of alerts, dashboards and the production guide (needs apt)
 	@.ci/promtool.sh

@@ -88,12 +88,13 @@ def _split(text: str) -> tuple[str, ...]:
 @asynccontextmanager
 async def open_cluster(place: ClusterTarget) -> AsyncIterator[tuple[Store, Keys]]:
     """Yield a store and the cluster's keys, and close the store on exit."""
-    from infctl.adapters.etcd import EtcdStore
+    from infctl.client.cluster_store import ClusterStore
     from infctl.store.keys import Keys
 
-    store: Store = EtcdStore(place.endpoints, tls=check_files(place.tls, place.origin), login=place.login)
+    keys = Keys(place.cluster)
+    store = ClusterStore(place.endpoints, keys, tls=check_files(place.tls, place.origin), login=place.login)
     try:
-        yield store, Keys(place.cluster)
+        yield store, keys
     finally:
         await store.close()
 

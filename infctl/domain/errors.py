@@ -7,6 +7,7 @@ InfctlError
 ├─ PermissionDenied                                 exit 77
 ├─ StoreError                                       exit 3
 │  ├─ StoreUnavailable   any unrecognised failure; never a reason to fence (R5)
+│  │  ├─ RequestStoreUnavailable   the same of Valkey
 │  │  └─ StoreDenied     permission denied: an outage for daemons, exit 77 in the CLI
 │  ├─ LeaseLost          definite: the lease no longer exists
 │  ├─ Compacted          definite: the revision is no longer available
@@ -72,6 +73,7 @@ class PermissionDenied(InfctlError):
 
 
 class StoreError(InfctlError):
+    store = "etcd"  # for messages
     reason = "StoreError"
     exit_code = 3
 
@@ -82,6 +84,14 @@ class StoreUnavailable(StoreError):
     reason = "StoreUnavailable"
     recoverable = True
     hint = "is etcd running and reachable? infctl looks at --endpoints, INFCTL_ENDPOINTS, then the context"
+
+
+class RequestStoreUnavailable(StoreUnavailable):
+    """Valkey or Redis, in which gateways keep request data, cannot be used."""
+
+    store = "the request store"
+    reason = "RequestStoreUnavailable"
+    hint = "is the request store running, and reachable from this host?"
 
 
 class StoreDenied(StoreUnavailable):

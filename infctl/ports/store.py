@@ -162,6 +162,7 @@ class Interrupted(Struct, frozen=True):
     """The watch is reconnecting; the local view is going stale."""
 
     reason: str
+    is_request_store: bool = False  # Valkey is unavailable, and not etcd
 
 
 class Alive(Struct, frozen=True):

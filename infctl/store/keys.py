@@ -195,6 +195,16 @@ class Keys:
         """Return the key that marks a response as deleted."""
         return f"{self.response(request)}/deleted"
 
+    @property
+    def request_data(self) -> tuple[str, ...]:
+        """The prefixes that are in the request store."""
+        return (self.streams, self.prompts, self.tokens, self.idems, self.response(""))
+
+    @property
+    def request_store(self) -> str:
+        """The URL of the gateways' Valkey. It is below `format`, which the roles of every release cover."""
+        return f"{self.format}/request-store"
+
     # the tool ledger
     @property
     def tool_calls(self) -> str:

@@ -552,6 +552,7 @@ class StreamRecord(Record, frozen=True, kw_only=True):
     # if set, the stream has no deadline and may go this many seconds without a token; only 0.1.0 reads `deadline_at`
     no_progress: float = 0.0
     capabilities: list[str] = msgspec.field(default_factory=list)  # that a worker needs to continue it
+    regenerated_from: int | None = None  # the earliest position of a takeover from Valkey, which may have lost tokens
 
     @property
     def deadline(self) -> str:

@@ -11,6 +11,7 @@ from typing import Any
 
 from infctl.domain.ids import is_stream_id
 from infctl.domain.operations.intents import IntentKind
+from infctl.ports.request_store import RequestStore
 from infctl.ports.store import Store
 from infctl.store.codec import BadRecord, decode, encode
 from infctl.store.intent_records import Intent
@@ -23,14 +24,14 @@ from infctl.store.stream_lookup import read_patiently
 KEPT = 6 * 3600.0
 
 
-async def read_streams(store: Store, keys: Keys, request: str) -> list[StreamRecord]:
+async def read_streams(store: RequestStore, keys: Keys, request: str) -> list[StreamRecord]:
     """Read the record of one stream, or of all choices of one request. Raises StoreError."""
     if not is_stream_id(request):
         return []
     return await read_patiently(request, lambda: _read_streams(store, keys, request))
 
 
-async def _read_streams(store: Store, keys: Keys, request: str) -> list[StreamRecord]:
+async def _read_streams(store: RequestStore, keys: Keys, request: str) -> list[StreamRecord]:
     found = []
     for kv in (await store.range(keys.stream(request))).kvs:
         try:

@@ -44,6 +44,7 @@ class FeedUpdate:
     etcd: EtcdStatus | None = None
     recorded: bool = False
     over: bool = False  # the recording has ended
+    request_store_away: str = ""  # why Valkey is unreachable
 
 
 class Feed(Protocol):
@@ -97,6 +98,7 @@ class ClusterFeed:
                         now=now,
                         age=_age(live),
                         away=live.away,
+                        request_store_away=live.request_store_away,
                         missing=frozenset(live.missing),
                         etcd=etcd[0],
                     )

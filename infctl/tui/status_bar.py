@@ -47,7 +47,9 @@ def _age(beat: FeedUpdate) -> str:
 
 
 def banner(beat: FeedUpdate | None) -> list[Line]:
-    """Render the warning shown while etcd is unreachable."""
+    """Render the warning shown while a store is unreachable."""
+    if beat is not None and beat.request_store_away and not is_old(beat):
+        return [((f" streams are not current: {flat(beat.request_store_away)} ", "red"),)]
     if beat is None or not is_old(beat):
         return []
     if beat.recorded:

@@ -8,12 +8,13 @@ import pytest
 
 from infctl.config.documents.drill import shipped
 from tests.support.drills import Dev, failed, living
+from tests.support.valkey import need_server
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(1500)]
 
 # Each share has its own cluster. The longest comes first.
 _SPECIAL = {name for name, d in shipped().items() if d.wired or d.replicated or d.kv_store or d.paired}
-_PLAIN = [name for name in shipped() if name not in {*_SPECIAL, "soak"}]
+_PLAIN = [name for name in shipped() if name not in {*_SPECIAL, "soak", "lose-request-store"}]
 SHARES = [
     pytest.param(["soak"], marks=pytest.mark.long),
     pytest.param(["replace-lost-node"], marks=pytest.mark.long),  # a node counts as lost after a minute
@@ -22,11 +23,14 @@ SHARES = [
     *(_PLAIN[n::3] for n in range(3)),
     [name for name, drill in shipped().items() if drill.paired],
     ["lose-kv-store"],
+    ["lose-request-store"],
 ]
 
 
 @pytest.mark.parametrize("names", SHARES, ids=lambda names: names[0])
-def test_they_pass(tmp_path_factory: pytest.TempPathFactory, names: list[str]) -> None:
+def test_they_pass(tmp_path_factory: pytest.TempPathFactory, monkeypatch, names: list[str]) -> None:
+    if names == ["lose-request-store"]:
+        monkeypatch.setenv("PATH", str(need_server().parent), prepend=":")
     tmp_path = tmp_path_factory.mktemp("d")  # short, because the sockets for KV events are below it
     dev = Dev(tmp_path)
     done = dev.infctl("drill", "run", *names, "--fresh", "--untimed", "--seed", "3", "-o", "json", timeout=1400)

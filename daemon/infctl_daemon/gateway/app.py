@@ -41,6 +41,7 @@ from infctl_daemon.gateway.journal.ownership import OwnershipCheck
 from infctl_daemon.gateway.journal.records import Leases, RecordPublisher
 from infctl_daemon.gateway.journal.renewal import RENEW_AFTER, JournalRenewal
 from infctl_daemon.gateway.journal.token_log import TokenLog
+from infctl_daemon.gateway.journal.valkey import ValkeyBackend
 from infctl_daemon.gateway.journal.writer import JournalWriter
 from infctl_daemon.gateway.request.images import ImageLoader
 from infctl_daemon.gateway.resume.idempotency import IdempotencyKeys
@@ -116,7 +117,6 @@ class Gateway:
     def __init__(self, settings: GatewaySettings, store: Store, tokenizers: TokenizerCache) -> None:
         self.settings = settings
         self.store = store
-        self.request_store: RequestStore = store
         self.context = GatewayContext(settings.name, Keys(settings.cluster), settings.limits, Recorder("gateway"))
         self._log = logging.get("gateway", gateway=settings.name)
         self._sessions: list[aiohttp.ClientSession] = []
@@ -165,15 +165,26 @@ class Gateway:
 
     def _build_journal(self) -> None:
         context, store = self.context, self.store
+        self._valkey: ValkeyBackend | None = None
+        if (target := self.settings.request_store) is not None:
+            self._valkey = ValkeyBackend(*target, etcd=store, keys=context.keys, ttl=_retention(context.limits))
+            context.valkey_url = target[0].url
+        self.request_store: RequestStore = self._valkey.store if self._valkey else store
         self.own_lease = HeldLease(store, context.limits.lease_ttl)
-        self._live_lease = LeasePool(store, context.limits.resume_window, on_new=self._record_all)
-        self.expiring_lease = RotatingLease(store, ttl=_retention(context.limits), every=LEASE_ROTATION)
+        self._live_lease = LeasePool(self.request_store, context.limits.resume_window, on_new=self._record_all)
+        self.expiring_lease = RotatingLease(self.request_store, ttl=_retention(context.limits), every=LEASE_ROTATION)
         self._impact_lease = RotatingLease(store, ttl=RETENTION, every=LEASE_EVERY)
-        leases = self._leases = Leases(self._live_lease, self.expiring_lease.current)
-        self.journal = JournalWriter(store)
-        self.token_log = TokenLog(store, self.journal, context.keys, leases.expiring, self.settings.journal)
-        self.records = RecordPublisher(context, self.table, self.journal, self.token_log, leases, self._held_against)
-        self.renewal = JournalRenewal(context, store, self.requests, leases.expiring)
+        etcd_lease = self._valkey.etcd_lease if self._valkey else self.expiring_lease
+        leases = self._leases = Leases(self._live_lease, self.expiring_lease.current, etcd_lease.current)
+        self.journal = JournalWriter(self.request_store, fence_all=self._valkey is not None)
+        self.etcd_writer = self._valkey.etcd_writer if self._valkey else self.journal
+        self.token_log = TokenLog(
+            self.request_store, self.journal, context.keys, leases.expiring, self.settings.journal
+        )
+        self.records = RecordPublisher(
+            context, self.table, self.journal, self.etcd_writer, self.token_log, leases, self._held_against
+        )
+        self.renewal = JournalRenewal(context, self.request_store, self.requests, leases.expiring)
         self.ownership = OwnershipCheck(context, self.registry, self.last_seen, self.journal, self.own_lease)
         self.table.on_replaced = lambda message: self.records.announce("store.replaced", "store", "", message, {})
 
@@ -235,9 +246,9 @@ class Gateway:
             context, requests, self.poller, self.tracer, settings.keep_alive, settings.always_ids, guard
         )
         aborts = AbortCheck(context, table, self.engines, self.records, self.load.latency, store)
-        canceller = RemoteCanceller(context, self.engines, store)
+        canceller = RemoteCanceller(context, self.engines, store, self.request_store)
         self._intents = StreamIntentRunner(
-            context, table, registry, self.records, store, self.migrator, aborts, canceller
+            context, table, registry, self.records, store, self.request_store, self.migrator, aborts, canceller
         )
         self._drain = GatewayDrain(
             context, store, registry, self.records, lambda: self.admission.stats()["waiting"], self._set_drained
@@ -255,14 +266,17 @@ class Gateway:
             context, registry, requests, self.dispatcher, self.replays, self.token_log, self.variants, self.rpc
         )
         self.takeover = Takeover(
-            context, store, requests, responder, self.restorer, peers, self._leases, self._intents.recheck, guard
+            context, store, self.request_store, requests, responder, self.restorer, peers, self._leases,
+            self._intents.recheck, guard,
+        )  # fmt: skip
+        keys = IdempotencyKeys(
+            context, self.request_store, self.takeover, self._leases.expiring, lambda: self.admission.bounds.wait
         )
-        keys = IdempotencyKeys(context, store, self.takeover, self._leases.expiring, lambda: self.admission.bounds.wait)
         self.pipeline = Pipeline(
             context, table, self.variants, self.rpc, self.admission, self.dispatcher, self.replays, requests,
             self.token_log, self.records, keys, responder, guard,
         )  # fmt: skip
-        self.response_store = ResponseStore(context, store, settings.responses, self.token_log.space)
+        self.response_store = ResponseStore(context, self.request_store, settings.responses, self.token_log.space)
         responses = self.responses = StoredResponses(context, requests, self.response_store, self.takeover, peers)
         registry.observers.insert(registry.observers.index(requests), responses)
         self._access_log = AccessLog(settings.access_log) if settings.access_log else None
@@ -293,7 +307,7 @@ class Gateway:
 
         self.status = GatewayStatus(
             context, table, registry, self.admission, self.replays, self.breakers, self.journal, self.own_lease,
-            self.token_log.space, auth.limiter, self.load, aborts, usage,
+            self.token_log.space, auth.limiter, self.load, aborts, usage, self.etcd_writer, self.expiring_lease,
         )  # fmt: skip
         self.collector = GatewayMetricsCollector(self.status, self.stream_metrics)
         streams = StreamRoutes(context, registry, requests, self.stream_info, self.records, access.knows_operators)
@@ -323,7 +337,7 @@ class Gateway:
         self.detector.fault(notice)
 
     def _write_impact(self, event_id: str, record: EventRecord) -> None:
-        self.journal.put(self.context.keys.event(event_id), encode(record), self._impact_lease.current)
+        self.etcd_writer.put(self.context.keys.event(event_id), encode(record), self._impact_lease.current)
 
     def set_limits(self, limits: Limits) -> None:
         """Use new timers. Raises ConfigError."""
@@ -404,6 +418,8 @@ class Gateway:
             logging.bind_global(gateway_id=context.name)
         self.status.report()
         self._record_all()
+        if self._valkey:
+            await self.etcd_writer.drain(DRAIN)
         await self.journal.drain(DRAIN)
         self._client_port.stop_accepting()
         log.info("gateway.replaced", gateway=context.name, by=successor, streams=len(self.registry.streams))
@@ -430,7 +446,7 @@ class Gateway:
             self.detector.stalls, self._lease_grace, self.token_log, self._peer_key, self.ownership,
             self._auth.api_keys, self._peer_state, self._peer_tls.client,
             self._engine_tls, self.kv_feeds, self.token_log.space, self.response_store, self.response_store.lease,
-            self.renewal, self.detector.pairs,
+            self.renewal, self.detector.pairs, self._valkey,
         )  # fmt: skip
         return [
             *(component.run() for component in components if component is not None),
@@ -447,7 +463,7 @@ class Gateway:
         self.context.stopping = True
         self._client_port.stop_accepting()
         await drain_streams(self.registry, self.token_log, self.journal, grace)
-        await self.response_store.drain(DRAIN / 2)
+        await asyncio.gather(self.response_store.drain(DRAIN / 2), self.etcd_writer.drain(DRAIN / 2))
 
     async def close(self) -> None:
         self.pool.close()
@@ -456,6 +472,8 @@ class Gateway:
                 await component.close()
         if self._access_log is not None:
             await self._access_log.close()
+        if self._valkey:
+            await self._valkey.close()
         self.context.recorder.close()
 
 

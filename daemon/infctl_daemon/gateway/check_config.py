@@ -61,6 +61,7 @@ def check(arguments: argparse.Namespace, file: str) -> CheckedSettings[GatewayCo
             lambda config: media_hosts(arguments, config),
             lambda config: cli_tracing.find_traces(arguments, config),
             lambda config: find_etcd(arguments, config),
+            lambda config: config.request_store.load(),
         ),
         cli_tracing.trace_values(arguments),
     )

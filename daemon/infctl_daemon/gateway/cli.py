@@ -17,6 +17,7 @@ from infctl.config.security.access import Access
 from infctl.domain.errors import ConfigError
 from infctl.domain.model import Limits
 from infctl.domain.routing.admission import AdmissionLimits
+from infctl.ports.request_store import RequestStoreAddress, RequestStoreCredentials
 from infctl_daemon.gateway.cli_access import add_access_options, find_access
 from infctl_daemon.gateway.cli_tracing import TraceSettings, add_trace_options, find_traces
 from infctl_daemon.gateway.delivery.response_writer import KEEP_ALIVE
@@ -107,6 +108,7 @@ class GatewaySettings:
     """Times are in seconds."""
 
     etcd: EtcdTarget
+    request_store: tuple[RequestStoreAddress, RequestStoreCredentials] | None
     cluster: str
     name: str
     listen: tuple[str, int]
@@ -160,6 +162,7 @@ def find_settings(arguments: argparse.Namespace) -> GatewaySettings:
     access_log = arguments.access_log or (config.access_log if config else "")
     return GatewaySettings(
         etcd=find_etcd(arguments, config),
+        request_store=config.request_store.load() if config else None,
         cluster=arguments.cluster or (config.cluster if config else "default"),
         name=arguments.name or (config.name if config and config.name else f"{socket.gethostname()}-{listen[1]}"),
         listen=listen,

@@ -34,6 +34,7 @@ class GatewayContext:
         self.limits = limits
         self.recorder = recorder
         self.url = self.peer = self.admin = ""  # where clients, gateways and operators reach us, once we listen
+        self.valkey_url = ""  # of the request store, unless that is etcd
         self.loopback = loopback_id()
         self.incarnation = int.from_bytes(os.urandom(2), "big")
         self.counters: dict[str, int] = defaultdict(int)

@@ -18,8 +18,10 @@ import msgspec
 import psutil
 
 from infctl.adapters.etcd import EtcdStore
+from infctl.adapters.request_store_finder import RequestStoreFinder
 from infctl.config.host_address import LOOPBACK
 from infctl.config.security.read_api import ReadApi
+from infctl.config.security.request_store import load_environment_credentials
 from infctl.domain.causes import Cause
 from infctl.domain.errors import ConfigError
 from infctl.domain.group import events as ev
@@ -136,6 +138,9 @@ class Agent:
                 node=s.node,
                 address=s.address,
                 store=store,
+                valkey=RequestStoreFinder(
+                    store, root=keys.root, key=keys.request_store, read_credentials=load_environment_credentials
+                ),
                 keys=keys,
                 limits=self._limits,
                 claims=GroupTransactions(store, keys, s.node, spare),
@@ -179,6 +184,7 @@ class Agent:
                 self._context.kept.close()
                 self._context.recorder.close()
                 self._context.reserved.close()
+                await self._context.valkey.close()
                 await store.close()
 
     async def _live(self, spare: SpareLease) -> None:

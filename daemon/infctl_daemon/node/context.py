@@ -10,8 +10,11 @@ from typing import Any
 
 import aiohttp
 
+from infctl.adapters.migrating_store import MigratingStore
+from infctl.adapters.request_store_finder import RequestStoreFinder
 from infctl.domain.engine.cores import Share
 from infctl.domain.model import Limits
+from infctl.ports.request_store import RequestStore
 from infctl.ports.store import Store
 from infctl.store.keys import Keys
 from infctl_daemon.engine.http_pool import HttpPool
@@ -56,6 +59,7 @@ class NodeContext:
     node: str
     address: str  # where engines listen
     store: Store
+    valkey: RequestStoreFinder
     keys: Keys
     limits: Limits
     claims: GroupTransactions
@@ -103,3 +107,8 @@ class NodeContext:
     def hold(self) -> bool:
         """Check whether at least half of four or more groups look bad, which points to the probe or the host (R6)."""
         return len(self.stalled) >= 4 and 2 * sum(self.stalled.values()) >= len(self.stalled)
+
+    async def find_request_store(self) -> RequestStore:
+        """Return the store that has the records of streams. Raises StoreError."""
+        valkey = await self.valkey.find()
+        return MigratingStore(self.store, valkey, [self.keys.streams]) if valkey else self.store

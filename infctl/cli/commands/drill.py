@@ -164,7 +164,7 @@ def run(
             if fresh:
                 code = 0
                 # the relays that simulate network faults would disturb the other drills, and so would a controller
-                kinds = ("paired", "kv_store", "replicated", "wired")
+                kinds = ("request_store", "paired", "kv_store", "replicated", "wired")
                 needs = [{kind: getattr(one, kind) for kind in kinds} for one in drills]
                 for options in sorted({tuple(need.items()) for need in needs}):
                     some = [drill for drill, need in zip(drills, needs, strict=True) if need == dict(options)]

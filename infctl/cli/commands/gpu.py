@@ -207,12 +207,12 @@ async def _clear(word: str, finding: str, given: ConfirmFlags, wait: bool, *find
     from infctl.client.connect import find_cluster, open_cluster
     from infctl.client.ops.gpus import write_clear
     from infctl.client.ops.intents import unheard
-    from infctl.client.state.read import read_prefixes
+    from infctl.client.state.read import read_available
     from infctl.view.state.gpus import find_gpu
 
     place = find_cluster(*find_by)
     async with open_cluster(place) as (store, keys):
-        snapshot = await read_prefixes(store, keys, ("nodes",))
+        snapshot = await read_available(store, keys, ("nodes",))
         gpu = find_gpu(snapshot, word)
         reason = confirm_change(f"Clear gpu/{gpu.name}?", Risk.LOW, f"gpu/{gpu.name}", given, place)
         status = snapshot.node_status.get(gpu.node)
@@ -229,11 +229,11 @@ async def _find(word: str, names: tuple[str, ...], *find_by: str) -> tuple[Snaps
     """Read the prefixes `names` and find the GPU in them. Raises NotFound, UsageError, StoreError."""
     from infctl.cli import io
     from infctl.client.connect import find_cluster, open_cluster
-    from infctl.client.state.read import read_prefixes
+    from infctl.client.state.read import read_available
     from infctl.view.state.gpus import find_gpu
 
     async with open_cluster(find_cluster(*find_by)) as (store, keys):
-        snapshot = await read_prefixes(store, keys, names)
+        snapshot = await read_available(store, keys, names)
     for key in snapshot.unreadable:
         io.err(f"warning: skipped unreadable record {key}")
     return snapshot, find_gpu(snapshot, word)

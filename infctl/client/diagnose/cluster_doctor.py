@@ -22,14 +22,16 @@ from infctl import __version__
 from infctl.adapters.etcd import EtcdStore
 from infctl.adapters.etcd.admin import EtcdAdmin
 from infctl.adapters.etcd.tls import validity
+from infctl.client.cluster_store import ClusterStore
 from infctl.client.connect import ClusterTarget
-from infctl.client.state.read import read_prefixes
+from infctl.client.state.read import read_available
 from infctl.config.security.tls_files import check_files
 from infctl.domain.errors import Compacted, StoreDenied, StoreError
 from infctl.ports.login import PasswordLogin
 from infctl.ports.tls import TlsFiles
 from infctl.store.keys import Keys
 from infctl.store.stamp import now_ms
+from infctl.view.doctor import request_store_checks
 from infctl.view.doctor import state_checks as state
 from infctl.view.doctor import store_checks as store_side
 from infctl.view.doctor.cluster_report import Check
@@ -58,7 +60,8 @@ async def examine_cluster(place: ClusterTarget) -> ClusterDiagnosis:
     if not statuses or not all(status.leader for status in statuses):
         checks = [*store_side.check_members(looks, 0), *await _certificates(place, files, Snapshot())]
         return ClusterDiagnosis(checks, bool(statuses))
-    store = EtcdStore([look.endpoint for look in looks if look.status is not None], tls=files, login=place.login)
+    endpoints = [look.endpoint for look in looks if look.status is not None]
+    store = ClusterStore(endpoints, Keys(place.cluster), tls=files, login=place.login)
     try:
         return ClusterDiagnosis(await _examine(place, files, looks, store))
     finally:
@@ -66,7 +69,7 @@ async def examine_cluster(place: ClusterTarget) -> ClusterDiagnosis:
 
 
 async def _examine(
-    place: ClusterTarget, files: TlsFiles | None, looks: list[store_side.MemberProbe], store: EtcdStore
+    place: ClusterTarget, files: TlsFiles | None, looks: list[store_side.MemberProbe], store: ClusterStore
 ) -> list[Check]:
     admin, keys = EtcdAdmin(store), Keys(place.cluster)
     try:
@@ -78,7 +81,7 @@ async def _examine(
         members, alarms = 0, [Check("alarms", "warn", f"cannot be queried: {error.message}", error.hint)]
     checks = [*store_side.check_members(looks, members), *alarms]
     try:
-        s = await read_prefixes(store, keys, _PREFIXES)
+        s = await read_available(store, keys, _PREFIXES)
         leases, unleased = await _leases(store, keys)
         compacted = await _compacted(store, keys)
     except StoreError as error:
@@ -88,6 +91,8 @@ async def _examine(
     return [
         *checks,
         store_side.check_compaction([look.status for look in looks if look.status], compacted, compacting),
+        *await _check_request_store(store),
+        *request_store_checks.check_gateways(s),
         *await _certificates(place, files, s),
         *state.check_clocks(clocks, len(s.gateways) + len(s.node_leases)),
         *state.check_leases(leases),
@@ -98,6 +103,16 @@ async def _examine(
         *state.check_stale(s, unleased, now_ms()),
         *state.check_orphans(s),
     ]
+
+
+async def _check_request_store(store: ClusterStore) -> list[Check]:
+    try:
+        if (valkey := await store.request_store.find()) is None:
+            return []
+        primaries = await valkey.list_primaries(timeout=TIMEOUT)
+    except StoreError as error:
+        return [Check(request_store_checks.NAME, "bad", error.message, error.hint)]
+    return request_store_checks.check_primaries(store.request_store.url, primaries)
 
 
 async def _compacted(store: EtcdStore, keys: Keys) -> bool:

@@ -13,7 +13,7 @@ from infctl import __version__
 from infctl.client.api.daemon import open_daemon
 from infctl.client.connect import ClusterTarget, open_cluster
 from infctl.client.diagnose.incidents import TIMEOUT, fetch, fetch_all
-from infctl.client.state.read import EVERYTHING, read_prefixes
+from infctl.client.state.read import EVERYTHING, read_available
 from infctl.domain.errors import InfctlError, NodeUnreachable, NotFound
 from infctl.store.records import NodeLease
 from infctl.view.explain.fault import is_known
@@ -28,7 +28,7 @@ MAX_INCIDENTS = 8
 async def collect_fault(place: ClusterTarget, name: str) -> Files:
     """Collect the files for a fault id. Raises NotFound, StoreError or ConfigError."""
     async with open_cluster(place) as (store, keys):
-        s = await read_prefixes(store, keys, EVERYTHING)
+        s = await read_available(store, keys, EVERYTHING)
     if not is_known(s, name):
         raise NotFound(f"fault/{name} not found", hint="notices and events expire after a few minutes: infctl events")
     hide = BundleRedactor()

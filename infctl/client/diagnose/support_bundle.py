@@ -18,7 +18,7 @@ from infctl import __version__
 from infctl.client.connect import ClusterTarget, open_cluster
 from infctl.client.diagnose.cluster_doctor import examine_cluster
 from infctl.client.diagnose.incidents import fetch_all
-from infctl.client.state.read import read_prefixes, read_snapshot
+from infctl.client.state.read import read_available, read_snapshot
 from infctl.domain.errors import StoreError
 from infctl.view.doctor.cluster_report import document
 from infctl.view.documents.build import as_list, documents
@@ -38,7 +38,7 @@ async def collect(place: ClusterTarget) -> dict[str, Any]:
         try:
             async with open_cluster(place) as (store, keys):
                 s = await read_snapshot(store, keys, Kind)
-                wanted = await read_prefixes(store, keys, ("intents",))
+                wanted = await read_available(store, keys, ("intents",))
         except StoreError as error:
             missing.append(f"all etcd data: {error.message}")
         else:

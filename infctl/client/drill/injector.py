@@ -65,6 +65,7 @@ class FaultInjector:
         if cluster is None:
             return
         has = {"etcd_members": cluster.etcd.size, "gateways": len(cluster.gateways), "replicated": cluster.replicated}
+        has["request_store"] = cluster.request_store
         keeper.send(folder=str(cluster.layout.root), gpus=cluster.gpus, wired=cluster.wired, **has)
         await keeper.until(self._ready, READY_S, "cannot start the drill")
 

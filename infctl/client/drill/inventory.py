@@ -15,9 +15,10 @@ from infctl.client.local.cluster import NODED
 from infctl.client.local.plan import POOL
 from infctl.client.local.processes import ProcessRecord
 from infctl.client.local.ranks import tree
+from infctl.client.local.valkey import VALKEY
 from infctl.client.local.wires import lines_of
 from infctl.client.ops.policy import read_policy
-from infctl.client.state.read import read_prefixes
+from infctl.client.state.read import read_available
 from infctl.domain.drill.plan import ClusterLayout, Gateway, Gpu, Group, Node, Pool, Process
 from infctl.domain.errors import NotFound
 from infctl.view.describe.context import TERMINAL
@@ -29,7 +30,9 @@ REMOTE = Process("", 0, 0)  # placeholder for a remote process
 
 async def read_inventory(target: DrillTarget) -> ClusterLayout:
     """Read the current inventory. Raises StoreError."""
-    s = await read_prefixes(target.store, target.keys, ("groups", "endpoints", "gateways", "streams", "nodes", "pools"))
+    s = await read_available(
+        target.store, target.keys, ("groups", "endpoints", "gateways", "streams", "nodes", "pools")
+    )
     running = [record for record in s.streams.values() if record.state not in TERMINAL]
     on = Counter(record.launch for record in running)
     policy = (await read_policy(target.store, target.keys)).policy
@@ -49,6 +52,7 @@ async def read_inventory(target: DrillTarget) -> ClusterLayout:
         if name in s.gateways and (record := cluster.book.alive(process)) is not None
     ]
     daemon = cluster.book.alive(NODED)
+    valkey = cluster.book.alive(VALKEY)
     nodes = [
         Node(name, _process(f"the daemon of node/{name}", record), lines.get(process, ()))
         for process, name in cluster.nodes.items()
@@ -63,6 +67,7 @@ async def read_inventory(target: DrillTarget) -> ClusterLayout:
         allows=policy.drills.enabled,
         pool=_pool(s, POOL),
         paired=cluster.paired,
+        request_store=_process(VALKEY, valkey) if valkey else None,
         kv_store=cluster.kv_store and all(one.kv_identity for one in s.endpoints.values()),
     )
 

@@ -126,7 +126,7 @@ async def serve() -> None:
         return  # on a live cluster, daemons revert their own faults
     asked = json.loads(line)
     layout = Layout(Path(asked["folder"]))
-    has = {word: asked[word] for word in ("etcd_members", "gateways", "gpus", "wired", "replicated")}
+    has = {word: asked[word] for word in ("etcd_members", "gateways", "gpus", "wired", "replicated", "request_store")}
     cluster = LocalCluster(layout, lambda _: None, **has)
     emit(kind="ready")
     await Keeper(cluster).run(commands)

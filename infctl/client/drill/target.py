@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from infctl.adapters.etcd import EtcdStore
+from infctl.client.cluster_store import ClusterStore
 from infctl.client.connect import ClusterTarget, open_cluster
 from infctl.client.local.cluster import LocalCluster
 from infctl.client.local.dev import dev_cluster
@@ -102,6 +103,7 @@ async def fresh_ground(
     replicated: bool = False,
     kv_store: bool = False,
     paired: bool = False,
+    request_store: bool = False,
 ) -> AsyncIterator[DrillTarget]:
     """Target a temporary cluster, removed on exit. For the options, see `LocalCluster`."""
     root = Path(tempfile.mkdtemp(prefix="infctl-drill-"))
@@ -116,10 +118,11 @@ async def fresh_ground(
         replicated=replicated,
         kv_store=kv_store,
         paired=paired,
+        request_store=request_store,
     )
     try:
         running = await cluster.start(engine)
-        store = EtcdStore(running.endpoints)
+        store = ClusterStore(running.endpoints, cluster.keys)
         try:
             yield DrillTarget(store, cluster.keys, f"a fresh cluster ({engine})", cluster)
         finally:

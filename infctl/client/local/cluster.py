@@ -24,7 +24,7 @@ from urllib.parse import urlsplit
 
 from infctl.adapters.etcd import EtcdStore
 from infctl.adapters.etcd_cluster import EmbeddedCluster
-from infctl.client.local import wires
+from infctl.client.local import valkey, wires
 from infctl.client.local.containers import remove_containers
 from infctl.client.local.group_watch import GroupWatch, tail
 from infctl.client.local.paired import paired_documents
@@ -89,7 +89,7 @@ class LocalCluster:
     With `gpus`, each rank gets a simulated GPU that drills can fail. With `wired`, there are two nodes with one group
     each, and all connections pass through a relay that can block them. With `replicated`, there are two nodes, and
     the controller makes the groups from a template. With `kv_store`, hand-written groups share KV. With `paired`, there
-    are two prefill groups and two decode groups.
+    are two prefill groups and two decode groups. With `request_store`, gateways keep request data in Valkey.
     """
 
     def __init__(
@@ -106,6 +106,7 @@ class LocalCluster:
         replicated: bool = False,
         kv_store: bool = False,
         paired: bool = False,
+        request_store: bool = False,
         options: DaemonOptions = DaemonOptions(),
     ) -> None:
         self.layout = layout
@@ -120,6 +121,7 @@ class LocalCluster:
         self.replicated = replicated
         self.kv_store = kv_store
         self.paired = paired
+        self.request_store = request_store
         self._listen = listen
         self._options = options
         self._displaced: set[str] = set()  # gateways whose port was taken between our check and their bind
@@ -198,6 +200,7 @@ class LocalCluster:
             *(self.book.stop(name, timeout=10.0) for name in gateways),
         )
         await self.book.stop(RELAY, timeout=5.0)
+        await self.book.stop(valkey.VALKEY, timeout=5.0)
         stopped += [name for name, ran in zip(names, done, strict=True) if ran]
         # daemons stop their own groups; kill whatever they left
         left = [r for r in {*engines, *(one for state in states for one in launched(state))} if r.alive]
@@ -220,6 +223,12 @@ class LocalCluster:
         if self.wired and self.book.alive(RELAY) is None:
             argv = [sys.executable, "-m", "infctl.client.local.relay", str(root)]
             self.book.spawn(RELAY, argv, self.layout.logs / f"{RELAY}.log")
+        gateway_options = self._options.gateway
+        if self.request_store:
+            argv, config = valkey.configure(root)
+            gateway_options += ("--config", str(config))
+            if self.book.alive(valkey.VALKEY) is None:
+                self.book.spawn(valkey.VALKEY, argv, self.layout.logs / f"{valkey.VALKEY}.log")
 
         def common(process: str) -> list[str]:
             reached = wires.etcd_of(root, process) if self.wired else endpoints
@@ -240,7 +249,7 @@ class LocalCluster:
                 continue
             state = self.layout.gateway_state
             argv = [*program("infctl-gateway", "infctl_daemon.gateway.main"), *common(process), "--name", name]
-            argv += ["--listen", self._address(process), "--admin", "127.0.0.1:0", *self._options.gateway]
+            argv += ["--listen", self._address(process), "--admin", "127.0.0.1:0", *gateway_options]
             argv += ["--state-dir", str(state.with_name(state.name + name.removeprefix(GATEWAY)))]
             self.book.spawn(process, argv, self.layout.logs / f"{process}.log", self._options.cwd)
 

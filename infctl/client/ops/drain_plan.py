@@ -9,7 +9,7 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from infctl.client.state.read import read_prefixes
+from infctl.client.state.read import read_available
 from infctl.domain.errors import NotFound
 from infctl.domain.model import CONTINUED
 from infctl.domain.operations.disruption import DisruptionBlock, judge
@@ -75,7 +75,7 @@ async def make_plan(
 
     `beside` are groups and nodes drained at the same time, which take no streams. Raises NotFound or StoreError.
     """
-    s = await read_prefixes(store, keys, ("nodes", "pools", "groups", "endpoints", "gateways", "streams"))
+    s = await read_available(store, keys, ("nodes", "pools", "groups", "endpoints", "gateways", "streams"))
     kind, _, name = target.partition("/")
     if kind == "group":
         if name not in s.groups:

@@ -8,7 +8,7 @@ from datetime import datetime
 
 from infctl.client.connect import ClusterTarget
 from infctl.client.query.positions import update_positions
-from infctl.client.state.read import EVERYTHING, first_of, pick, read_prefixes, unreadable_warning
+from infctl.client.state.read import EVERYTHING, first_of, pick, read_available, read_prefixes, unreadable_warning
 from infctl.domain.errors import NotFound
 from infctl.ports.store import Store
 from infctl.store.keys import Keys
@@ -32,7 +32,8 @@ async def describe(
     store: Store, keys: Keys, place: ClusterTarget, wanted: Mapping[Kind, list[str]], now: datetime
 ) -> Described:
     """Build the pages in the requested order; no names means all objects of the kind. Raises StoreError."""
-    snapshot = await read_prefixes(store, keys, EVERYTHING)
+    read = read_prefixes if Kind.STREAM in wanted else read_available
+    snapshot = await read(store, keys, EVERYTHING)
     warnings = [unreadable_warning(key) for key in snapshot.unreadable]
     if wanted.keys() & SHOW_TOKENS:
         warnings += await update_positions(snapshot, place)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from datetime import datetime
 
-from infctl.client.state.read import EVERYTHING, read_prefixes
+from infctl.client.state.read import EVERYTHING, read_available, read_prefixes
 from infctl.domain.errors import NotFound, UsageError
 from infctl.ports.store import Store
 from infctl.store.keys import Keys
@@ -36,7 +36,8 @@ async def explain(
     store: Store, keys: Keys, wanted: Sequence[tuple[Kind, str]], now: datetime
 ) -> tuple[list[Explanation], int]:
     """Return the explanations in the requested order, and the revision. Raises NotFound or StoreError."""
-    snapshot = await read_prefixes(store, keys, EVERYTHING)
+    read = read_prefixes if any(kind is Kind.STREAM for kind, _ in wanted) else read_available
+    snapshot = await read(store, keys, EVERYTHING)
     for kind, name in wanted:
         if not exists(snapshot, kind, name):
             hint = f"infctl events --for stream/{name}" if kind is Kind.STREAM else f"infctl get {kind.plural}"
@@ -47,7 +48,7 @@ async def explain(
 
 async def explain_faults(store: Store, keys: Keys, ids: Sequence[str], now: datetime) -> tuple[list[Explanation], int]:
     """Like `explain`, for fault ids."""
-    snapshot = await read_prefixes(store, keys, EVERYTHING)
+    snapshot = await read_available(store, keys, EVERYTHING)
     ctx = PageContext(snapshot, now)
     for name in ids:
         if not is_known(snapshot, name):

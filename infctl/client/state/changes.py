@@ -67,8 +67,8 @@ async def changes(
                 changed = frozenset((name,) for name in names)
             began = time.process_time()
             found = [change for one in known for change in one.take(live.snapshot, changed)]
-            if found or live.away != away:
-                away = live.away
+            if found or (live.away or live.request_store_away) != away:
+                away = live.away or live.request_store_away
                 yield ChangeBatch(found, live.snapshot.revision, away)
             await asyncio.sleep(max(PAUSE, (time.process_time() - began) / SHARE))
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from infctl.domain.errors import Compacted, NotFound
+from infctl.domain.errors import Compacted, NotFound, RequestStoreUnavailable
 from infctl.ports.store import Store
 from infctl.store.codec import BadRecord
 from infctl.store.keys import Keys
@@ -55,6 +55,16 @@ async def read_prefixes(store: Store, keys: Keys, names: tuple[str, ...]) -> Sna
     return await _read(store, keys, names)
 
 
+async def read_available(store: Store, keys: Keys, names: tuple[str, ...]) -> Snapshot:
+    """Like `read_prefixes`, but list the streams as unreadable if their store is unavailable. Raises StoreError."""
+    try:
+        return await read_prefixes(store, keys, names)
+    except RequestStoreUnavailable:
+        snapshot = await read_prefixes(store, keys, tuple(name for name in names if name != "streams"))
+        snapshot.unreadable += (keys.streams,)
+        return snapshot
+
+
 async def _read(store: Store, keys: Keys, names: tuple[str, ...]) -> Snapshot:
     revision = 0
     filling = _Filling(Snapshot())
@@ -78,6 +88,8 @@ def unreadable_warning(key: str) -> str:
             repair = f"; infctl apply replaces it, infctl delete {kind[:-1]}/{name} removes it"
         case ["nodes", name, "spec"]:
             repair = f"; infctl cordon or uncordon node/{name} replaces it"
+        case [_, "streams", ""]:
+            return "warning: streams are left out, because the request store is unavailable; run infctl doctor"
         case _:
             repair = ""
     return f"warning: skipped unreadable record {key}{repair}"

@@ -12,8 +12,8 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
 
 from infctl.client.state.read import read_prefixes
-from infctl.domain.errors import StoreUnavailable
-from infctl.ports.store import Events, Interrupted, KeyValue, Relist, Store, WatchItem
+from infctl.domain.errors import RequestStoreUnavailable, StoreUnavailable
+from infctl.ports.store import Events, Interrupted, KeyValue, RangeResult, Relist, Store, WatchItem
 from infctl.store.codec import BadRecord
 from infctl.store.keys import Keys
 from infctl.view.state.reducer import FIELDS, change
@@ -24,6 +24,7 @@ Parts = tuple[str, ...]
 Tap = Callable[[Parts, bytes | None], None]
 BATCH_SIZE = 100  # records decoded between yields to the event loop, to keep the UI responsive
 LAST = frozenset({"streams"})  # by far the largest prefix, so it is loaded last
+POLLED = frozenset({"streams", "events"})  # with Valkey, so their age says nothing about etcd
 RETRY_S = 1.0  # seconds between retries while etcd is unreachable
 
 
@@ -33,6 +34,7 @@ class LiveSnapshot:
     def __init__(self, snapshot: Snapshot, tap: Tap | None = None) -> None:
         self.snapshot = snapshot
         self.missing: set[str] = set()
+        self.request_store_away = ""  # why streams are not current, although etcd may be
         self._tap = tap
         self._synced_at: dict[str, float] = {}
         self._changed: set[Parts] = set()
@@ -48,7 +50,8 @@ class LiveSnapshot:
     @property
     def current_at(self) -> float:
         """The monotonic time at which all prefixes were last known to be current; 0.0 if never."""
-        return min(self._synced_at.values(), default=0.0) if not self.missing else 0.0
+        watched = [at for name, at in self._synced_at.items() if name not in POLLED]
+        return min(watched or self._synced_at.values(), default=0.0) if not self.missing else 0.0
 
     async def next_changes(self) -> frozenset[Parts]:
         """Wait for a change of keys or of `away`, and return the changed keys as tuples of parts.
@@ -70,6 +73,10 @@ class LiveSnapshot:
             while True:
                 try:
                     listed = await store.range(getattr(keys, name))
+                    break
+                except RequestStoreUnavailable as error:  # the watch lists the streams once it can
+                    self.request_store_away = error.message
+                    listed = RangeResult((), self.snapshot.revision)
                     break
                 except StoreUnavailable as error:
                     self._away[name] = error.message
@@ -108,6 +115,13 @@ class LiveSnapshot:
 
     def _take(self, keys: Keys, name: str, item: WatchItem) -> None:
         heard = ""
+        if isinstance(item, Interrupted) and item.is_request_store:
+            self.request_store_away = item.reason
+            self._updated.set()
+            return
+        if name == "streams" and self.request_store_away:
+            self.request_store_away = ""
+            self._updated.set()
         if not isinstance(item, Interrupted):
             heard, self._synced_at[name] = self._away.pop(name, ""), time.monotonic()
         match item:

@@ -12,6 +12,7 @@ from infctl.config.origin import origin
 from infctl.config.sections.admission import AdmissionPart
 from infctl.config.sections.connections import ConnectionsPart
 from infctl.config.sections.limits import LimitsPart
+from infctl.config.sections.request_store import RequestStorePart
 from infctl.config.sections.tls import EtcdTlsPart, PeerTlsPart, ServerTlsPart
 from infctl.config.security.access import Access
 from infctl.config.validation.check import Name, Part
@@ -102,6 +103,7 @@ class GatewayConfig(Part):
     endpoints: list[str] = Field(default_factory=list)
     engine_ca: str = ""
     etcd_tls: EtcdTlsPart = Field(default_factory=EtcdTlsPart)
+    request_store: RequestStorePart = Field(default_factory=RequestStorePart)
     listen: Listen = "127.0.0.1:8080"
     keys_file: str = ""
     anonymous: bool = False

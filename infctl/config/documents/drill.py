@@ -24,7 +24,7 @@ _FOLDER = files("infctl.config").joinpath("data", "drills")
 FITS: dict[Act, frozenset[Target]] = {
     Act.KILL: frozenset(
         {Target.RANK, Target.WORKER, Target.GATEWAY, Target.DAEMON, Target.ETCD, Target.HOST, Target.KV_STORE}
-        | {Target.PREFILL, Target.DECODE}
+        | {Target.PREFILL, Target.DECODE, Target.REQUEST_STORE}
     ),
     Act.FREEZE: frozenset(
         {Target.RANK, Target.WORKER, Target.GATEWAY, Target.ETCD, Target.KV_INDEX, Target.CONTROLLER}

@@ -35,6 +35,7 @@ class Part(StrEnum):
     KV_STORE = "kv-store"  # the folder in which a pool's groups share KV
     HOST = "host"  # a node and everything on it
     ETCD = "etcd"
+    REQUEST_STORE = "request-store"  # the gateways' Valkey
     WORKER_ETCD = "worker-etcd"  # a node's link to etcd
     GATEWAY_ETCD = "gateway-etcd"
     TO_WORKER = "gateway-to-worker"  # requests from gateways to a group
@@ -149,6 +150,11 @@ class Drill:
     def kv_store(self) -> bool:
         """Whether the drill needs a pool with a shared KV store."""
         return any(fault.part is Part.KV_STORE for fault in self.faults)
+
+    @property
+    def request_store(self) -> bool:
+        """Whether the drill needs gateways with Valkey."""
+        return any(fault.part is Part.REQUEST_STORE for fault in self.faults)
 
     @property
     def replicated(self) -> bool:

@@ -90,6 +90,7 @@ class ClusterLayout:
     pool: Pool | None = None
     paired: bool = False  # its prefill groups obey the drill's transfer faults
     kv_store: bool = False  # every group uses a KV store that the drill may take away
+    request_store: Process | None = None
 
 
 UP, DOWN = "up", "down"  # directions on a link: client to server, and back
@@ -189,6 +190,10 @@ def aim(fault: Fault, scene: ClusterLayout, most_groups: int) -> Hit | PlanRefus
             return _at_kv_index(fault, scene)
         case Part.KV_STORE:
             return Hit(fault, "the KV store", undo=Undo.MOUNT) if scene.kv_store else NO_KV_STORE
+        case Part.REQUEST_STORE:
+            if scene.request_store is None:
+                return PlanRefusal("this drill needs its own Valkey", "infctl drill run NAME --fresh")
+            return Hit(fault, "the request store", (scene.request_store,), undo=_undo(fault))
         case Part.GATEWAY_ETCD:
             return _off_etcd(fault, scene)
         case Part.GATEWAY:

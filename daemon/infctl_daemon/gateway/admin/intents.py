@@ -14,6 +14,7 @@ from infctl.domain.errors import StoreError
 from infctl.domain.operations.intents import CLOSED, FOR_GATEWAYS, Expire, IntentKind, Leave, State, judge
 from infctl.domain.request import events as ev
 from infctl.domain.request.machine import RUNNING, TERMINAL, Phase
+from infctl.ports.request_store import RequestStore
 from infctl.ports.store import Compare, Get, KeyValue, Put, Store, WatchEvent
 from infctl.store.codec import BadRecord, decode, encode
 from infctl.store.intent_records import Intent, IntentStatus
@@ -53,6 +54,7 @@ class StreamIntentRunner:
         registry: StreamRegistry,
         records: RecordPublisher,
         store: Store,
+        request_store: RequestStore,
         migrator: Migrator,
         aborts: AbortCheck,
         canceller: RemoteCanceller,
@@ -62,6 +64,7 @@ class StreamIntentRunner:
         self._registry = registry
         self._records = records
         self._store = store
+        self._request_store = request_store
         self._keys = context.keys
         self._migrator = migrator
         self._aborts = aborts
@@ -155,7 +158,7 @@ class StreamIntentRunner:
             reported = decode(IntentStatus, seen.gets[1][0].value).state if seen.gets[1] else ""
             terms = {stream.id: stream.state.epoch.term for stream in self._streams(intent)}
             if terms:
-                stored = await self._store.txn([], [Get(keys.stream(stream)) for stream in terms])
+                stored = await self._request_store.txn([], [Get(keys.stream(stream)) for stream in terms])
                 for kvs in stored.gets:
                     for kv in kvs:
                         record = decode(StreamRecord, kv.value)

@@ -15,7 +15,7 @@ from infctl.store.codec import encode
 from infctl.store.records import GatewayRecord
 from infctl_daemon.gateway.admin.abort_check import AbortCheck
 from infctl_daemon.gateway.context import GatewayContext
-from infctl_daemon.gateway.journal.leases import HeldLease
+from infctl_daemon.gateway.journal.leases import HeldLease, RotatingLease
 from infctl_daemon.gateway.journal.space import SpaceGuard
 from infctl_daemon.gateway.journal.writer import JournalWriter
 from infctl_daemon.gateway.routing.circuit_breakers import CircuitBreakers
@@ -50,6 +50,8 @@ class GatewayStatus:
     load: LoadReport
     aborts: AbortCheck
     usage: UsageMeter
+    etcd_writer: JournalWriter
+    journal_lease: RotatingLease
     _incarnation: str = field(default_factory=lambda: base32(os.urandom(5), 8))
     _started: str = ""
 
@@ -120,8 +122,10 @@ class GatewayStatus:
                 "admin": context.admin,
                 "compacts": self.space.compacts,
                 "journal_lag": self.journal.lag,
+                "request_store": context.valkey_url,
+                "request_store_available": self.journal.available and bool(self.journal_lease.id),
                 "cancel_to_idle": self.aborts.stats(),
                 **self._stats(),
             },
         )
-        self.journal.put(context.keys.gateway(context.name), encode(record), self.lease.current)
+        self.etcd_writer.put(context.keys.gateway(context.name), encode(record), self.lease.current)

@@ -135,6 +135,11 @@ class Responder:
             raise invalid("best_of cannot be streamed: use ?stream=false", "stream")
         if options.after is not None and not client_request.batch.numbered:
             raise invalid("only a response created with background: true and stream: true can be resumed", "stream")
+        if options.after is not None and not _is_event_certain(client_request, options.after):
+            if self.guard is not None:
+                await self.guard.check_rewind(client_request)
+            message = "another gateway continued this response from before that event; read it again from the start"
+            raise ClientError(ErrorType.CONFLICT, message, code="position_unknown", param="starting_after")
         event_id = read_event_id(options.event_id) if options.stream else None
         for one in client_request.streams:
             one.feed(ev.ReaderJoined())
@@ -227,6 +232,19 @@ def starting_after(request: web.Request) -> int | None:
     if not re.fullmatch("-1|[0-9]{1,18}", value):
         raise invalid(f"starting_after must be the sequence number of an event, not {value[:40]!r}", "starting_after")
     return int(value)
+
+
+def _is_event_certain(client_request: ClientRequest, sequence_number: int) -> bool:
+    """Return whether the events up to this one are the same for every client.
+
+    A sequence number has no checksum, and Valkey may have lost tokens that an earlier owner had sent.
+    """
+    stream = client_request.streams[0]
+    if stream.regenerated_from is None:
+        return True
+    items = cast("ResponsesEncoder", client_request.encoder()).choice_encoder(0, stream.id, stream.job)
+    items.tokens(stream.tokens[: stream.regenerated_from], "", b"", "")
+    return sequence_number <= items.sequence_number
 
 
 async def _matches(client_request: ClientRequest, event_id: EventId) -> bool:

@@ -1,6 +1,6 @@
-"""The gateway's etcd leases: held ones, replaced when lost, and rotating ones that just expire.
+"""The gateway's leases: held ones, replaced when lost, and rotating ones that just expire.
 
-`id` is 0 while there is no lease, and writers wait. An etcd outage never changes it (R5). With roles on, newer servers
+`id` is 0 while there is no lease, and writers wait. An outage never changes it (R5). With roles on, newer etcd servers
 check every key of a lease on each put, so no lease is given many keys.
 """
 
@@ -13,7 +13,7 @@ from functools import partial
 
 import structlog
 
-from infctl.domain.errors import StoreError
+from infctl.domain.errors import RequestStoreUnavailable, StoreError
 from infctl.domain.lease import LeaseState
 from infctl.ports.request_store import RequestStore
 from infctl.store.lease_keeper import LeaseKeeper
@@ -131,12 +131,17 @@ class RotatingLease:
         return self.id
 
     async def run(self) -> None:
+        is_failing = False
         while True:
             try:
                 self.id = (await self._store.grant(self.ttl)).id
-            except StoreError:
+            except StoreError as error:
+                if isinstance(error, RequestStoreUnavailable) and not is_failing:  # etcd's watcher reports etcd
+                    log.warning("request_store.unavailable", why=error.message, hint=error.hint)
+                is_failing = True
                 await asyncio.sleep(RETRY)
                 continue
+            is_failing = False
             self._uses = 0
             self._used_up.clear()
             with contextlib.suppress(TimeoutError):

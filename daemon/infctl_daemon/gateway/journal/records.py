@@ -28,6 +28,7 @@ from infctl_daemon.gateway.streams.registry import StreamObserver
 from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.runtime.log import record_fields
 
+REQUEST_EVENTS = ("stream.cancelled", "stream.failed")  # clients can cause any number of these, without a fault
 log = structlog.get_logger()
 
 
@@ -36,7 +37,8 @@ class Leases:
     """A lease id is 0 while there is no lease."""
 
     live: LeasePool  # for the records of running streams
-    expiring: Callable[[], int]  # for ended streams, prompts, tokens, events and suspicions
+    expiring: Callable[[], int]  # for ended streams, prompts and tokens
+    etcd: Callable[[], int]  # for events and suspicions; the others are the request store's
 
 
 class RecordPublisher(StreamObserver):
@@ -47,6 +49,7 @@ class RecordPublisher(StreamObserver):
         context: GatewayContext,
         table: RoutingTable,
         journal: JournalWriter,
+        etcd_writer: JournalWriter,
         token_log: TokenLog,
         leases: Leases,
         held_against: Callable[[Stream], tuple[int, int]],
@@ -54,6 +57,7 @@ class RecordPublisher(StreamObserver):
         self._context = context
         self._table = table
         self._journal = journal
+        self._etcd_writer = etcd_writer
         self._token_log = token_log
         self._leases = leases
         self._held_against = held_against
@@ -123,6 +127,7 @@ class RecordPublisher(StreamObserver):
             updated_at=stamp.now_text(),
             deadline_at=stamp.text_of(stream.started_ms + stream.allowed * 1000.0),
             no_progress=state.no_progress,
+            regenerated_from=stream.regenerated_from,
             capabilities=sorted(required(stream.job.sampling)),
         )
         return encode(record)
@@ -155,7 +160,11 @@ class RecordPublisher(StreamObserver):
             message=message,
             fields={"launch": launch, "at_ms": stamp.now_ms(), **fields},
         )
-        self._journal.put(self._context.keys.event(stamp.event_id()), encode(event), self._leases.expiring)
+        key = self._context.keys.event(stamp.event_id())
+        if kind in REQUEST_EVENTS and notice is None:
+            self._journal.put(key, encode(event), self._leases.expiring)
+        else:
+            self._etcd_writer.put(key, encode(event), self._leases.etcd)
 
     def suspicion(self, launch: str, kind: Break, why: str, at_ms: float) -> None:
         """Report a worker failure that was seen at the Unix time `at_ms`."""
@@ -164,8 +173,8 @@ class RecordPublisher(StreamObserver):
         suspicion = Suspicion(
             group=group, launch=launch, gateway=self._context.name, kind=kind.value, why=why, at=stamp.text_of(at_ms)
         )
-        self._journal.put(
-            self._context.keys.suspicion(group, launch, self._context.name), encode(suspicion), self._leases.expiring
+        self._etcd_writer.put(
+            self._context.keys.suspicion(group, launch, self._context.name), encode(suspicion), self._leases.etcd
         )
         self.announce(
             "worker.suspected", f"group/{group}", launch, f"{kind}: {why}", {"kind": kind.value, "at_ms": at_ms}

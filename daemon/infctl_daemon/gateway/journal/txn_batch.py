@@ -100,4 +100,4 @@ class TxnBatcher:
         gets = iter(done.gets)
         for one in some:
             own = tuple(next(gets) for op in one.then if isinstance(op, Get)) if done.succeeded else ()
-            one.resolve(TxnResult(done.succeeded, done.revision, own))
+            one.resolve(TxnResult(done.succeeded, done.revision, own, revisions=done.revisions))

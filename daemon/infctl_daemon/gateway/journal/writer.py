@@ -1,4 +1,4 @@
-"""Writes to etcd in batches, off the token path, keeping only the newest value of each key.
+"""Writes to a store in batches, off the token path, keeping only the newest value of each key.
 
 During an outage values wait in a bounded queue: the oldest are dropped and counted, but never the final record of a
 stream that etcd shows as running. A write whose lease expired is retried with the next lease, and one that etcd rejects
@@ -52,10 +52,12 @@ class _Value(Struct):
 class JournalWriter:
     """One task that writes a map of pending values.
 
-    Leases are read at send time; a value waits while its lease is 0.
+    Leases are read at send time; a value waits while its lease is 0. `fence_all` is for a store that may lose a
+    takeover, after which two gateways could write under the same term.
     """
 
-    def __init__(self, store: RequestStore) -> None:
+    def __init__(self, store: RequestStore, *, fence_all: bool = False) -> None:
+        self._fence_all = fence_all
         self._store = store
         self._pending: dict[str, _Value] = {}
         self._wake = asyncio.Event()
@@ -88,7 +90,7 @@ class JournalWriter:
         """
         if fence is not None and fence.gone:
             return
-        self._pending[key] = _Value(value, lease, fence, written, fenced, last)
+        self._pending[key] = _Value(value, lease, fence, written, fenced or self._fence_all, last)
         if len(self._pending) > MAX_PENDING and len(self._pending) > self._room:
             self._make_room()
         if soon:

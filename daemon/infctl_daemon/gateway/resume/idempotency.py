@@ -135,9 +135,13 @@ class IdempotencyKeys:
         try:
             if not (lease := self._lease()):
                 raise StoreError("no lease yet")
+            # a comparison in Valkey would miss a binding that is still in etcd
+            if self._context.valkey_url and failed is None and (holder := await self._store.get(key)):
+                return holder
             done = await self._store.txn([free], [Put(key, encode(mine), lease)], [Get(key)])
         except StoreError as error:
-            message = f"an idempotency key requires etcd, which is unavailable: {error.message}"
+            store = "the request store" if self._context.valkey_url else "etcd"
+            message = f"an idempotency key requires {store}, which is unavailable: {error.message}"
             raise ClientError(ErrorType.UNAVAILABLE, message) from None
         if done.succeeded:
             return IdempotencyBinding(key, done.revision)

@@ -16,6 +16,7 @@ from infctl.domain.errors import StoreError
 from infctl.domain.operations.intents import IntentKind, State
 from infctl.domain.request.events import ErrorType
 from infctl.domain.request.machine import TERMINAL
+from infctl.ports.request_store import RequestStore
 from infctl.ports.store import Compare, Events, Put, Relist, Store
 from infctl.store.codec import decode, decode_stored
 from infctl.store.intent_records import Intent, IntentStatus
@@ -34,10 +35,13 @@ TIMEOUT = 6.0
 class RemoteCanceller:
     """Cancels streams that other gateways own."""
 
-    def __init__(self, context: GatewayContext, engines: EngineClient, store: Store) -> None:
+    def __init__(
+        self, context: GatewayContext, engines: EngineClient, store: Store, request_store: RequestStore
+    ) -> None:
         self._context = context
         self._engines = engines
         self._store = store
+        self._request_store = request_store
         self._keys = context.keys
 
     async def cancel(self, named: str, principal: Principal) -> dict[str, str]:
@@ -48,10 +52,10 @@ class RemoteCanceller:
         except TimeoutError:
             raise ClientError(ErrorType.UNAVAILABLE, "the stream's gateway did not confirm in time") from None
         except StoreError as error:
-            raise ClientError(ErrorType.UNAVAILABLE, f"etcd is unavailable: {error.message}") from None
+            raise ClientError(ErrorType.UNAVAILABLE, f"{error.store} is unavailable: {error.message}") from None
 
     async def _cancel(self, named: str, principal: Principal) -> dict[str, str]:
-        records = await read_streams(self._store, self._keys, named)
+        records = await read_streams(self._request_store, self._keys, named)
         if not records or not all(principal.may_access(r.principal or ANYONE.name) for r in records):
             raise ClientError(ErrorType.INVALID_REQUEST, "no such stream", code="not_found", status=404)
         running = [r for r in records if r.state not in TERMINAL]
@@ -68,14 +72,14 @@ class RemoteCanceller:
         intent = about_streams(IntentKind.CANCEL, named, running, by="client")
         written = await write(self._store, self._keys, intent)
         await self._carried_out(intent, written)
-        now = await read_streams(self._store, self._keys, named)
+        now = await read_streams(self._request_store, self._keys, named)
         # a gateway of release 0.1.0 confirms before it writes the record, and so may one whose writes are slow
         return {"id": named, "state": now[0].state if now and now[0].state in TERMINAL else "CANCELLED"}
 
     async def cancel_leftovers(self, named: str, actor: str) -> bool:
         """End the streams that an earlier process with our name left; return whether any was. Raises StoreError."""
         us = self._context
-        records = await read_streams(self._store, self._keys, named)
+        records = await read_streams(self._request_store, self._keys, named)
         left = [r for r in records if r.owner == us.name and r.incarnation != us.incarnation]
         return sum([await self._end(record, actor) for record in left]) > 0
 
@@ -99,7 +103,7 @@ class RemoteCanceller:
         Return False if it has ended or changed owner.
         """
         key = self._keys.stream(record.stream)
-        kv = await self._store.get(key)
+        kv = await self._request_store.get(key)
         if kv is None:
             return True
         stored = decode_stored(StreamRecord, kv.value, kv.mod_revision)
@@ -109,7 +113,7 @@ class RemoteCanceller:
             stored.record, term=record.term + 1, owner=self._context.name, state="CANCELLED",
             error=f"cancelled: cancelled by {actor}", updated_at=now_text(),
         )  # fmt: skip
-        done = await self._store.txn(
+        done = await self._request_store.txn(
             [Compare.unchanged(key, kv.mod_revision)], [Put(key, stored.encode(over), keep_lease=True)]
         )
         if not done.succeeded:

@@ -21,6 +21,7 @@ from infctl.domain.errors import StoreError
 from infctl.domain.ids import is_stream_id, request_of
 from infctl.domain.request.events import ErrorType
 from infctl.domain.request.takeover import OwnerProbe, TakeoverAction, judge
+from infctl.ports.request_store import RequestStore
 from infctl.ports.store import Compare, Put, Store
 from infctl.store.codec import BadRecord, decode
 from infctl.store.records import GatewayRecord, StreamRecord
@@ -54,6 +55,7 @@ class Takeover:
         self,
         context: GatewayContext,
         store: Store,
+        request_store: RequestStore,
         requests: RequestRegistry,
         responder: Responder,
         restorer: Restorer,
@@ -64,7 +66,9 @@ class Takeover:
     ) -> None:
         self._context = context
         self._store = store
-        self._reads, self._writes = TxnBatcher(store), TxnBatcher(store)
+        self._reads = TxnBatcher(request_store)
+        # Valkey could apply a part of merged transactions, and their retries would then seem to have lost
+        self._writes = request_store if context.valkey_url else TxnBatcher(request_store)
         self._keys = context.keys
         self._requests = requests
         self._responder = responder
@@ -206,7 +210,7 @@ class Takeover:
         )
         self._context.metrics.count(TAKEOVERS, "won" if done.succeeded else "lost")
         if done.succeeded:
-            self._begin(restored, [done.revision] * len(ours))
+            self._begin(restored, [done.revision_of(keys.stream(record.stream)) for record in ours])
         return done.succeeded
 
     def _ours(self, one: StoredChoice) -> StreamRecord:
@@ -218,6 +222,9 @@ class Takeover:
             incarnation=us.incarnation, term=record.term + 1, chain=[*record.chain, (record.term + 1, count)],
             updated_at=now_text(),
         )  # fmt: skip
+        if us.valkey_url and not one.complete:
+            earlier = count if record.regenerated_from is None else record.regenerated_from
+            taken = msgspec.structs.replace(taken, regenerated_from=min(earlier, count))
         return taken if one.complete else msgspec.structs.replace(taken, attempt=0, state="MIGRATING", committed=count)
 
     def _restore(self, records: list[StreamRecord], stored: StoredRequest) -> RestoredRequest:
@@ -246,7 +253,7 @@ class Takeover:
 
 
 def _unavailable(error: StoreError) -> ClientError:
-    return ClientError(ErrorType.UNAVAILABLE, f"etcd is unavailable: {error.message}")
+    return ClientError(ErrorType.UNAVAILABLE, f"{error.store} is unavailable: {error.message}")
 
 
 def _unknown() -> ClientError:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from infctl.ports.store import Compare, KeyValue, Relation, Target
+from infctl.ports.store import Compare, KeyValue
 from infctl.store.codec import BadRecord, decode
 from infctl.store.records import StreamRecord
 from infctl_daemon.gateway.context import replaced_name
@@ -30,11 +30,13 @@ class Fence:
 
     @property
     def compare(self) -> Compare:
-        return Compare(self.key, Target.MOD, Relation.LESS, self.revision + 1)
+        return Compare.unchanged(self.key, self.revision)
 
     def observe(self, kv: KeyValue | None) -> None:
-        """Update the fence from the record that is in etcd now."""
-        if kv is None or kv.mod_revision <= self.revision or self.gone:
+        """Update the fence from the record that is stored now, which after a failover may be an older one."""
+        if kv is None:
+            self.revision = 0
+        if kv is None or kv.mod_revision == self.revision or self.gone:
             return
         try:
             record = decode(StreamRecord, kv.value)

@@ -90,6 +90,7 @@ class Stream:
         "moved_as_suspect",
         "note",
         "placement",
+        "regenerated_from",
         "replayed",
         "shows_meta",
         "started_ms",
@@ -143,6 +144,7 @@ class Stream:
         self.dropped = 0
         self.replayed = 0
         self.chain: tuple[tuple[int, int], ...] = ()  # (term, tokens reached) of earlier owners
+        self.regenerated_from: int | None = None
         self.history = AttemptHistory()
         self.last_token_at = 0.0
         self.started_ms = time.time() * 1000.0

@@ -13,14 +13,14 @@ import aiohttp
 import msgspec
 
 from infctl.config.host_address import within_reach
-from infctl.domain.errors import NotReady, StoreError
+from infctl.domain.errors import NotReady, RequestStoreUnavailable, StoreError
 from infctl.domain.request.machine import RUNNING
 from infctl.domain.request.orphans import EngineWork, OrphanAction, exact, judge
 from infctl.ports.store import Compare, Put
 from infctl.store.codec import BadRecord, decode, encode
 from infctl.store.records import GatewayRecord, StreamRecord
 from infctl.store.stamp import now_text
-from infctl_daemon.node.cluster.leases import RotatingLease
+from infctl_daemon.node.cluster.leases import EVENT_TTL
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.groups.group_loop import GroupLoop
 from infctl_daemon.proc.procfs import loopback_id
@@ -39,7 +39,6 @@ class OrphanReaper:
         self._loops = loops
         self._lives: dict[str, GatewayRecord] = {}
         self._waits: dict[str, asyncio.Task[None]] = {}
-        self._lease = RotatingLease(context.store)
         self._begun = False
 
     def changed(self, name: str, value: bytes | None) -> None:
@@ -107,10 +106,15 @@ class OrphanReaper:
 
     async def _read(self, name: str, before: str) -> list[_Orphan]:
         context, ours = self._context, self._launches()
+        until = asyncio.get_running_loop().time() + context.limits.resume_window  # then the records have expired
         while ours:
             try:
-                listed = await context.store.range(context.keys.streams)
-            except StoreError:
+                store = await context.find_request_store()
+                listed = await store.range(context.keys.streams)
+            except StoreError as error:
+                if isinstance(error, RequestStoreUnavailable) and asyncio.get_running_loop().time() > until:
+                    context.log.warning("orphans could not be listed", why=error.message, hint=error.hint)
+                    break
                 await asyncio.sleep(RETRY)
                 continue
             found = []
@@ -133,7 +137,8 @@ class OrphanReaper:
 
     async def _now(self, left: _Orphan) -> tuple[EngineWork | None, int]:
         """Return the stream's current record and revision. Raises StoreError."""
-        kv = await self._context.store.get(self._context.keys.stream(left.work.stream))
+        store = await self._context.find_request_store()
+        kv = await store.get(self._context.keys.stream(left.work.stream))
         if kv is None:
             return None, 0
         try:
@@ -164,8 +169,9 @@ class OrphanReaper:
             error=f"unavailable: {why}", updated_at=now_text(),
         )  # fmt: skip
         key = context.keys.stream(work.stream)
-        put = Put(key, encode(over), await self._lease.get())
-        if not (await context.store.txn([Compare.unchanged(key, revision)], [put])).succeeded:
+        store = await context.find_request_store()
+        put = Put(key, encode(over), (await store.grant(EVENT_TTL)).id)
+        if not (await store.txn([Compare.unchanged(key, revision)], [put])).succeeded:
             return
         loop = self._launches().get(work.launch)
         launch = loop.executor.launch if loop is not None else None

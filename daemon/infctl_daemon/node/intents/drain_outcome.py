@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 
-from infctl.domain.errors import StoreError
-from infctl.ports.store import Get, Store
+from infctl.domain.errors import RequestStoreUnavailable, StoreError
+from infctl.ports.store import Get
 from infctl.store.codec import BadRecord, decode
-from infctl.store.keys import Keys
 from infctl.store.records import StreamRecord
+from infctl_daemon.node.context import NodeContext
 
 ON_WORKER = frozenset({"ADMITTED", "PREFILLING", "TRANSFERRING", "DECODING"})
 SETTLE = 5.0  # seconds a stream may take to find another worker before it counts as cut
@@ -16,10 +16,16 @@ POLL_INTERVAL = 0.25
 BATCH = 100
 
 
-async def streams_on(store: Store, keys: Keys, launch: str) -> list[str]:
+async def streams_on(context: NodeContext, launch: str) -> list[str]:
     """Return the streams recorded as running on the launch. Raises StoreError."""
+    try:
+        store = await context.find_request_store()
+        listing = await store.range(context.keys.streams)
+    except RequestStoreUnavailable as error:  # the list is only for the report, so the drain goes on
+        context.log.warning("streams could not be listed", launch=launch, why=error.message, hint=error.hint)
+        return []
     found = []
-    for kv in (await store.range(keys.streams)).kvs:
+    for kv in listing.kvs:
         try:
             record = decode(StreamRecord, kv.value)
         except BadRecord:
@@ -29,7 +35,7 @@ async def streams_on(store: Store, keys: Keys, launch: str) -> list[str]:
     return found
 
 
-async def count(store: Store, keys: Keys, launch: str, streams: list[str], *, stays: bool = False) -> tuple[int, int]:
+async def count(context: NodeContext, launch: str, streams: list[str], *, stays: bool = False) -> tuple[int, int]:
     """Wait until every stream's outcome is known, and return (moved, cut). The rest finished or were cancelled.
 
     With `stays` the launch keeps running, so streams still on it are neither cut nor waited for.
@@ -41,9 +47,10 @@ async def count(store: Store, keys: Keys, launch: str, streams: list[str], *, st
     while open_:
         left: list[str] = []
         try:
+            store = await context.find_request_store()
             for start in range(0, len(open_), BATCH):
                 part = open_[start : start + BATCH]
-                done = await store.txn([], [Get(keys.stream(s)) for s in part])
+                done = await store.txn([], [Get(context.keys.stream(s)) for s in part])
                 for stream, kvs in zip(part, done.gets, strict=True):
                     fate = _outcome(kvs[0].value if kvs else None, launch)
                     moved += fate == "moved"

@@ -107,7 +107,7 @@ class GroupDrain:
             if self._streams:
                 stays = self.state.gave_up or self.state.result is Result.UNDRAINED
                 self.moved, self.cut = await drain_outcome.count(
-                    self._context.store, self._context.keys, self.state.launch, self._streams, stays=stays
+                    self._context, self.state.launch, self._streams, stays=stays
                 )
             took = asyncio.get_running_loop().time() - self._order.began
             tally.drained(str(self.state.result), took, streams, self.moved, self.cut)
@@ -241,7 +241,7 @@ class GroupDrain:
 
     async def _hand_over(self, launch: str) -> None:
         """Tell gateways, through the endpoint, to migrate the streams, and note the streams to report their outcome."""
-        streams = await drain_outcome.streams_on(self._context.store, self._context.keys, launch)
+        streams = await drain_outcome.streams_on(self._context, launch)
         if self.state.stage not in machine.BEFORE_STOP:
             return
         if not await self._context.claims.restate(self.state.group, launch, "draining", now_text()):
@@ -273,7 +273,7 @@ class GroupDrain:
         if self.state.cut or self._order.at_once:
             try:
                 async with asyncio.timeout(LIST_STREAMS):
-                    still = await drain_outcome.streams_on(self._context.store, self._context.keys, launch)
+                    still = await drain_outcome.streams_on(self._context, launch)
                     self._streams = sorted({*self._streams, *still})
             except (StoreError, TimeoutError) as error:
                 self._context.log.warning("streams could not be listed before a stop", launch=launch, why=str(error))

@@ -48,7 +48,7 @@ def takeover_at(loopback: str, store: MemoryStore) -> Takeover:
         return OwnerProbe.REFUSED
 
     requests, peers = SimpleNamespace(find=lambda _: None), SimpleNamespace(probe_owner=probe)
-    return Takeover(context(loopback=loopback), store, requests, None, None, peers, None, lambda _: None, None)
+    return Takeover(context(loopback=loopback), store, store, requests, None, None, peers, None, lambda _: None, None)
 
 
 async def test_an_answer_whose_last_token_completed_a_stop_string_ends_where_it_comes_back() -> None:

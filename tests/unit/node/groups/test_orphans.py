@@ -75,7 +75,7 @@ async def test_a_gateway_that_lost_its_lease_keeps_its_streams_for_as_long_as_it
         log = SimpleNamespace(info=nothing, warning=nothing)
         context: Any = SimpleNamespace(
             store=store, keys=keys, http=http, limits=Limits(resume_window=0.05), node="n1", log=log,
-            events=SimpleNamespace(emit=nothing),
+            events=SimpleNamespace(emit=nothing), find_request_store=lambda: asyncio.sleep(0, store),
         )  # fmt: skip
         launch = SimpleNamespace(name=LAUNCH, engine=engine)
         loops: Any = {"a": SimpleNamespace(executor=SimpleNamespace(launch=launch))}

@@ -1,0 +1,145 @@
+"""Sends commands to a single server, to the primary that Sentinel names, or to a Cluster.
+
+A command is never repeated after an unknown outcome: a second compare-and-swap would report that the first had failed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from functools import cache
+from typing import Any
+
+from redis import exceptions
+from redis.asyncio import Redis, RedisCluster, Sentinel
+from redis.asyncio.cluster import ClusterNode
+from redis.asyncio.retry import Retry
+from redis.backoff import NoBackoff
+from redis.credentials import CredentialProvider
+
+from infctl.domain.errors import RequestStoreUnavailable, StoreFull
+from infctl.ports.request_store import RequestStoreAddress, RequestStoreCredentials
+
+Command = tuple[str | bytes | int, ...]
+MAX_CALLS = 32  # at a time; each takes a connection to every server that it needs
+CONNECT_TIMEOUT = 1.0
+REPLY_TIMEOUT = 2.5  # below the journal's timeout, so that the client itself notices a silent primary and looks again
+SENTINEL_TIMEOUT = 0.5
+CREDENTIALS_HINT = (
+    "gateways take the password and certificates from requestStore in gateway.yaml; "
+    "infctl and node daemons from INFCTL_REQUEST_STORE_PASSWORD_FILE, _USER, _CA, _CERT and _KEY"
+)
+
+
+class _PasswordFile(CredentialProvider):
+    """Reads the password for each new connection, so that it can be changed without a restart."""
+
+    def __init__(self, credentials: RequestStoreCredentials) -> None:
+        self._credentials = credentials
+
+    def get_credentials(self) -> tuple[str, str]:
+        return self._credentials.user or "default", self._credentials.read_password()
+
+    async def get_credentials_async(self) -> tuple[str, str]:
+        return self.get_credentials()
+
+
+class Connection:
+    """Connects at first use. Use it inside `deadline`, which translates the client's errors."""
+
+    def __init__(self, address: RequestStoreAddress, credentials: RequestStoreCredentials) -> None:
+        self._url = address.url
+        self._calls = asyncio.Semaphore(MAX_CALLS)
+        self._sentinels: list[Redis] = []
+        self.client: Any
+        options = _build_options(address, credentials)
+        if address.mode == "cluster":
+            nodes = [ClusterNode(host, port) for host, port in address.hosts]
+            self.client = RedisCluster(
+                startup_nodes=nodes, require_full_coverage=False, dynamic_startup_nodes=False, **options
+            )
+        elif address.mode == "sentinel":
+            quick = options | {"socket_timeout": SENTINEL_TIMEOUT, "socket_connect_timeout": SENTINEL_TIMEOUT}
+            sentinel = Sentinel(address.hosts, sentinel_kwargs=quick, **options)  # type: ignore[no-untyped-call]
+            self._sentinels = sentinel.sentinels
+            self.client = sentinel.master_for(address.primary)
+        else:
+            host, port = address.hosts[0]
+            self.client = Redis(host=host, port=port, db=address.database, **options)
+
+    @asynccontextmanager
+    async def deadline(self, seconds: float) -> AsyncIterator[None]:
+        """Raises RequestStoreUnavailable and StoreFull."""
+        try:
+            async with asyncio.timeout(seconds), self._calls:
+                yield
+        except exceptions.OutOfMemoryError:
+            raise StoreFull(f"{self._url} is full", hint="raise its maxmemory") from None
+        except TimeoutError:
+            raise RequestStoreUnavailable(f"{self._url} did not respond within {seconds:g} s") from None
+        except (exceptions.RedisError, exceptions.RedisClusterException, OSError, UnicodeError) as error:
+            if isinstance(error, exceptions.ReadOnlyError) and isinstance(self.client, Redis):
+                await self.client.connection_pool.disconnect()  # after a failover, its name points to another server
+            # Sentinel and Cluster report a refusal only in the text of their own errors
+            is_refusal = any(word in str(error).lower() for word in ("auth", "password", "permission", "certificate"))
+            hint = CREDENTIALS_HINT if is_refusal else RequestStoreUnavailable.hint
+            raise RequestStoreUnavailable(f"{self._url}: {str(error)[:300]}", hint=hint) from None
+
+    async def execute(self, commands: Sequence[Command]) -> list[Any]:
+        """Send independent commands in one round trip. A script's text is sent only if its server lacks it."""
+        replies = await self._send([_refer_by_digest(command) for command in commands])
+        missing = [number for number, reply in enumerate(replies) if isinstance(reply, exceptions.NoScriptError)]
+        for number, reply in zip(missing, await self._send([commands[number] for number in missing]), strict=True):
+            replies[number] = reply
+        for reply in replies:
+            if isinstance(reply, Exception):
+                raise reply
+        return replies
+
+    async def _send(self, commands: Sequence[Command]) -> list[Any]:
+        if not commands:
+            return []
+        pipeline = self.client.pipeline(transaction=False)
+        for command in commands:
+            pipeline.execute_command(*command)
+        return list(await pipeline.execute(raise_on_error=False))  # raising would quote the command, with its prompt
+
+    async def read_info(self) -> list[dict[str, Any]]:
+        """Return INFO of every primary."""
+        if not isinstance(self.client, RedisCluster):
+            return [await self.client.info()]
+        await self.client.initialize()
+        return [await self.client.info(target_nodes=node) for node in self.client.get_primaries()]
+
+    async def close(self) -> None:
+        for client in (self.client, *self._sentinels):
+            await client.aclose()
+
+
+def _build_options(address: RequestStoreAddress, credentials: RequestStoreCredentials) -> dict[str, Any]:
+    options: dict[str, Any] = {
+        "protocol": 2,
+        "retry": Retry(NoBackoff(), 0),
+        "socket_timeout": REPLY_TIMEOUT,
+        "socket_connect_timeout": CONNECT_TIMEOUT,
+    }
+    if credentials.password_file is not None:
+        options["credential_provider"] = _PasswordFile(credentials)
+    if address.tls:
+        options |= {"ssl": True, "ssl_check_hostname": True}
+        if (files := credentials.tls) is not None:
+            options |= {"ssl_ca_certs": files.ca, "ssl_certfile": files.cert, "ssl_keyfile": files.key}
+    return options
+
+
+def _refer_by_digest(command: Command) -> Command:
+    if command[0] not in ("EVAL", "EVAL_RO"):
+        return command
+    return (str(command[0]).replace("EVAL", "EVALSHA"), _hash_script(str(command[1])), *command[2:])
+
+
+@cache
+def _hash_script(script: str) -> str:
+    return hashlib.sha1(script.encode(), usedforsecurity=False).hexdigest()
