@@ -21,6 +21,7 @@ usage: python -m bench.run NAME [--quick] [--json] [OPTIONS]
   --help   after NAME: describe that benchmark and its options
 """
 NAMES = (
+    "agent_sessions",
     "all",
     "bursts",
     "chat_layer",

@@ -5,6 +5,9 @@ kind: GatewayConfig
 cluster: default
 name: gw-01                         # default: host name and port
 endpoints: ["127.0.0.1:2379"]
+# requestStore:                     # request data in Valkey or Redis; see docs/operate/request-store.md
+#   url: valkeys://valkey.internal:6379
+#   passwordFile: /etc/infctl/valkey.password
 # etcdTls:                          # mutual TLS: the certificate's CN is the etcd user; see docs/operate/etcd.md
 #   ca: /etc/infctl/etcd-ca.pem
 #   cert: /etc/infctl/gateway.pem

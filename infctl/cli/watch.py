@@ -69,8 +69,10 @@ async def watch_kinds(
             else:
                 _print_as_json(batch, told, back=bool(away and not batch.away))
             if batch.away != away and (lines is not None or output is Output.NAME):
-                io.err(f"etcd is unreachable ({batch.away}); changes will be shown after reconnecting" if batch.away
-                       else "reconnected to etcd")  # fmt: skip
+                if batch.away:
+                    io.err(f"{batch.store} is unreachable ({batch.away}); changes will be shown after reconnecting")
+                else:
+                    io.err(f"reconnected to {batch.store}")
             away = batch.away
             io.flush()
 

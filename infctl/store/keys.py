@@ -221,6 +221,10 @@ class Keys:
     def tool_data(self, key: ToolKey, principal: str) -> str:
         return f"{self.root}tool-data/{key}/{principal}"
 
+    def tool_run(self, request: str, principal: str) -> str:
+        """Return the prefix under which one run of an idempotency key, all of whose ids end alike, gets its claims."""
+        return f"{self.root}tools/runs/{principal}/{request[-13:]}/"
+
     def tool_restart(self, request: str, principal: str) -> str:
         """Return the key that blocks claims of a request's calls, because another request has replaced it."""
         return f"{self.root}tools/restarted/{request}/{principal}"

@@ -32,6 +32,7 @@ class ChangeBatch:
     revision: int
     away: str = ""
     first: bool = False
+    store: str = "etcd"  # the one that `away` is about
 
 
 async def changes(
@@ -59,6 +60,7 @@ async def changes(
         there = [Change(ChangeType.ADDED, one.kind, document) for one in known for document in one.told]
         yield ChangeBatch(there, live.snapshot.revision, first=True)
         away = ""
+        store_name = "etcd"
         while True:
             try:
                 async with asyncio.timeout(again or None):
@@ -69,7 +71,9 @@ async def changes(
             found = [change for one in known for change in one.take(live.snapshot, changed)]
             if found or (live.away or live.request_store_away) != away:
                 away = live.away or live.request_store_away
-                yield ChangeBatch(found, live.snapshot.revision, away)
+                if away:
+                    store_name = "etcd" if live.away else "the request store"
+                yield ChangeBatch(found, live.snapshot.revision, away, store=store_name)
             await asyncio.sleep(max(PAUSE, (time.process_time() - began) / SHARE))
 
 

@@ -1,7 +1,7 @@
 """`Idempotency-Key`: a repeated request gets the first one's response, on any gateway.
 
-A key is scoped to its principal and tied to its first body. It is bound in etcd before generation starts, so concurrent
-duplicates run once. After a failed request the key can be used again. During an etcd outage, requests with a key get a
+A key is scoped to its principal and tied to its first body. It is stored before generation starts, so concurrent
+duplicates run once. After a failed request the key can be used again. While the store is down, requests with a key get a
 retryable error.
 """
 
@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import os
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
@@ -61,6 +62,16 @@ class IdempotencyKeys:
         self._takeover = takeover
         self._lease = lease
         self._wait = wait
+
+    def make_entropy(self, request: web.Request, caller: RequestContext) -> bytes:
+        """Return the 11 bytes with which a new request's id ends.
+
+        Valkey may lose a binding. All runs of a key and body then have the same ending, by which the ledger knows them.
+        """
+        if not (caller.options.key and self._context.valkey_url):
+            return os.urandom(11)
+        key = idempotency_key(self._context, caller.principal.name, caller.options.key)
+        return os.urandom(2) + hashlib.sha256((key + _hash_body(request)).encode()).digest()[:9]
 
     async def join(
         self,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -112,7 +111,8 @@ class Pipeline:
         self, request: web.Request, variants: PreparedVariants, prepared: PreparedRequest
     ) -> web.StreamResponse:
         """Admit the request, start it and respond; or respond from an earlier one with the same idempotency key."""
-        caller, request_id = prepared.caller, stream_id(int(time.time() * 1000), os.urandom(11))
+        caller = prepared.caller
+        request_id = stream_id(int(time.time() * 1000), self.idempotency.make_entropy(request, caller))
         self._check(prepared)
         binding: IdempotencyBinding | None = None
         restart = partial(self.guard.restart, prepared.batch, caller.principal.name)
