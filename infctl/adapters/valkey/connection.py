@@ -62,7 +62,7 @@ class Connection:
             )
         elif address.mode == "sentinel":
             quick = options | {"socket_timeout": SENTINEL_TIMEOUT, "socket_connect_timeout": SENTINEL_TIMEOUT}
-            sentinel = Sentinel(address.hosts, sentinel_kwargs=quick, **options)  # type: ignore[no-untyped-call]
+            sentinel = Sentinel(address.hosts, sentinel_kwargs=quick, **options)
             self._sentinels = sentinel.sentinels
             self.client = sentinel.master_for(address.primary)
         else:

@@ -1,8 +1,8 @@
 """`Idempotency-Key`: a repeated request gets the first one's response, on any gateway.
 
 A key is scoped to its principal and tied to its first body. It is stored before generation starts, so concurrent
-duplicates run once. After a failed request the key can be used again. While the store is down, requests with a key get a
-retryable error.
+duplicates run once. After a failed request the key can be used again. While the store is down, requests with a key get
+a retryable error.
 """
 
 from __future__ import annotations
