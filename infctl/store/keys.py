@@ -195,6 +195,16 @@ class Keys:
         """Return the key that marks a response as deleted."""
         return f"{self.response(request)}/deleted"
 
+    @property
+    def request_data(self) -> tuple[str, ...]:
+        """The prefixes that are in the request store."""
+        return (self.streams, self.prompts, self.tokens, self.idems, self.response(""))
+
+    @property
+    def request_store(self) -> str:
+        """The URL of the gateways' Valkey. It is below `format`, which the roles of every release cover."""
+        return f"{self.format}/request-store"
+
     # the tool ledger
     @property
     def tool_calls(self) -> str:
@@ -210,6 +220,10 @@ class Keys:
 
     def tool_data(self, key: ToolKey, principal: str) -> str:
         return f"{self.root}tool-data/{key}/{principal}"
+
+    def tool_run(self, request: str, principal: str) -> str:
+        """Return the prefix under which one run of an idempotency key, all of whose ids end alike, gets its claims."""
+        return f"{self.root}tools/runs/{principal}/{request[-13:]}/"
 
     def tool_restart(self, request: str, principal: str) -> str:
         """Return the key that blocks claims of a request's calls, because another request has replaced it."""
