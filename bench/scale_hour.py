@@ -33,7 +33,7 @@ from infctl.store.keys import Keys
 from infctl.store.records import StreamRecord
 from infctl_daemon.gateway.admin.status import PUBLISH_EVERY
 from infctl_daemon.gateway.app import LEASE_ROTATION, RECORD_TTL
-from infctl_daemon.gateway.journal.space import COMPACT_ABOVE, FULL_ABOVE
+from infctl_daemon.gateway.journal.budget import COMPACT_ABOVE, MAX_TOTAL
 from infctl_daemon.gateway.journal.writer import BATCH, MAX_BYTES
 
 HISTORY = 5  # minutes that etcd keeps
@@ -68,7 +68,7 @@ async def _hour(store: EtcdStore, size: Size, life: float, minutes: int) -> dict
             ends.append(await _timed(store.revoke(fading.popleft(), timeout=60.0)))
         status = await store.status()
         revisions.append(status.revision)
-        crowded = status.db_size_in_use > COMPACT_ABOVE * QUOTA_BYTES
+        crowded = status.db_size_in_use > COMPACT_ABOVE * MAX_TOTAL * QUOTA_BYTES
         if crowded or (minute % HISTORY == 0 and len(revisions) > HISTORY):
             compactions.append(await _timed(_compact(store, revisions[-2] if crowded else revisions[0])))
         status = await store.status()
@@ -81,7 +81,7 @@ async def _hour(store: EtcdStore, size: Size, life: float, minutes: int) -> dict
         "most_db_mb": max(point[1] for point in curve),
         "last_in_use_mb": curve[-1][2],
         "most_in_use_of_quota": round(max(point[2] for point in curve) * 1e6 / QUOTA_BYTES, 2),
-        "journal_stops_at": FULL_ABOVE,
+        "journal_stops_at": MAX_TOTAL,
         "compaction_ms": spread(compactions),
         "lease_end_ms": spread(ends),
         "curve": curve,

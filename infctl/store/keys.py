@@ -205,6 +205,23 @@ class Keys:
         """The URL of the gateways' Valkey. It is below `format`, which the roles of every release cover."""
         return f"{self.format}/request-store"
 
+    # below `responses/`, which only gateways may read; no request's id starts with '@'
+    def response_index(self, principal: str) -> str:
+        return f"{self.root}responses/@index.{principal}/"
+
+    def blocks(self, principal: str, first_digest: str) -> str:
+        """Return the prefix of the principal's content that starts with the same block."""
+        return f"{self.root}responses/@blocks.{principal}.{first_digest}/"
+
+    @property
+    def valkey_usage(self) -> str:
+        return f"{self.root}responses/@usage/"
+
+    @property
+    def etcd_usage(self) -> str:
+        """What each principal has stored in etcd; beside the ledger, which never moves to Valkey."""
+        return f"{self.root}tools/usage/"
+
     # the tool ledger
     @property
     def tool_calls(self) -> str:

@@ -485,6 +485,7 @@ class GatewayRecord(Record, frozen=True, kw_only=True):
     queued_by_model: dict[str, int] = msgspec.field(default_factory=dict)
     refused_per_s: dict[str, float] = msgspec.field(default_factory=dict)  # by model, because its groups were full
     sends_probes: bool = False  # it follows `PoolStatus.on_trial`
+    reads_split_records: bool = False
     snapshot_revision: int = 0
     snapshot_age_ms: float = 0.0
     # every change of an endpoint up to this revision is in the gateway's routing table

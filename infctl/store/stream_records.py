@@ -5,7 +5,7 @@ All share the lease of the stream's record. Conventions as in `records`.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
@@ -84,10 +84,35 @@ class IdemRecord(Record, frozen=True, kw_only=True):
 class ResponseRecord(Record, frozen=True, kw_only=True):
     """`responses/<id>`: a response object of the Responses API, and all items of the conversation before it.
 
-    It is on a lease of its own, and counts as absent from the Unix time `expires_ms` on.
+    It is on a lease of its own, and counts as absent from the Unix time `expires_ms` on. The gateway at `owner_peer`
+    may have it in memory.
     """
 
     principal: str
     input: list[dict[str, Any]]
     response: dict[str, Any]
     expires_ms: float = 0.0
+    owner_peer: str = ""
+    owner_loopback: str = ""
+
+
+class SplitRecord(Record, frozen=True, kw_only=True):
+    """Stands for a large prompt or response: the digests of the blocks of its large fields, by path, and the `rest`."""
+
+    principal: str
+    blocks: dict[str, Annotated[list[str], msgspec.Meta(min_length=1)]]
+    rest: msgspec.Raw
+
+
+class Charge(Record, frozen=True, kw_only=True):
+    """What a block or a response counts against the storage budget, and until which Unix time."""
+
+    size: int
+    expires_at: int
+
+
+class StorageUsage(Record, frozen=True, kw_only=True):
+    """The bytes that one gateway process has stored for a principal, less those it deleted, by Unix time of expiry."""
+
+    principal: str
+    bytes_until: dict[int, int]

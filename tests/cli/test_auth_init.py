@@ -22,7 +22,7 @@ from infctl.store.records import GroupSpec, NodeStatus, PoolSpec
 from infctl.store.roles import Role
 from infctl.store.stamp import now_ms
 from infctl.store.tool_records import ToolData
-from infctl_daemon.gateway.journal.space import SpaceGuard
+from infctl_daemon.gateway.journal.compaction import Compactor
 from infctl_daemon.gateway.tools.ledger import ToolLedger
 from infctl_daemon.gateway.tools.space import LedgerSpace, ToolSettings
 from tests.support.certs import HAVE_OPENSSL, Authority, answering, etcdctl, tls_etcd
@@ -79,15 +79,15 @@ async def test_each_role_has_exactly_its_permissions(tmp_path: Path) -> None:
         assert await infctl("root", "auth", "init") == (0, "role infctl-default-viewer changed\n", "")
 
         gateway = EtcdStore([endpoint], tls=authority.files("gateway"))
-        guard = SpaceGuard(gateway, K, 2 << 30, "auto")
-        await guard.check()
+        guard = Compactor(gateway, K, "auto")
+        await guard.check(1, is_due=False)
         assert guard.compacts, "nobody else's keys were there"
         gateway._status_denied = True  # as on releases that reserve the call for root
         status, own = await gateway.status(), await root.status()
         assert (status.version, status.cluster_id) == (own.version, own.cluster_id) and status.db_size_in_use
         await root.put("/another-program", b"")
         await infctl("root", "auth", "init")
-        await (guard := SpaceGuard(gateway, K, 2 << 30, "auto")).check()
+        await (guard := Compactor(gateway, K, "auto")).check(1, is_due=False)
         assert not guard.compacts
         await gateway.close()
 

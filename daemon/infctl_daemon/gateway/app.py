@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import socket
 import ssl
 from collections.abc import Callable, Coroutine, Sequence
@@ -12,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import aiohttp
 import structlog
 
+from infctl.adapters.migrating_store import FIRST_VALKEY_REVISION
 from infctl.config.host_address import only_this_host
 from infctl.domain.errors import Conflict, NotReady
 from infctl.domain.model import Limits
@@ -36,6 +38,9 @@ from infctl_daemon.gateway.delivery.respond import Responder
 from infctl_daemon.gateway.handover import Address, Offer, Predecessor, Released
 from infctl_daemon.gateway.health.detector import FailureDetector
 from infctl_daemon.gateway.health.pair_canary import PairCanary
+from infctl_daemon.gateway.journal.blocks import BlockStore
+from infctl_daemon.gateway.journal.budget import BudgetSettings, StorageBudget
+from infctl_daemon.gateway.journal.compaction import Compactor
 from infctl_daemon.gateway.journal.leases import HeldLease, LeasePool, RotatingLease
 from infctl_daemon.gateway.journal.ownership import OwnershipCheck
 from infctl_daemon.gateway.journal.records import Leases, RecordPublisher
@@ -106,6 +111,7 @@ if TYPE_CHECKING:
 log = structlog.get_logger()
 RECORD_TTL = 900.0
 LEASE_ROTATION = 60.0
+OLD_PEER_SECONDS = 10.0  # after its last report, a gateway of an older release counts as gone
 ADMIN_CONNECTIONS = 256
 TABLE_WAIT = 30.0  # seconds that a successor waits for its routing table and a first routable group
 ROUTES_WAIT = 5.0  # and then for its leases and the other groups
@@ -178,15 +184,38 @@ class Gateway:
         leases = self._leases = Leases(self._live_lease, self.expiring_lease.current, etcd_lease.current)
         self.journal = JournalWriter(self.request_store, fence_all=self._valkey is not None)
         self.etcd_writer = self._valkey.etcd_writer if self._valkey else self.journal
+        self._build_budgets()
         self.token_log = TokenLog(
-            self.request_store, self.journal, context.keys, leases.expiring, self.settings.journal
+            self.blocks, self.journal, leases.expiring, self.settings.journal, self.expiring_lease.ttl
         )
         self.records = RecordPublisher(
             context, self.table, self.journal, self.etcd_writer, self.token_log, leases, self._held_against
         )
-        self.renewal = JournalRenewal(context, self.request_store, self.requests, leases.expiring)
+        self.renewal = JournalRenewal(context, self.request_store, self.requests, leases.expiring, self.token_log)
         self.ownership = OwnershipCheck(context, self.registry, self.last_seen, self.journal, self.own_lease)
         self.table.on_replaced = lambda message: self.records.announce("store.replaced", "store", "", message, {})
+
+    def _build_budgets(self) -> None:
+        """The ledger has a budget of its own only if it is in another store than the rest."""
+        context = self.context
+        keys = context.keys
+        quota = self.settings.journal.quota
+        limits = dataclasses.replace(self.settings.storage, has_keys=self.settings.access.closed)
+        self._compactor = Compactor(self.store, keys, self.settings.journal.compact)
+        if self._valkey:
+            self.budget = StorageBudget(self.request_store, keys.valkey_usage, limits, quota)
+            etcd_limits = BudgetSettings(has_keys=limits.has_keys)
+            self._etcd_budget = StorageBudget(self.store, keys.etcd_usage, etcd_limits, quota, self._compactor)
+        else:
+            self.budget = StorageBudget(self.store, keys.etcd_usage, limits, quota, self._compactor)
+            self._etcd_budget = self.budget
+        self.blocks = BlockStore(
+            self.request_store,
+            keys,
+            self.budget,
+            lambda: context.now() - context.old_peer_seen_at < OLD_PEER_SECONDS,
+            min_revision=FIRST_VALKEY_REVISION if self._valkey else 0,
+        )
 
     def _build_scheduler(self) -> None:
         """Build what starts, watches and observes attempts."""
@@ -240,7 +269,7 @@ class Gateway:
         """Build the peer port, the client port and the admin port."""
         settings, context, store, table, registry = self.settings, self.context, self.store, self.table, self.registry
         access, bounds, requests = settings.access, settings.access.bounds, self.requests
-        space = LedgerSpace(store, context.keys, settings.tools, self.token_log.space)
+        space = LedgerSpace(store, context.keys, settings.tools, self._etcd_budget)
         guard = RewindGuard(store, context.keys, space)
         responder = Responder(
             context, requests, self.poller, self.tracer, settings.keep_alive, settings.always_ids, guard
@@ -276,8 +305,11 @@ class Gateway:
             context, table, self.variants, self.rpc, self.admission, self.dispatcher, self.replays, requests,
             self.token_log, self.records, keys, responder, guard,
         )  # fmt: skip
-        self.response_store = ResponseStore(context, self.request_store, settings.responses, self.token_log.space)
-        responses = self.responses = StoredResponses(context, requests, self.response_store, self.takeover, peers)
+        self.response_store = ResponseStore(context, self.blocks, settings.responses)
+        responses = self.responses = StoredResponses(
+            context, requests, self.response_store, self.takeover, peers, self.token_log
+        )
+        peers.on_response_deleted = responses.forget
         registry.observers.insert(registry.observers.index(requests), responses)
         self._access_log = AccessLog(settings.access_log) if settings.access_log else None
         usage = UsageMeter(
@@ -307,7 +339,7 @@ class Gateway:
 
         self.status = GatewayStatus(
             context, table, registry, self.admission, self.replays, self.breakers, self.journal, self.own_lease,
-            self.token_log.space, auth.limiter, self.load, aborts, usage, self.etcd_writer, self.expiring_lease,
+            self._compactor, auth.limiter, self.load, aborts, usage, self.etcd_writer, self.expiring_lease,
         )  # fmt: skip
         self.collector = GatewayMetricsCollector(self.status, self.stream_metrics)
         streams = StreamRoutes(context, registry, requests, self.stream_info, self.records, access.knows_operators)
@@ -445,7 +477,8 @@ class Gateway:
             self.own_lease, self._live_lease, self.expiring_lease, self._impact_lease, self.journal, self.table,
             self.detector.stalls, self._lease_grace, self.token_log, self._peer_key, self.ownership,
             self._auth.api_keys, self._peer_state, self._peer_tls.client,
-            self._engine_tls, self.kv_feeds, self.token_log.space, self.response_store, self.response_store.lease,
+            self._engine_tls, self.kv_feeds, self.response_store, self.response_store.lease,
+            *{self.budget, self._etcd_budget},
             self.renewal, self.detector.pairs, self._valkey,
         )  # fmt: skip
         return [
@@ -463,7 +496,7 @@ class Gateway:
         self.context.stopping = True
         self._client_port.stop_accepting()
         await drain_streams(self.registry, self.token_log, self.journal, grace)
-        await asyncio.gather(self.response_store.drain(DRAIN / 2), self.etcd_writer.drain(DRAIN / 2))
+        await asyncio.gather(self.responses.drain(DRAIN / 2), self.etcd_writer.drain(DRAIN / 2))
 
     async def close(self) -> None:
         self.pool.close()

@@ -21,6 +21,7 @@ from infctl.ports.request_store import RequestStoreAddress, RequestStoreCredenti
 from infctl_daemon.gateway.cli_access import add_access_options, find_access
 from infctl_daemon.gateway.cli_tracing import TraceSettings, add_trace_options, find_traces
 from infctl_daemon.gateway.delivery.response_writer import KEEP_ALIVE
+from infctl_daemon.gateway.journal.budget import BudgetSettings
 from infctl_daemon.gateway.journal.token_log import JournalSettings
 from infctl_daemon.gateway.request.images import ImageLimits
 from infctl_daemon.gateway.request.media import AllowedHosts
@@ -116,6 +117,7 @@ class GatewaySettings:
     peer: tuple[str, int]
     access: Access
     journal: JournalSettings
+    storage: BudgetSettings
     responses: ResponseSettings
     tools: ToolSettings
     share_port: bool
@@ -170,6 +172,7 @@ def find_settings(arguments: argparse.Namespace) -> GatewaySettings:
         access=find_access(arguments, config, listen[0], admin[0]),
         peer=peer_address(arguments.peer or (config.peer if config else "127.0.0.1:0")),
         journal=journalled(config),
+        storage=BudgetSettings(**config.storage.model_dump()) if config else BudgetSettings(),
         responses=stored_responses(config),
         tools=tool_ledger(config),
         share_port=shares_port(arguments, config),

@@ -35,6 +35,7 @@ class GatewayContext:
         self.recorder = recorder
         self.url = self.peer = self.admin = ""  # where clients, gateways and operators reach us, once we listen
         self.valkey_url = ""  # of the request store, unless that is etcd
+        self.old_peer_seen_at = float("-inf")  # of a gateway that cannot read split records
         self.loopback = loopback_id()
         self.incarnation = int.from_bytes(os.urandom(2), "big")
         self.counters: dict[str, int] = defaultdict(int)
@@ -63,7 +64,7 @@ class GatewayContext:
             return min(requested, LONGEST), "x-infctl-deadline"
         return (min(cap, LONGEST), CAP) if cap else (min(self.limits.no_progress, LONGEST), NO_PROGRESS)
 
-    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+    def spawn(self, work: Coroutine[Any, Any, Any]) -> None:
         """Run `work` in the background."""
         task = asyncio.create_task(work)
         self._tasks.add(task)

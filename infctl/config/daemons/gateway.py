@@ -33,8 +33,8 @@ Listen = Annotated[str, AfterValidator(_listen)]
 class JournalPart(Part):
     """Stores the tokens of resumable requests, so that another gateway can continue them.
 
-    `quota_bytes` is etcd's `--quota-backend-bytes`; above 60 % of it no new streams are journalled. `compact`: whether
-    gateways compact etcd's history; `auto` does so only if etcd holds no other program's keys.
+    `quota_bytes` is etcd's `--quota-backend-bytes`. `compact`: whether gateways compact etcd's history; `auto` does so
+    only if etcd holds no other program's keys.
     """
 
     mode: Literal["off", "interval", "sync"] = "interval"
@@ -43,8 +43,18 @@ class JournalPart(Part):
     compact: Literal["auto", "always", "never"] = "auto"
 
 
+class StoragePart(Part):
+    """The budget for all that requests store. `max_bytes` is at most, and by default, 60 % of the store's capacity.
+
+    `max_bytes_per_key` defaults to a quarter of it, or to all of it if clients are not authenticated.
+    """
+
+    max_bytes: int | None = Field(default=None, ge=1 << 20)
+    max_bytes_per_key: int | None = Field(default=None, ge=1 << 20)
+
+
 class ResponsesPart(Part):
-    """Stored responses of `/v1/responses`. `max_bytes` bounds them in this gateway's memory, and its copies in etcd.
+    """Stored responses of `/v1/responses`. `max_bytes` bounds them in this gateway's memory.
 
     A `retention_seconds` of 0 stores none.
     """
@@ -118,6 +128,7 @@ class GatewayConfig(Part):
     peer: Listen = "127.0.0.1:0"
     peer_tls: PeerTlsPart = Field(default_factory=PeerTlsPart)
     journal: JournalPart = Field(default_factory=JournalPart)
+    storage: StoragePart = StoragePart()
     responses: ResponsesPart = Field(default_factory=ResponsesPart)
     tools: ToolsPart = Field(default_factory=ToolsPart)
     state_dir: str = "/var/lib/infctl/gateway"

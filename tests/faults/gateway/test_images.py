@@ -274,11 +274,11 @@ def text_of(events):
     return "".join(pieces)
 
 
-async def test_another_gateway_continues_unless_the_images_are_too_large(cluster, http, site):
+async def test_another_gateway_continues_a_chat_with_images(cluster, http, site):
     """The last test here, because it kills the gateway. The other one has default settings."""
     resumable = {"x-infctl-resume": "on", "x-infctl-group": "a"}
     response = await http.post(CHAT, json=chat(image(picture(size=(400, 400)))), headers=resumable)
-    assert response.headers["x-infctl-recovery"].endswith("no-takeover=too-large")
+    assert "no-takeover" not in response.headers["x-infctl-recovery"]
     other, admin = await cluster.spawn_gateway("gw2", "gw2")
 
     async def routes():

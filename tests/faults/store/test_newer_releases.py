@@ -8,10 +8,11 @@ import pytest
 
 from infctl.domain.errors import LeaseLost
 from infctl.ports.store import Put
-from infctl_daemon.gateway.journal import space
+from infctl_daemon.gateway.journal import compaction
 from infctl_daemon.gateway.journal.leases import KEYS_PER_LEASE
 from tests.support.cluster import BIN, Cluster, running
 from tests.support.etcd import BINARIES, live_etcd, store_on
+from tests.support.storage import make_budget
 from tests.support.stream_client import Seen, body, until, watch
 from tests.support.strict_etcd import strict_etcd
 
@@ -50,23 +51,24 @@ async def test_streams_are_served_and_the_cli_works_without_root_calls(tmp_path)
 
 @pytest.mark.parametrize("binary", BINARIES, ids=lambda binary: str(binary.version))
 async def test_the_quota_guard_works_when_status_and_compaction_are_refused(tmp_path, monkeypatch, binary):
-    monkeypatch.setattr(space, "HISTORY", 0.0)
+    monkeypatch.setattr(compaction, "HISTORY", 0.0)
     async with (
         live_etcd(binary, tmp_path) as etcd,
         strict_etcd(etcd.endpoint) as proxy,
         store_on(*proxy.endpoints) as store,
     ):
-        guard = space.SpaceGuard(store, space.Keys(), 1 << 20, "always")
+        compactor = compaction.Compactor(store, compaction.Keys(), "always")
+        guard = make_budget(store, 1 << 20, compactor)
         await guard.check()
-        assert guard.compacts and not guard.full
+        assert compactor.compacts and guard.has_room("amy")
         await store.put("/large", b"x" * 1_000_000)
 
         async def full():
             await guard.check()
-            return guard.full
+            return not guard.has_room("amy")
 
         await until(full, 30, "the guard sees the size")
-        assert proxy.refused["Compact"] == 1 and not guard.compacts
+        assert proxy.refused["Compact"] == 1 and not compactor.compacts
 
 
 async def test_no_lease_collects_all_streams(tmp_path):

@@ -15,8 +15,8 @@ from infctl.store.codec import encode
 from infctl.store.records import GatewayRecord
 from infctl_daemon.gateway.admin.abort_check import AbortCheck
 from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.journal.compaction import Compactor
 from infctl_daemon.gateway.journal.leases import HeldLease, RotatingLease
-from infctl_daemon.gateway.journal.space import SpaceGuard
 from infctl_daemon.gateway.journal.writer import JournalWriter
 from infctl_daemon.gateway.routing.circuit_breakers import CircuitBreakers
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
@@ -45,7 +45,7 @@ class GatewayStatus:
     breakers: CircuitBreakers
     journal: JournalWriter
     lease: HeldLease
-    space: SpaceGuard
+    compactor: Compactor
     clients: ConnectionLimiter
     load: LoadReport
     aborts: AbortCheck
@@ -111,6 +111,7 @@ class GatewayStatus:
             queued_by_model=self.admission.queued_by_model(),
             refused_per_s=self.admission.refused_per_s(),
             sends_probes=not context.drained and not context.replaced_by,
+            reads_split_records=True,
             drained=context.drained,
             replaced_by=context.replaced_by,
             launches=self.load.loads(),
@@ -120,7 +121,7 @@ class GatewayStatus:
             updated_at=stamp.now_text(),
             stats={
                 "admin": context.admin,
-                "compacts": self.space.compacts,
+                "compacts": self.compactor.compacts,
                 "journal_lag": self.journal.lag,
                 "request_store": context.valkey_url,
                 "request_store_available": self.journal.available and bool(self.journal_lease.id),

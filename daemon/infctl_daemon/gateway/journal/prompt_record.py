@@ -22,10 +22,8 @@ from infctl_daemon.gateway.request.prepared import PreparedRequest
 from infctl_daemon.gateway.request.validation import validate_all
 
 MAX_CHOICES = 100  # a takeover rewrites their records in one transaction
-MAX_IDS = 64 * 1024  # across all prompts: 0.5 MB in etcd
 MAX_LOGPROBS = 64  # per token
 MAX_PROMPT_LOGPROBS = 8 * 1024  # per prompt
-MAX_BYTES = 512 * 1024  # of all other request fields
 DEFAULT_SEED = 42  # SGLang's own in deterministic mode; older gateways counted from it and stored no seed
 
 
@@ -37,13 +35,23 @@ def blocker(batch: RequestBatch, jobs: Sequence[GenerationJob], contract: Contra
     """Return a stable code for why a takeover is impossible, or "". `contract` is the request's weakest."""
     if contract not in CONTINUED:
         return "not-continuable"
-    ids, rest = 0, []
-    for job in jobs[:: batch.per_prompt]:
-        ids += len(job.prompt_ids)
-        if len(jobs) > MAX_CHOICES or ids > MAX_IDS or not _can_be_listed(job):
-            return "too-large"
-        rest.append((replace(job.request, prompt=""), job.text))
-    return "too-large" if len(msgspec.json.encode((rest, replace(batch, answers=[])))) > MAX_BYTES else ""
+    if len(jobs) > MAX_CHOICES or not all(map(_can_be_listed, jobs[:: batch.per_prompt])):
+        return "too-large"
+    return ""
+
+
+def estimate_size(prepared: PreparedRequest) -> int:
+    """Return about how many bytes its prompt record takes if it shares nothing."""
+    batch = prepared.batch
+    size = len(msgspec.json.encode(replace(batch, answers=[], response=None)))
+    size += batch.response.size if batch.response else 0
+    for job in prepared.jobs[:: batch.per_prompt]:
+        request = replace(job.request, prompt="")
+        if request.images:
+            size += sum(map(len, request.extra["image_data"]))
+            request.extra = request.extra | {"image_data": None}
+        size += 4 * len(job.prompt_ids) + len(job.text) + len(msgspec.json.encode(request))
+    return size
 
 
 def _can_be_listed(job: GenerationJob) -> bool:

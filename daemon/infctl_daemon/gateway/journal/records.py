@@ -19,6 +19,7 @@ from infctl.store import stamp
 from infctl.store.codec import encode
 from infctl.store.records import EventRecord, StreamRecord, Suspicion
 from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.journal.budget import KEY_BYTES
 from infctl_daemon.gateway.journal.leases import LeasePool
 from infctl_daemon.gateway.journal.token_log import TokenLog
 from infctl_daemon.gateway.journal.writer import JournalWriter
@@ -29,6 +30,7 @@ from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.runtime.log import record_fields
 
 REQUEST_EVENTS = ("stream.cancelled", "stream.failed")  # clients can cause any number of these, without a fault
+EVENT_BYTES = 600  # without its message
 log = structlog.get_logger()
 
 
@@ -65,8 +67,15 @@ class RecordPublisher(StreamObserver):
     def state_changed(self, stream: Stream) -> None:
         """Queue a write of `streams/<id>`. A running stream's record is built only when it is sent."""
         key, soon = stream.fence.key, stream.needs_prompt_write
-        if self._token_log.space.critical and not (soon or stream.fence.sent or stream.journal is not JournalMode.OFF):
-            return  # recovery from a worker's failure needs no record, and a full etcd would stop the cluster
+        is_needed = (
+            stream.fence.sent
+            or stream.fence.revision
+            or stream.journal is not JournalMode.OFF
+            or stream.caller.options.key
+        )
+        if not (is_needed or self._token_log.budget.has_room(stream.caller.principal.name, started=True)):
+            self._journal.discard(key)
+            return  # recovery from a worker's failure needs no record
         if stream.state.phase in TERMINAL:
             self._token_log.ended(stream, self._context.limits.resume_window)
             self._journal.put(key, self._record(stream), self._leases.expiring, stream.fence, last=True, soon=soon)
@@ -130,9 +139,18 @@ class RecordPublisher(StreamObserver):
             regenerated_from=stream.regenerated_from,
             capabilities=sorted(required(stream.job.sampling)),
         )
-        return encode(record)
+        value = encode(record)
+        if state.phase in TERMINAL:
+            self._token_log.charge(record.principal, len(value) + KEY_BYTES)
+        else:
+            self._token_log.budget.charge_history(record.principal, len(value) + KEY_BYTES)
+        return value
 
     def announced(self, stream: Stream, event: ev.Announce) -> None:
+        if event.kind in REQUEST_EVENTS:
+            if not self._token_log.budget.has_room(stream.caller.principal.name, started=True):
+                return
+            self._token_log.charge(stream.caller.principal.name, EVENT_BYTES + len(event.message))
         state = stream.state
         fields: dict[str, Any] = {
             "stream": stream.id,

@@ -16,6 +16,8 @@ from infctl.domain.errors import StoreError
 from infctl.ports.request_store import RequestStore
 from infctl.ports.store import Compare, Get, Put
 from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.journal.budget import KEY_BYTES, BudgetExceeded
+from infctl_daemon.gateway.journal.token_log import TokenLog
 from infctl_daemon.gateway.journal.txn_batch import batches
 from infctl_daemon.gateway.streams.request_registry import ClientRequest, RequestRegistry
 
@@ -37,6 +39,7 @@ class JournalRenewal:
     store: RequestStore
     requests: RequestRegistry
     lease: Callable[[], int]
+    token_log: TokenLog
     _renewed_at: dict[str, float] = field(default_factory=dict)  # by request; at first, when it was seen
 
     async def run(self) -> None:
@@ -55,7 +58,8 @@ class JournalRenewal:
                     self._renewed_at[one.id] = now
             except StoreError as error:
                 log.warning("journal.not_renewed", request_id=one.id, why=error.message)
-                return
+                if not isinstance(error, BudgetExceeded):
+                    return
 
     async def _renew(self, request: ClientRequest) -> None:
         """Write the request's keys again as they are. Raises StoreError."""
@@ -65,6 +69,12 @@ class JournalRenewal:
             reads.append(Get(idempotency_key(self.context, request.principal.name, key)))
         running = {stream.fence.key for stream in request.streams if not stream.ended.is_set()}  # on a held lease
         found = {kv.key: kv for kvs in (await self.store.txn([], reads)).gets for kv in kvs if kv.key not in running}
+        size = sum(len(kv.value) + KEY_BYTES for kv in found.values())
+        if not self.token_log.budget.has_room(request.principal.name, size, started=True):
+            raise BudgetExceeded(request.principal.name)
+        if prompt := found.get(keys.prompt(lead.id)):
+            await self.token_log.renew_prompt(prompt)
+        self.token_log.charge(request.principal.name, size)
         for puts in batches([Put(kv.key, kv.value, self.lease()) for kv in found.values()], []):
             while puts:
                 unchanged = [Compare.unchanged(put.key, found[put.key].mod_revision) for put in puts]

@@ -5,26 +5,29 @@
 
 Nothing runs per token, except in sync mode. A timer writes the streams that have grown, four times a second by default
 and less often when there are many, to bound the write rate. Segment keys include the term, so an old owner's never mix
-with its successor's. Above a share of etcd's quota no new request is journalled. An ended request's keys are deleted
+with its successor's. A stream's journal pauses while the budget is overdrawn. An ended request's keys are deleted
 after the resume window, or expire with their lease.
 """
 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import structlog
 
 from infctl.domain.errors import StoreError
 from infctl.domain.ids import request_of
-from infctl.ports.store import Delete, Store
+from infctl.ports.store import Delete, Get, KeyValue
 from infctl.store.codec import encode
-from infctl.store.keys import Keys
 from infctl.store.stream_records import ListedSegment, PromptRecord, SegmentRecord
-from infctl_daemon.gateway.journal.space import SpaceGuard
+from infctl_daemon.gateway.journal.blocks import BlockStore
+from infctl_daemon.gateway.journal.budget import KEY_BYTES
+from infctl_daemon.gateway.journal.split_record import BLOCK_BYTES, split
 from infctl_daemon.gateway.journal.writer import JournalWriter
 from infctl_daemon.gateway.request.options import JournalMode
 from infctl_daemon.gateway.streams.fence import Fence
@@ -37,13 +40,15 @@ FENCED = 4  # one write in this many checks ownership
 FLUSH_BATCH = 250  # streams per loop iteration: more delay frames, fewer need more transactions
 WRITES_PER_SECOND = 1000  # etcd takes about 50,000 from all gateways, and stores each until compaction
 SYNC_TIMEOUT = 30.0  # seconds that a finished sync stream waits for its last write
-SWEEP = 50  # requests deleted per transaction, two deletes each
+SWEEP = 40  # requests deleted per transaction, with three operations each
+RETRY = 0.5
+SETTLE_TIMEOUT = 3.0
 log = structlog.get_logger()
 
 
 @dataclass(frozen=True, slots=True)
 class JournalSettings:
-    """`mode` is the default for resumable requests. `quota` and `compact` are for the `SpaceGuard`."""
+    """`mode` is the default for resumable requests. `quota` and `compact` are about etcd."""
 
     mode: JournalMode = JournalMode.INTERVAL
     interval: float = 0.25
@@ -61,19 +66,28 @@ class _Cursor:
     upto: int = 0
     key: str = ""
     writes: int = 0
+    size: int = 0  # of the segment as last written
 
 
 class TokenLog(StreamObserver):
-    """Journals each stream from `open` until it ends. `run` must be running."""
+    """Journals each stream from `open` until it ends. `run` must be running. `ttl` is that of `lease`."""
 
     def __init__(
-        self, store: Store, journal: JournalWriter, keys: Keys, lease: Callable[[], int], settings: JournalSettings
+        self,
+        blocks: BlockStore,
+        journal: JournalWriter,
+        lease: Callable[[], int],
+        settings: JournalSettings,
+        ttl: float,
     ) -> None:
         self.settings = settings
-        self.space = SpaceGuard(store, keys, settings.quota, settings.compact)
-        self._store = store
+        self.blocks = blocks
+        self.budget = blocks.budget
+        self._store = blocks.store
         self._journal = journal
-        self._keys = keys
+        self._keys = blocks.keys
+        self._ttl = ttl
+        self._prompt_writes: dict[str, asyncio.Task[None]] = {}  # by request, until its blocks are stored
         self._lease = lease
         self._cursors: dict[str, _Cursor] = {}
         self._open: dict[str, int] = defaultdict(int)  # running streams, by request
@@ -82,28 +96,73 @@ class TokenLog(StreamObserver):
         self._now = asyncio.get_running_loop().time
 
     @property
-    def full(self) -> bool:
-        """Whether etcd is too full for new requests to be journalled."""
-        return self.space.full
-
-    @property
     def streams(self) -> list[Stream]:
         """The streams that another gateway could take over."""
         return [cursor.stream for cursor in self._cursors.values()]
 
-    def open(self, streams: Sequence[Stream], prompt: Callable[[], PromptRecord], *, sync: bool) -> None:
+    def open(self, streams: Sequence[Stream], prompt: Callable[[], PromptRecord], *, sync: bool, size: int = 0) -> None:
         """Start journalling a request. Its stream records must be queued first, so that no prompt is orphaned."""
-        self.write_prompt(streams[0], prompt, soon=sync or streams[0].needs_prompt_write)
+        self.write_prompt(streams[0], prompt, size, soon=sync or streams[0].needs_prompt_write)
         for stream in streams:
             self.follow(stream, sync=sync, written=0)  # it may already have tokens
 
-    def write_prompt(self, lead: Stream, prompt: Callable[[], PromptRecord], *, soon: bool) -> None:
+    def charge(self, principal: str, size: int) -> None:
+        """Count bytes that are written on the journal's lease."""
+        self.budget.charge(principal, size, time.time() + self._ttl)
+
+    def write_prompt(self, lead: Stream, prompt: Callable[[], PromptRecord], size: int, *, soon: bool) -> None:
+        """Queue the prompt, of about `size` bytes. A large one waits for its blocks."""
+        request = _request(lead)
+        principal = lead.caller.principal.name
+        if earlier := self._prompt_writes.pop(request, None):  # for another variant of the model
+            earlier.cancel()
+        if size > BLOCK_BYTES:
+            # a placeholder, which keeps the prompt ahead of its tokens and makes a drain wait
+            self._journal.put(self._keys.prompt(lead.id), b"{}", partial(self._lease_after_blocks, request), lead.fence)
+            self.budget.reserve(principal, size)
+            task = self._prompt_writes[request] = asyncio.create_task(self._write_blocks(lead, prompt), name="prompt")
+            task.add_done_callback(lambda _: self.budget.reserve(principal, -size))
+            return
+
         def value() -> bytes:
-            return encode(prompt())
+            encoded = encode(prompt())
+            self.charge(principal, len(encoded) + KEY_BYTES)
+            return encoded
 
         # encode lazily, except during an outage: encoded ids take a sixth of the memory
         made = value if self._journal.available else value()
         self._journal.put(self._keys.prompt(lead.id), made, self._lease, lead.fence, soon=soon)
+
+    def _lease_after_blocks(self, request: str) -> int:
+        return 0 if request in self._prompt_writes else self._lease()
+
+    async def _write_blocks(self, lead: Stream, prompt: Callable[[], PromptRecord]) -> None:
+        """Store a prompt's blocks, then queue its record. Give up once no client can be waiting for that."""
+        request = _request(lead)
+        principal = lead.caller.principal.name
+        key = self._keys.prompt(lead.id)
+        try:
+            content = await asyncio.to_thread(lambda: split(prompt(), principal))
+            running_at = self._now()
+            while self._now() - running_at < 2 * SYNC_TIMEOUT:
+                try:
+                    value = await self.blocks.put(key, PromptRecord, content, self._ttl, started=True)
+                except StoreError as error:
+                    log.debug("journal.prompt_waits", request_id=request, why=error.message)
+                    await asyncio.sleep(RETRY)
+                    if request in self._open:
+                        running_at = self._now()
+                else:
+                    self.charge(principal, len(value) + KEY_BYTES)
+                    self._journal.put(key, value, self._lease, lead.fence)
+                    return
+        finally:
+            if self._prompt_writes.get(request) is asyncio.current_task():
+                del self._prompt_writes[request]
+
+    async def renew_prompt(self, stored: KeyValue) -> None:
+        """Make a prompt's blocks last as long as a record that is written now. Raises StoreError."""
+        await self.blocks.renew(stored, self._ttl)
 
     def follow(self, stream: Stream, *, sync: bool, written: int | None = None) -> None:
         """Journal from token number `written` on; by default, its current tokens are already stored."""
@@ -154,6 +213,14 @@ class TokenLog(StreamObserver):
                 self._write(cursor)
 
     async def run(self) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._flush_periodically())
+            while True:
+                await asyncio.sleep(self.settings.interval)
+                while self._expiring and self._expiring[0][0] <= self._now():
+                    await self._sweep(self._now())
+
+    async def _flush_periodically(self) -> None:
         pause = self.settings.interval
         due = self._now() + pause
         waiting: list[_Cursor] = []  # not yet flushed in this pass
@@ -167,21 +234,30 @@ class TokenLog(StreamObserver):
             due = began + pause
             self.flush(waiting[:FLUSH_BATCH])
             del waiting[:FLUSH_BATCH]
-            if self._expiring and self._expiring[0][0] <= began:
-                await self._sweep(began)
 
     def _write(self, cursor: _Cursor, *, soon: bool = True) -> None:
         stream = cursor.stream
-        count = len(stream.tokens)
-        if count == cursor.upto or stream.fence.gone:
-            return
+        principal = stream.caller.principal.name
+        while (
+            cursor.upto != len(stream.tokens)
+            and not stream.fence.gone
+            and self.budget.has_room(principal, started=True)
+        ):
+            self._write_segment(cursor, min(len(stream.tokens), cursor.upto + 2 * SEGMENT), soon=soon)
+
+    def _write_segment(self, cursor: _Cursor, count: int, *, soon: bool) -> None:
+        stream = cursor.stream
         cursor.upto = count
         cursor.writes += 1
         if not cursor.key:
             cursor.key = self._keys.segment(stream.id, stream.state.epoch.term, cursor.start)
         value = encode(_segment(stream, cursor.start, count))
+        self.budget.charge_history(stream.caller.principal.name, cursor.size)
+        self.charge(stream.caller.principal.name, len(value) + KEY_BYTES - cursor.size)
+        cursor.size = len(value) + KEY_BYTES
         if cursor.sync and (buffer := stream.buffer) is not None:
-            self._journal.put(cursor.key, value, self._lease, stream.fence, lambda: buffer.release(count))
+            lease = partial(self._lease_after_blocks, _request(stream))
+            self._journal.put(cursor.key, value, lease, stream.fence, lambda: buffer.release(count))
         else:
             # the term already separates it from a successor's; the comparison only detects one
             self._journal.put(
@@ -189,6 +265,7 @@ class TokenLog(StreamObserver):
             )
         if count - cursor.start >= SEGMENT or len(value) > LARGE:
             cursor.start, cursor.key = count, ""
+            cursor.size = 0
 
     async def _sweep(self, now: float) -> None:
         """Delete the keys of expired requests. If that fails, they expire with their lease."""
@@ -197,14 +274,23 @@ class TokenLog(StreamObserver):
             _, request, fences = self._expiring.popleft()
             if not any(fence.gone for fence in fences):
                 over.append(request)
-        places = (self._keys.prompt, self._keys.request_tokens)
-        gone = [Delete(place(request), prefix=True) for place in places for request in over]
-        if not gone:
-            return
         try:
-            await self._store.txn([], gone)
+            if over:
+                await self.erase(over)
         except StoreError as error:
             log.debug("journal.left_to_its_lease", requests=len(over), why=error.message)
+
+    async def settle(self, request: str) -> None:
+        """Wait briefly until the request's queued writes are done."""
+        await self._journal.settled(request, SETTLE_TIMEOUT)
+
+    async def erase(self, requests: Sequence[str]) -> None:
+        """Delete the prompts and tokens of ended requests. Raises StoreError."""
+        reads = [Get(self._keys.prompt(request), prefix=True) for request in requests]
+        places = (self._keys.prompt, self._keys.request_tokens)
+        deletes = [Delete(place(request), prefix=True) for place in places for request in requests]
+        found = (await self._store.txn([], [*reads, *deletes])).gets
+        await asyncio.gather(*(self.blocks.release(prompt.key, prompt.value) for kvs in found for prompt in kvs))
 
 
 def _request(stream: Stream) -> str:

@@ -100,6 +100,9 @@ class JournalWriter:
         if written is not None:
             self._hurry.set()
 
+    def discard(self, key: str) -> None:
+        self._pending.pop(key, None)
+
     def _make_room(self) -> None:
         """Drop several old values at once, because the scan is expensive."""
         some = max(1, MAX_PENDING // 20)
@@ -153,7 +156,9 @@ class JournalWriter:
         batches = self._batches()
         if not batches:
             if self._pending:
-                await asyncio.sleep(self._retry)
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(self._retry):
+                        await self._wake.wait()
                 self._wake.set()
             return
         all_of_it = sum(map(len, batches)) == len(self._pending)

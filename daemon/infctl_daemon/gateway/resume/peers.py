@@ -7,6 +7,7 @@ for. Every request has a timeout, and relayed bytes are not altered.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hmac
 import os
 from collections.abc import Awaitable, Callable
@@ -107,6 +108,7 @@ class Peers:
         self._tls = tls
         self._key = key
         self._http = http
+        self.on_response_deleted: Callable[[str], Awaitable[None]] | None = None
         self._probes: dict[tuple[str, int], asyncio.Task[OwnerProbe]] = {}
 
     def app(self) -> web.Application:
@@ -114,6 +116,7 @@ class Peers:
         app.router.add_get("/v1/has/{id}", self._has)
         app.router.add_get("/v1/streams/{id}", self._show, allow_head=False)
         app.router.add_post("/v1/responses/{id}", self._response)
+        app.router.add_delete("/v1/responses/{id}", self._forget_response)
         return app
 
     @web.middleware
@@ -149,6 +152,18 @@ class Peers:
         """Return the record of a local request of the Responses API."""
         found, cancel = self._requests.find(request.match_info["id"]), bool_param(request, "cancel", default=False)
         return json_response(await local_record(found, principal_of(request), cancel=cancel))
+
+    async def _forget_response(self, request: web.Request) -> web.Response:
+        if self.on_response_deleted is not None:
+            await self.on_response_deleted(request.match_info["id"])
+        return web.Response(status=204)
+
+    async def forget_response(self, peer: str, named: str) -> None:
+        """Tell a response's owner that it is being deleted. An owner that is not reached finds that in the store."""
+        url = f"{peer}/v1/responses/{named}"
+        limit = aiohttp.ClientTimeout(total=RECORD_TIMEOUT, sock_connect=PROBE_TIMEOUT)
+        with contextlib.suppress(aiohttp.ClientError, TimeoutError):
+            (await self._http.delete(url, headers=self._headers(), timeout=limit, **self._tls.towards(peer))).release()
 
     async def response_record(self, peer: str, named: str, principal: Principal, *, cancel: bool) -> ResponseRecord:
         """Fetch a response from its owner; with `cancel`, end it first. Raises as `relay` does, and TimeoutError."""

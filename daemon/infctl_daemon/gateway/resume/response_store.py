@@ -1,35 +1,37 @@
-"""Stores finished responses of the Responses API in memory, with a copy in etcd for the other gateways.
+"""Stores finished responses of the Responses API in memory, with a copy in the request store for the other gateways.
 
-No request waits for a write or fails with it. Memory is bounded by age and size, and etcd holds no more than memory
-does. Writes are limited to a share of etcd's quota per second, newest first, and pause well before the journal would.
+No request waits for a write or fails with it. A principal that nears its share of the budget loses its oldest copies,
+whichever gateway wrote them. A response that does not fit yet waits in memory, and the newest is written first.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import OrderedDict
+import time
 from dataclasses import dataclass
-from itertools import islice
 
 import structlog
 from msgspec.structs import replace
 
 from infctl.domain.errors import StoreError
-from infctl.ports.store import Delete, Get, Op, Put, Store
-from infctl.store.codec import BadRecord, Record, decode, encode
+from infctl.ports.store import Compare, Delete, Get, Put
+from infctl.store.codec import BadRecord, Record, encode
 from infctl.store.stamp import now_ms
-from infctl.store.stream_records import ResponseRecord
+from infctl.store.stream_records import Charge, ResponseRecord
 from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.journal.blocks import BlockStore
+from infctl_daemon.gateway.journal.budget import KEY_BYTES, BudgetExceeded
 from infctl_daemon.gateway.journal.leases import RotatingLease
-from infctl_daemon.gateway.journal.space import SpaceGuard
-from infctl_daemon.gateway.journal.writer import BATCH, MAX_BYTES
+from infctl_daemon.gateway.journal.split_record import Content, join, split
+from infctl_daemon.gateway.journal.txn_batch import TxnBatcher
+from infctl_daemon.gateway.resume.response_cache import ResponseCache
 
-OVERHEAD = 300  # bytes per response, for its key and bookkeeping
 LARGEST = 1 / 8  # of `max_bytes`: one response must not evict all others
-FULL_ABOVE = 0.4  # of etcd's quota
-WRITE_RATE = 1 / 1024  # of etcd's quota per second; etcd holds evicted values until it is compacted
-GATHER = 0.05  # seconds between transactions, at least
+EVICT_ABOVE = 0.75  # of a share; the rest is for history, the journal and the ledger
+BATCH = 50  # responses of a principal that are written or evicted in one round
+BATCH_BYTES = 1 / 32  # of a share
+GATHER = 0.02  # seconds between rounds
 RETRY = 1.0
 LEASE_EVERY = 60.0
 READ_TIMEOUT = 2.0
@@ -48,139 +50,182 @@ class ResponseSettings:
     max_bytes: int = 128 << 20
 
 
-@dataclass(slots=True)
-class _Entry:
-    value: bytes
-    expires_ms: float
-    sent: bool = False  # etcd may have it
-
-
 class ResponseStore:
     """Responses by request id. `run` and `lease.run` must be running."""
 
-    def __init__(self, context: GatewayContext, store: Store, settings: ResponseSettings, space: SpaceGuard) -> None:
+    def __init__(self, context: GatewayContext, blocks: BlockStore, settings: ResponseSettings) -> None:
         self.settings = settings
         # the mark of a deleted response must also outlive its request
         ttl = max(settings.retention, context.limits.resume_window) + 2 * LEASE_EVERY
-        self.lease = RotatingLease(store, ttl=ttl, every=LEASE_EVERY)
-        self._keys, self._store, self._space = context.keys, store, space
-        self._entries: OrderedDict[str, _Entry] = OrderedDict()
-        self._size = 0
-        self._unwritten: dict[str, _Entry] = {}
-        self._evicted: list[str] = []  # still in etcd
+        self.lease = RotatingLease(blocks.store, ttl=ttl, every=LEASE_EVERY)
+        self._context = context
+        self._keys = context.keys
+        self._blocks = blocks
+        self._store = blocks.store
+        self._budget = blocks.budget
+        self._writes = TxnBatcher(blocks.store)
+        self._cache = ResponseCache(settings.max_bytes)
+        self._flushing = asyncio.Lock()
         self._wake = asyncio.Event()
-        self._problem = ""
+        self._retry_at: dict[str, float] = {}  # by principal whose last write failed
 
-    def put(self, request: str, record: ResponseRecord) -> None:
+    async def put(self, request: str, record: ResponseRecord) -> None:
         expires_ms = now_ms() + self.settings.retention * 1000.0
-        entry = _Entry(encode(replace(record, expires_ms=expires_ms)), expires_ms)
-        if len(entry.value) > LARGEST * self.settings.max_bytes:
-            log.warning(
-                "responses.too_large", request_id=request, size=len(entry.value), hint="raise responses.maxBytes"
-            )
+        context = self._context
+        record = replace(record, expires_ms=expires_ms, owner_peer=context.peer, owner_loopback=context.loopback)
+        content = await asyncio.to_thread(split, record, record.principal)
+        if content.size > LARGEST * self.settings.max_bytes:
+            log.warning("responses.too_large", request_id=request, size=content.size, hint="raise responses.maxBytes")
             return
-        self._forget(request)
-        self._entries[request] = entry
-        self._size += len(entry.value) + OVERHEAD
-        if len(entry.value) <= MAX_BYTES:
-            self._unwritten[request] = entry
-        self._evict()
+        self._cache.add(request, content, expires_ms)
         self._wake.set()
 
+    async def get_cached(self, request: str) -> ResponseRecord | None:
+        """Return a response from memory, without asking the store whether it was deleted."""
+        entry = self._cache.entries.get(request)
+        if entry is None or entry.expires_ms <= now_ms():
+            return None
+        return await asyncio.to_thread(join, ResponseRecord, entry.content)
+
+    async def check_deleted(self, request: str) -> bool:
+        """Drop a response from memory if the store says that it was deleted, and return whether it does."""
+        with contextlib.suppress(StoreError):
+            if await self._store.get(self._keys.response_deleted(request), timeout=READ_TIMEOUT):
+                self._cache.remove(request)
+                return True
+        return False
+
     async def get(self, request: str) -> ResponseRecord | None:
-        """Return a stored response. Raises ResponseDeleted, and StoreError if only etcd could have it."""
-        entry = self._entries.get(request)
-        value = entry.value if entry else None
-        keys = [self._keys.response_deleted(request), *([] if entry else [self._keys.response(request)])]
-        try:
-            deleted, *found = (await self._store.txn([], [Get(key) for key in keys], timeout=READ_TIMEOUT)).gets
-        except StoreError:
-            if entry is None:
-                raise
-        else:
-            if deleted:
-                self._forget(request)
+        """Return a stored response. Raises ResponseDeleted, and StoreError if only the store could have it."""
+        if record := await self.get_cached(request):
+            if await self.check_deleted(request):
                 raise ResponseDeleted
-            value = found[0][0].value if found and found[0] else value
+            return record
+        reads = [Get(self._keys.response_deleted(request)), Get(self._keys.response(request))]
+        deleted, found = (await self._store.txn([], reads, timeout=READ_TIMEOUT)).gets
+        if deleted:
+            raise ResponseDeleted
         try:
-            record = decode(ResponseRecord, value) if value else None
+            record = await self._blocks.load(ResponseRecord, found[0].value) if found else None
         except BadRecord as error:
             log.warning("store.bad_record", key=self._keys.response(request), why=error.message)
             return None
         return record if record is not None and record.expires_ms > now_ms() else None
 
-    async def delete(self, request: str) -> None:
-        """Delete a response, and leave a mark that hides other gateways' copies and late writes. Raises StoreError."""
-        mark = Put(self._keys.response_deleted(request), encode(Record()), self._lease())
-        await self._store.txn([], [Delete(self._keys.response(request)), mark])
-        self._forget(request)
+    async def forget(self, request: str) -> None:
+        """Drop a response from memory, and wait for a write of it that is under way."""
+        self._cache.remove(request)
+        async with self._flushing:
+            pass
 
-    def _forget(self, request: str) -> None:
-        self._unwritten.pop(request, None)
-        if (entry := self._entries.pop(request, None)) is not None:
-            self._size -= len(entry.value) + OVERHEAD
+    async def delete(self, request: str, principal: str) -> None:
+        """Delete a response, and leave a mark that hides copies in memory and stops late writes. Raises StoreError."""
+        await self._store.txn([], [Put(self._keys.response_deleted(request), encode(Record()), self._lease())])
+        self._budget.charge(principal, KEY_BYTES, time.time() + self.lease.ttl)
+        await self._erase(request, principal)
 
-    def _evict(self) -> None:
-        """Drop the oldest responses while they are expired or take too much memory."""
-        while self._entries:
-            request, entry = next(iter(self._entries.items()))
-            if self._size <= self.settings.max_bytes and entry.expires_ms > now_ms():
-                return
-            self._forget(request)
-            if entry.sent:
-                self._evicted.append(request)
+    async def _erase(self, request: str, principal: str) -> None:
+        key = self._keys.response(request)
+        index_key = self._keys.response_index(principal) + request
+        records, charges = (await self._store.txn([], [Get(key), Get(index_key), Delete(key), Delete(index_key)])).gets
+        for charge in charges:
+            self._blocks.refund(principal, charge)
+        for record in records:
+            await self._blocks.release(key, record.value)
 
     async def run(self) -> None:
         while True:
             self._wake.clear()
-            self._evict()
-            if self._unwritten or self._evicted:
-                await asyncio.sleep(await self._flush())
+            self._cache.remove_expired()
+            if await self._flush():
+                await asyncio.sleep(GATHER)
                 continue
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(LEASE_EVERY):
+                async with asyncio.timeout(RETRY if self._retry_at else LEASE_EVERY):
                     await self._wake.wait()
 
     async def drain(self, timeout: float) -> None:
         """Write the pending responses, for at most `timeout` seconds."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout):
-                while self._unwritten and not self._problem:
-                    await self._flush()
+                while await self._flush():
+                    pass
 
-    async def _flush(self) -> float:
-        """Send one transaction, and return the seconds to wait before the next."""
-        evicted = self._evicted[: BATCH // 2]
-        ops: list[Op] = [Delete(self._keys.response(request)) for request in evicted]
-        written, size = [], 0
+    async def _flush(self) -> bool:
+        """Write some responses of each principal. Return whether any were due."""
+        async with self._flushing:
+            waiting = [principal for principal, entries in self._cache.unwritten.items() if entries]
+            due = [principal for principal in waiting if self._retry_at.get(principal, 0) <= self._context.now()]
+            await asyncio.gather(*map(self._flush_principal, due))
+            return bool(due)
+
+    async def _flush_principal(self, principal: str) -> None:
+        batch: dict[str, Content] = {}
+        size = 0
+        for request, entry in reversed(self._cache.unwritten.get(principal, {}).items()):
+            size += entry.content.size
+            if batch and (len(batch) == BATCH or size > BATCH_BYTES * self._budget.share):
+                break
+            batch[request] = entry.content
+        errors = [error for error in await asyncio.gather(*map(self._write, batch, batch.values())) if error]
+        with contextlib.suppress(StoreError):
+            await self._evict(
+                principal, max((error.size for error in errors if isinstance(error, BudgetExceeded)), default=0)
+            )
+        if errors:
+            if principal not in self._retry_at:
+                hint = "its stored responses are served only by this gateway"
+                log.warning("responses.not_shared", principal=principal, why=errors[0].message, hint=hint)
+            self._retry_at[principal] = self._context.now() + RETRY
+        elif self._retry_at.pop(principal, None):
+            log.info("responses.shared", principal=principal)
+
+    async def _write(self, request: str, content: Content) -> StoreError | None:
+        """Copy a response to the store, unless it could never fit. Return why that must be tried again."""
+        principal = content.record.principal
+        if content.size > EVICT_ABOVE * self._budget.share:
+            hint = "raise storage.maxBytesPerKey"
+            log.warning("responses.too_large", request_id=request, size=content.size, hint=hint)
+        else:
+            try:
+                await self._write_record(request, principal, content)
+            except StoreError as error:
+                return error
+        self._cache.unwritten.get(principal, {}).pop(request, None)
+        return None
+
+    async def _write_record(self, request: str, principal: str, content: Content) -> None:
+        key = self._keys.response(request)
         try:
-            if room := self._space.used <= FULL_ABOVE:
-                for request, entry in islice(reversed(self._unwritten.items()), BATCH - len(ops)):
-                    if size + len(entry.value) > MAX_BYTES:
-                        break
-                    size, entry.sent = size + len(entry.value), True
-                    written.append(request)
-                    ops.append(Put(self._keys.response(request), entry.value, self._lease()))
-            if ops:
-                await self._store.txn([], ops)
-        except StoreError as error:
-            self._report(error.message)
-            return RETRY
-        self._evicted = [request for request in self._evicted if request not in evicted]
-        for request in written:
-            self._unwritten.pop(request, None)
-        self._report("" if room else f"etcd is more than {FULL_ABOVE:.0%} full")
-        return max(GATHER, size / (WRITE_RATE * self._space.quota)) if ops else RETRY
+            value = await self._blocks.put(key, ResponseRecord, content, self.lease.ttl, started=False)
+            charge = Charge(size=len(value) + 2 * KEY_BYTES, expires_at=int(time.time() + self.lease.ttl))
+            if not self._budget.has_room(principal, charge.size):
+                raise BudgetExceeded(principal, charge.size)
+        except BudgetExceeded:
+            await self._blocks.release(key, encode(content.record))  # a deletion would not find them
+            raise
+        index_key = self._keys.response_index(principal) + request
+        puts = [Put(key, value, self._lease()), Put(index_key, encode(charge), self._lease())]
+        if (await self._writes.txn([Compare.absent(self._keys.response_deleted(request))], puts)).succeeded:
+            self._budget.charge(principal, charge.size, charge.expires_at)
+        else:
+            self._cache.remove(request)
+            await self._store.txn([], [Delete(index_key)])  # Valkey's comparison did not guard it
+            await self._blocks.release(key, value)
+
+    async def _evict(self, principal: str, needed: int) -> None:
+        """Delete the principal's oldest responses from the store while it is near its share."""
+        limit = min(EVICT_ABOVE * self._budget.share, self._budget.share - needed)
+        if self._budget.count_live(principal) <= limit:
+            return
+        index = self._keys.response_index(principal)
+        for entry in (await self._store.txn([], [Get(index, prefix=True, limit=BATCH)])).gets[0]:
+            await self._erase(entry.key.removeprefix(index), principal)
+            if self._budget.count_live(principal) <= limit:
+                return
 
     def _lease(self) -> int:
         """Raises StoreError."""
         if not (lease := self.lease.current()):
             raise StoreError("no lease yet")
         return lease
-
-    def _report(self, problem: str) -> None:
-        if problem and not self._problem:
-            log.warning("responses.not_shared", why=problem, hint="stored responses are served only by this gateway")
-        elif self._problem and not problem:
-            log.info("responses.shared")
-        self._problem = problem

@@ -5,12 +5,15 @@ Only its principal or an operator finds a response. One whose gateway is gone is
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import aiohttp
 import structlog
+from msgspec.structs import replace
 
+from infctl.config.host_address import within_reach
 from infctl.domain.errors import StoreError
 from infctl.domain.request.events import ErrorType
 from infctl.store.stream_records import ResponseRecord
@@ -18,6 +21,7 @@ from infctl_daemon.gateway.auth.principal import Principal
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.delivery.response_snapshot import local_record, response_record
 from infctl_daemon.gateway.errors import ClientError
+from infctl_daemon.gateway.journal.token_log import TokenLog
 from infctl_daemon.gateway.protocols.responses.ids import request_of_response
 from infctl_daemon.gateway.resume.peers import Peers
 from infctl_daemon.gateway.resume.response_store import ResponseDeleted, ResponseStore
@@ -38,6 +42,8 @@ class StoredResponses(StreamObserver):
     store: ResponseStore
     takeover: Takeover
     peers: Peers
+    token_log: TokenLog
+    _saving: dict[str, asyncio.Task[None]] = field(default_factory=dict)  # by request
 
     def closed(self, stream: Stream) -> None:
         """Store the response, unless its client only got an error and so has no id."""
@@ -47,11 +53,30 @@ class StoredResponses(StreamObserver):
         if stream.tokens or stream.error is None or client_request.batch.background:
             # until etcd has the response, other gateways ask us for the request
             client_request.retained |= retention >= self.context.limits.resume_window
-            self.context.spawn(self._save(client_request))
+            task = self._saving[client_request.id] = asyncio.create_task(self._save(client_request), name="response")
+            task.add_done_callback(lambda _: self._saving.pop(client_request.id, None))
 
     async def _save(self, client_request: ClientRequest) -> None:
         with contextlib.suppress(ClientError):  # the encoder's failure is logged
-            self.store.put(client_request.id, await response_record(client_request))
+            await self.store.put(client_request.id, await response_record(client_request))
+
+    async def drain(self, timeout: float) -> None:
+        """Store the responses that have ended, within `timeout` seconds."""
+        until = self.context.now() + timeout
+        if self._saving:
+            await asyncio.wait(self._saving.values(), timeout=timeout)
+        await self.store.drain(until - self.context.now())
+
+    async def find_history(self, response: str, principal: Principal) -> ResponseRecord:
+        """As `find`, but a response in memory does not wait for the store."""
+        request = request_of_response(response)
+        if saving := self._saving.get(request):
+            await asyncio.wait([saving])
+        record = await self.store.get_cached(request)
+        if record is None or not principal.may_access(record.principal):
+            return await self.find(response, principal)
+        self.context.spawn(self.store.check_deleted(request))  # by a gateway that could not tell us
+        return record
 
     async def find(self, response: str, principal: Principal, *, cancel: bool = False) -> ResponseRecord:
         """Return a response by its id; with `cancel`, end it first if it is running. Raises ClientError."""
@@ -78,7 +103,8 @@ class StoredResponses(StreamObserver):
         try:
             if (owner := await self.takeover.owner_of(request, principal)) is None:
                 return await local_record(self.requests.find(request), principal, cancel=cancel)
-            return await self.peers.response_record(owner, request, principal, cancel=cancel)
+            record = await self.peers.response_record(owner, request, principal, cancel=cancel)
+            return replace(record, owner_peer=owner, owner_loopback=self.context.loopback)
         except (aiohttp.ClientError, TimeoutError) as error:
             log.debug("relay.failed", request_id=request, why=str(error))
             raise ClientError(ErrorType.UNAVAILABLE, "the response's gateway did not respond; try again") from None
@@ -91,11 +117,26 @@ class StoredResponses(StreamObserver):
 
     async def delete(self, response: str, principal: Principal) -> None:
         """Cancel and delete a response. Raises ClientError."""
-        await self.find(response, principal, cancel=True)
+        record = await self.find(response, principal, cancel=True)
+        request = request_of_response(response)
+        owner = record.owner_peer
+        if owner in ("", self.context.peer):
+            await self.forget(request)
+        elif within_reach(owner, record.owner_loopback, self.context.loopback):
+            await self.peers.forget_response(owner, request)
         try:
-            await self.store.delete(request_of_response(response))
+            await self.token_log.erase([request])
+            await self.store.delete(request, record.principal)
         except StoreError as error:
             raise _unavailable(error) from None
+
+    async def forget(self, request: str) -> None:
+        """Drop an ended response from memory, and return once this gateway will write no more of it."""
+        await asyncio.sleep(0)  # lets a stream that has just ended close
+        if saving := self._saving.get(request):
+            saving.cancel()
+        await self.store.forget(request)
+        await self.token_log.settle(request)
 
 
 def _unavailable(error: StoreError) -> ClientError:

@@ -8,6 +8,7 @@ outage, or from an owner that responds. See `domain.request.takeover` and ADR 6.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable
 from weakref import WeakValueDictionary
 
@@ -32,6 +33,7 @@ from infctl_daemon.gateway.auth.principal import ANYONE, Principal
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.delivery.respond import Responder, ResumeOptions
 from infctl_daemon.gateway.errors import ClientError
+from infctl_daemon.gateway.journal.budget import BudgetExceeded
 from infctl_daemon.gateway.journal.prompt_record import UnreadablePromptRecord
 from infctl_daemon.gateway.journal.records import Leases
 from infctl_daemon.gateway.journal.txn_batch import TxnBatcher, batches
@@ -122,7 +124,7 @@ class Takeover:
             if stored.prompt_record is None and (ours or over):
                 raise _unknown()
             if ours:
-                self._adopt(stored)
+                await self._adopt(stored)
                 return None
             if probe is OwnerProbe.WITHOUT and let_go != stored.revision:
                 let_go = stored.revision  # the owner flushed its records before it responded, so read them again
@@ -132,7 +134,7 @@ class Takeover:
                 return lead.owner_peer
             if verdict is TakeoverAction.TAKE:
                 if stored.complete:
-                    self._adopt(stored)
+                    await self._adopt(stored)
                     return None
                 if await self._take(stored, probe):
                     return None
@@ -184,7 +186,7 @@ class Takeover:
         if not (live := self._leases.live.current()) or not (expiring := self._leases.expiring()):
             raise ClientError(ErrorType.UNAVAILABLE, "this gateway has no lease yet")
         ours = [self._ours(one) for one in stored.choices]
-        restored = self._restore(ours, stored)  # first, so that we take nothing that we cannot continue
+        restored = await self._restore(ours, stored)  # first, so that we take nothing that we cannot continue
         await self._guard.check_takeover(restored.client_request)
         assert stored.prompt_record is not None
         records = [Put(stored.prompt_record.key, stored.prompt_record.value, expiring)]
@@ -197,7 +199,11 @@ class Takeover:
         ]
         # segments of a term that no record names are ignored, so only the last transaction commits
         *before, last = batches([put for one in stored.choices for put in one.segments(keys, expiring)], records)
+        token_log = self._restorer.token_log
+        token_log.charge(stored.lead.principal, sum(len(put.value) for puts in (*before, last) for put in puts))
         try:
+            with contextlib.suppress(BudgetExceeded):  # only a second takeover would miss the blocks
+                await token_log.renew_prompt(stored.prompt_record)
             for some in before:
                 if not (await self._writes.txn(unchanged[:1], some)).succeeded:
                     return False
@@ -227,20 +233,23 @@ class Takeover:
             taken = msgspec.structs.replace(taken, regenerated_from=min(earlier, count))
         return taken if one.complete else msgspec.structs.replace(taken, attempt=0, state="MIGRATING", committed=count)
 
-    def _restore(self, records: list[StreamRecord], stored: StoredRequest) -> RestoredRequest:
+    async def _restore(self, records: list[StreamRecord], stored: StoredRequest) -> RestoredRequest:
         """Rebuild the request. Raises ClientError if this gateway cannot continue it."""
         if stored.prompt_record is None:
             message = "the gateway that had this request is gone, and the request was not journalled"
             raise ClientError(ErrorType.NOT_RECOVERABLE, message)
         try:
-            return self._restorer.restore(records, decode(PromptRecord, stored.prompt_record.value), stored.choices)
+            prompt = await self._restorer.token_log.blocks.load(PromptRecord, stored.prompt_record.value)
+            return self._restorer.restore(records, prompt, stored.choices)
+        except StoreError as error:
+            raise _unavailable(error) from None
         except (BadRecord, UnreadablePromptRecord) as error:
             log.warning("store.bad_record", key=stored.prompt_record.key, why=str(error))
             raise ClientError(ErrorType.NOT_RECOVERABLE, "the stored request cannot be read") from None
 
-    def _adopt(self, stored: StoredRequest) -> None:
+    async def _adopt(self, stored: StoredRequest) -> None:
         """Load a request that etcd already shows as ours, or that has ended. Raises ClientError."""
-        restored = self._restore([one.record for one in stored.choices], stored)
+        restored = await self._restore([one.record for one in stored.choices], stored)
         self._begin(restored, [one.stored.mod_revision for one in stored.choices])
 
     def _begin(self, restored: RestoredRequest, revisions: list[int]) -> None:

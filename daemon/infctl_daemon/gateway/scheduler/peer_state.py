@@ -62,6 +62,8 @@ class PeerState:
         elif name in self._reports or len(self._reports) < MAX_PEERS:
             try:
                 record = decode(GatewayRecord, value)
+                if not record.reads_split_records:
+                    self._context.old_peer_seen_at = self._context.now()
             except BadRecord as error:
                 log.warning("store.bad_record", key=key, why=error.message)
                 return

@@ -19,7 +19,8 @@ from infctl.domain.request.events import ErrorType
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.delivery.respond import Responder
 from infctl_daemon.gateway.errors import INTERNAL_ERROR, ClientError, invalid
-from infctl_daemon.gateway.journal.prompt_record import prompt_record_of
+from infctl_daemon.gateway.journal.budget import KEY_BYTES, BudgetExceeded
+from infctl_daemon.gateway.journal.prompt_record import estimate_size, prompt_record_of
 from infctl_daemon.gateway.journal.records import RecordPublisher
 from infctl_daemon.gateway.journal.token_log import TokenLog
 from infctl_daemon.gateway.protocols.registry import APIS, ParsedRequest, ResponseInfo
@@ -116,11 +117,18 @@ class Pipeline:
         self._check(prepared)
         binding: IdempotencyBinding | None = None
         restart = partial(self.guard.restart, prepared.batch, caller.principal.name)
+        if caller.options.key and not self.token_log.budget.has_room(caller.principal.name):
+            repeated = await self.idempotency.repeat(request, caller, stream=prepared.batch.stream)
+            if repeated is not None:
+                return repeated
+            message = f"the idempotency key cannot be stored: {BudgetExceeded(caller.principal.name).message}"
+            raise ClientError(ErrorType.UNAVAILABLE, message)
         if caller.options.key:
             joined = await self.idempotency.join(request, caller, request_id, restart, stream=prepared.batch.stream)
             if isinstance(joined, web.StreamResponse):
                 return joined
             binding = joined
+            self.token_log.charge(caller.principal.name, 2 * KEY_BYTES)
         try:
             if replaced := request.headers.get(REPLACES):
                 await restart(replaced)
@@ -168,7 +176,9 @@ class Pipeline:
 
         Raises ClientError if it requires a journal that it cannot have, or if the gateway is shutting down.
         """
-        why_not = prepared.blocker or ("store-full" if self.token_log.full else "")
+        why_not = prepared.blocker
+        if not why_not and not self.token_log.budget.has_room(prepared.caller.principal.name, estimate_size(prepared)):
+            why_not = "store-full"
         if why_not and prepared.caller.options.journal is JournalMode.SYNC:
             message = f"this request cannot be journalled: {why_not}"
             if why_not == "store-full":
@@ -193,7 +203,10 @@ class Pipeline:
         def open_journal() -> None:
             if not all(stream.ended.is_set() for stream in streams):
                 self.token_log.open(
-                    streams, partial(prompt_record_of, request_id, created, prepared, sync=sync), sync=sync
+                    streams,
+                    partial(prompt_record_of, request_id, created, prepared, sync=sync),
+                    sync=sync,
+                    size=estimate_size(prepared),
                 )
 
         for stream in streams:
@@ -252,6 +265,6 @@ class Pipeline:
             record = partial(
                 prompt_record_of, client_request.id, created, prepared, sync=lead.journal is JournalMode.SYNC
             )
-            self.token_log.write_prompt(lead, record, soon=True)
+            self.token_log.write_prompt(lead, record, estimate_size(prepared), soon=True)
         log.info("stream.variant_changed", request_id=client_request.id, revision=prepared.served.record.revision)
         self.replays.wake()

@@ -93,7 +93,7 @@ class ResponsesRoutes:
     async def _ended(self, response: str, principal: Principal, param: str) -> ResponseRecord:
         """Return a response that the field `param` names."""
         try:
-            record = await self.responses.find(response, principal)
+            record = await self.responses.find_history(response, principal)
         except ClientError as error:
             if error.status == 404:
                 message = f"{param}: {error.message}; send the conversation in input instead"

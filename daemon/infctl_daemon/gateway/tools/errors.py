@@ -10,6 +10,13 @@ from infctl.domain.request.events import ErrorType
 from infctl.store.codec import BadRecord
 from infctl_daemon.gateway.errors import ClientError
 
+FULL_RETRY_AFTER = 60
+
+
+def ledger_full(why: str) -> ClientError:
+    message = f"the tool ledger is full: {why}"
+    return ClientError(ErrorType.OVERLOADED, message, code="tool_ledger_full", retry_after=FULL_RETRY_AFTER)
+
 
 @contextmanager
 def ledger_errors() -> Iterator[None]:

@@ -23,11 +23,13 @@ from infctl.store.keys import Keys
 from infctl.store.stamp import now_text
 from infctl.store.tool_records import LEASE, RECORD, ToolData, ToolEntry, ToolRecord, calls_in, decode_entry
 from infctl_daemon.gateway.errors import ClientError
+from infctl_daemon.gateway.journal.budget import KEY_BYTES, BudgetExceeded
 from infctl_daemon.gateway.journal.wait import wait_for_change
+from infctl_daemon.gateway.tools.errors import ledger_full
 from infctl_daemon.gateway.tools.space import LedgerSpace
 
 TRIES = 5  # of a write that loses a race
-FULL_RETRY_AFTER = 60
+RECORD_BYTES = 400 + 2 * KEY_BYTES  # of a call, without its data
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +65,8 @@ class ToolLedger:
             if known and not execution.held_by(claim.id):
                 return known, read.data
             compares, ops = ([], []) if known else await self._admit(key, principal, read)
+            if not self.space.budget.has_room(principal, RECORD_BYTES + len(arguments), started=bool(known)):
+                raise ledger_full(BudgetExceeded(principal).message)
             now, data = now_text(), ToolData(arguments=arguments)
             record = ToolRecord(
                 execution=execution,
@@ -101,6 +105,9 @@ class ToolLedger:
                 return known, read.data
             record = replace(known.record, execution=execution, updated_at=now_text())
             data = replace(data, arguments=read.data.arguments)
+            if data.result is not None and not self.space.budget.has_room(principal, len(encode(data)), started=True):
+                message = f"{BudgetExceeded(principal).message}; record the outcome with result_omitted"
+                raise ClientError(ErrorType.INVALID_REQUEST, message, code="tool_ledger_full", param="result")
             if written := await self._write(key, principal, known, record, data):
                 return written, data
         raise _contended()
@@ -148,8 +155,7 @@ class ToolLedger:
             message = f"the request of {key} was restarted; run the calls of the new response instead"
             raise ClientError(ErrorType.CONFLICT, message, code="tool_call_superseded")
         if isinstance(room := await self.space.reserve(principal, read.counts), str):
-            message = f"the tool ledger is full: {room}"
-            raise ClientError(ErrorType.OVERLOADED, message, code="tool_ledger_full", retry_after=FULL_RETRY_AFTER)
+            raise ledger_full(room)
         return [room[0], Compare.absent(self.keys.tool_restart(key.request, principal))], [room[1]]
 
     async def _write(
@@ -163,12 +169,15 @@ class ToolLedger:
         ops: Sequence[Op] = (),
     ) -> ToolEntry | None:
         """Replace `known`, with a new lease for the executor if the call is running. Return None after a lost race."""
-        place, retention = self.keys.tool_call(key, principal), await self.space.lease()
+        value = encode(data)
+        self.space.charge(principal, RECORD_BYTES + len(value))  # before any wait, so that concurrent calls see it
+        place = self.keys.tool_call(key, principal)
+        retention = await self.space.lease()
         stored = known.stored if known else Stored(record, {})
         lease = (await self.store.grant(record.lease_seconds)).id if record.execution.state is State.RUNNING else 0
         writes = [
             Put(place + RECORD, stored.encode(record), retention),
-            Put(self.keys.tool_data(key, principal), encode(data), retention),
+            Put(self.keys.tool_data(key, principal), value, retention),
             Put(place + LEASE, encode(Record()), lease) if lease else Delete(place + LEASE),
         ]
         try:

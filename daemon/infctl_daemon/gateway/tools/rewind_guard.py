@@ -20,9 +20,10 @@ from infctl.store.codec import Record, encode
 from infctl.store.keys import Keys
 from infctl.store.tool_records import calls_in
 from infctl_daemon.gateway.errors import ClientError, invalid
+from infctl_daemon.gateway.journal.budget import KEY_BYTES, BudgetExceeded
 from infctl_daemon.gateway.request.generation import RequestBatch
 from infctl_daemon.gateway.streams.request_registry import ClientRequest
-from infctl_daemon.gateway.tools.errors import ledger_errors
+from infctl_daemon.gateway.tools.errors import ledger_errors, ledger_full
 from infctl_daemon.gateway.tools.space import LedgerSpace
 
 REPLACES = "x-infctl-replaces"
@@ -64,6 +65,9 @@ class RewindGuard:
         if not _tools_of(batch):
             return
         earlier = request_of(earlier) or earlier
+        if not self.space.budget.has_room(principal, 2 * KEY_BYTES, started=True):
+            raise ledger_full(BudgetExceeded(principal).message)
+        self.space.charge(principal, 2 * KEY_BYTES)
         with ledger_errors(), contextlib.suppress(StoreDenied):
             counts = (await self.store.range(self.keys.tool_counts(principal))).kvs
             if not isinstance(room := await self.space.reserve(principal, counts), str):  # if full, claims fail anyway

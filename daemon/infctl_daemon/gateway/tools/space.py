@@ -14,11 +14,10 @@ from infctl.domain.ids import made_at
 from infctl.ports.store import Compare, KeyValue, Put, Relation, Store, Target
 from infctl.store.codec import Record, encode
 from infctl.store.keys import Keys
+from infctl_daemon.gateway.journal.budget import StorageBudget
 from infctl_daemon.gateway.journal.leases import KEYS_PER_LEASE
-from infctl_daemon.gateway.journal.space import SpaceGuard
 
 PERIODS = 24  # per retention
-FULL_ABOVE = 0.5  # of etcd's quota; the journal stops later
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,9 +30,11 @@ class ToolSettings:
 
 
 class LedgerSpace:
-    def __init__(self, store: Store, keys: Keys, settings: ToolSettings, etcd: SpaceGuard) -> None:
+    def __init__(self, store: Store, keys: Keys, settings: ToolSettings, budget: StorageBudget) -> None:
         self.settings = settings
-        self._store, self._keys, self._etcd = store, keys, etcd
+        self.budget = budget
+        self._store = store
+        self._keys = keys
         self._period = settings.retention / PERIODS
         self._lease, self._uses, self._until = 0, 0, 0.0
 
@@ -50,6 +51,10 @@ class LedgerSpace:
         self._uses += 1
         return self._lease
 
+    def charge(self, principal: str, size: int) -> None:
+        """Count bytes that are written on `lease`."""
+        self.budget.charge(principal, size, (time.time() // self._period + PERIODS + 4) * self._period)
+
     def lease_lost(self) -> None:
         self._until = 0.0
 
@@ -58,8 +63,6 @@ class LedgerSpace:
 
         `counts` are the keys under `Keys.tool_counts`.
         """
-        if self._etcd.used > FULL_ABOVE:
-            return f"etcd is more than {FULL_ABOVE:.0%} full"
         limit = self.settings.max_executions
         if sum(kv.version for kv in counts) >= limit:
             return f"{principal} has {limit} recorded executions (tools.maxExecutions)"

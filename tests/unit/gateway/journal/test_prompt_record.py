@@ -8,9 +8,7 @@ from infctl.store.codec import decode, encode
 from infctl.store.records import EndpointRecord
 from infctl.store.stream_records import PromptRecord
 from infctl_daemon.gateway.journal.prompt_record import (
-    MAX_BYTES,
     MAX_CHOICES,
-    MAX_IDS,
     MAX_LOGPROBS,
     UnreadablePromptRecord,
     blocker,
@@ -97,10 +95,9 @@ def test_what_no_other_gateway_could_go_on_with_is_known_beforehand() -> None:
     listed = chat(b',"n":2,"logprobs":true,"top_logprobs":20')
     assert blocker(listed, jobs_of(listed), Contract.EXACT) == ""
     (large,) = jobs_of(batch)
-    large.prompt_ids = [1] * (MAX_IDS + 1)
-    assert blocker(batch, [large], Contract.EXACT) == "too-large"
+    large.prompt_ids = [1] * 1_000_000
+    assert blocker(batch, [large], Contract.EXACT) == ""
     for much in (
-        chat(b',"ebnf":"%s"' % (b"x" * MAX_BYTES)),
         chat(b',"n":%d' % (MAX_CHOICES + 1)),
         read_generate(b'{"input_ids":[1,2,3],"return_logprob":true,"top_logprobs_num":%d}' % MAX_LOGPROBS),
     ):

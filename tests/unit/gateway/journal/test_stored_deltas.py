@@ -4,9 +4,10 @@ from infctl.adapters.memory_store import MemoryStore
 from infctl.store.codec import decode, encode
 from infctl.store.stream_records import DELTAS, PromptRecord
 from infctl_daemon.gateway.journal.prompt_record import restore_jobs
-from infctl_daemon.gateway.journal.token_log import JournalSettings, TokenLog
+from infctl_daemon.gateway.journal.token_log import JournalSettings
 from infctl_daemon.gateway.protocols.chat.engine_chat import engine_batch
 from infctl_engine.protocol import Rendered
+from tests.support.storage import make_token_log
 from tests.support.stream_client import until
 from tests.unit.gateway.journal.test_prompt_record import ENDPOINT, stored
 from tests.unit.gateway.journal.test_writer import running
@@ -19,7 +20,7 @@ async def test_deltas_survive_two_takeovers():
     lease = (await store.grant(60)).id
     stream = stream_of(f"{REQUEST}00")
     async with running(store) as journal:
-        token_log = TokenLog(store, journal, KEYS, lambda: lease, JournalSettings())
+        token_log = make_token_log(store, journal, lambda: lease, JournalSettings())
         token_log.follow(stream, sync=False)
         for number in range(200):
             stream.tokens += [number] * 3

@@ -12,9 +12,11 @@ from infctl.store.codec import decode, encode
 from infctl.store.keys import Keys
 from infctl.store.records import StreamRecord
 from infctl.store.stream_records import PromptRecord, SegmentRecord
+from infctl_daemon.gateway.auth.principal import ANYONE
 from infctl_daemon.gateway.journal import token_log as module
 from infctl_daemon.gateway.journal.token_log import SEGMENT, JournalSettings, TokenLog
 from infctl_daemon.gateway.streams.fence import Fence
+from tests.support.storage import make_token_log
 from tests.support.stream_client import until
 from tests.unit.gateway.journal.test_writer import running
 
@@ -74,7 +76,14 @@ def stream_of(lost: list[int]) -> SimpleNamespace:
     state = SimpleNamespace(epoch=SimpleNamespace(term=1), owned=True)
     job = SimpleNamespace(logprobs=None, deltas=[])
     return SimpleNamespace(
-        id="r1", tokens=[], buffer=None, fence=fence_of(lost), state=state, job=job, needs_prompt_write=True
+        id="r1",
+        tokens=[],
+        buffer=None,
+        fence=fence_of(lost),
+        state=state,
+        job=job,
+        needs_prompt_write=True,
+        caller=SimpleNamespace(principal=ANYONE),
     )
 
 
@@ -83,7 +92,7 @@ async def test_tokens_go_to_the_store_as_they_grow_and_all_of_it_goes_in_the_end
     lease = (await store.grant(60)).id
     stream = stream_of([])
     async with running(store) as journal:
-        ledger = TokenLog(store, journal, KEYS, lambda: lease, JournalSettings(interval=0.01))
+        ledger = make_token_log(store, journal, lambda: lease, JournalSettings(interval=0.01))
         work = asyncio.create_task(ledger.run())
         ledger.open([stream], lambda: PromptRecord(stream="r1", surface="chat", created=1, ids=[1]), sync=False)
         for n in range(SEGMENT + 40):
@@ -105,7 +114,7 @@ async def test_tokens_that_came_before_the_journal_was_opened_are_written_too() 
     stream = stream_of([])
     stream.tokens += [7, 8]
     async with running(store) as journal:
-        ledger = TokenLog(store, journal, KEYS, lambda: lease, JournalSettings())
+        ledger = make_token_log(store, journal, lambda: lease, JournalSettings())
         ledger.open([stream], lambda: PromptRecord(stream="r1", surface="chat", created=1, ids=[1]), sync=False)
         stream.tokens.append(9)
         ledger.flush()
@@ -128,7 +137,7 @@ async def test_many_streams_share_the_writes_that_a_gateway_has(monkeypatch: pyt
     written: Counter[str] = Counter()
     journal = SimpleNamespace(put=lambda key, *_, **__: written.update([key.split("/")[-3]]))
     streams = [stream_of([]) for _ in range(50)]
-    ledger = TokenLog(MemoryStore(), journal, KEYS, lambda: 1, JournalSettings(interval=0.01))
+    ledger = make_token_log(MemoryStore(), journal, lambda: 1, JournalSettings(interval=0.01))
     for number, stream in enumerate(streams):
         stream.id = f"r{number}"
         ledger.follow(stream, sync=False)
@@ -149,7 +158,7 @@ async def test_a_stream_that_begins_while_the_clock_sleeps_is_written_when_it_wa
     written: list[str] = []
     journal = SimpleNamespace(put=lambda key, *_, **__: written.append(key))
     stream = stream_of([])
-    ledger = TokenLog(MemoryStore(), journal, KEYS, lambda: 1, JournalSettings())
+    ledger = make_token_log(MemoryStore(), journal, lambda: 1, JournalSettings())
     ledger._now = lambda: 0.0
     slept: list[float] = []
 

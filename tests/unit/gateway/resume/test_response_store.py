@@ -1,6 +1,7 @@
 """Stored responses: who may read them, their bounds, and what happens when etcd is full or down."""
 
 import asyncio
+import os
 from contextlib import asynccontextmanager
 
 import pytest
@@ -21,15 +22,17 @@ pytestmark = pytest.mark.asyncio
 ID = "r" + "2" * 26
 
 
-def record(size=10):
-    return ResponseRecord(principal="ann", input=[{"content": "x" * size}], response={"status": "completed"})
+def record(size=0, principal="ann"):
+    return ResponseRecord(
+        principal=principal, input=[{"content": os.urandom(size // 2).hex()}], response={"status": "completed"}
+    )
 
 
 @asynccontextmanager
 async def stores(**settings):
     """Yield a gateway and two running stores on its etcd."""
     async with in_process() as gateway:
-        given = gateway.context, gateway.store, ResponseSettings(**settings), gateway.token_log.space
+        given = gateway.context, gateway.blocks, ResponseSettings(**settings)
         pair = ResponseStore(*given), ResponseStore(*given)
         tasks = [asyncio.create_task(part.run()) for one in pair for part in (one, one.lease)]
         try:
@@ -42,12 +45,12 @@ async def stores(**settings):
 
 async def in_etcd(gateway):
     prefix = gateway.context.keys.response("")
-    return {kv.key.removeprefix(prefix) for kv in (await gateway.store.range(prefix)).kvs}
+    return {kv.key.removeprefix(prefix) for kv in (await gateway.store.range(prefix)).kvs if "@" not in kv.key}
 
 
 async def test_only_its_principal_or_an_operator_finds_a_response():
     async with in_process() as gateway:
-        gateway.response_store.put(ID, record())
+        await gateway.response_store.put(ID, record())
         find, delete = gateway.responses.find, gateway.responses.delete
         for call in (find, delete):
             with pytest.raises(ClientError) as refused:
@@ -64,29 +67,37 @@ async def test_only_gateways_and_admins_have_the_keys_in_etcd():
         assert found == {Role.GATEWAY: True, Role.ADMIN: True}
 
 
-async def test_the_oldest_leave_memory_and_etcd_when_the_size_limit_is_reached():
-    async with stores(max_bytes=100_000) as (gateway, ours, theirs):
+async def test_full_memory_drops_the_largest_principals_oldest():
+    async with stores(max_bytes=100_000) as (_, store, _):
+        await store.put("other", record(principal="bob"))
         for name in "abcdefghijkl":
-            ours.put(name, record(10_000))
-            await until(lambda name=name: theirs.get(name), 30, "it is shared")
-        ours.put("huge", record(50_000))
-        assert await in_etcd(gateway) == set("defghijkl")
-        assert [await ours.get(name) for name in ("c", "huge")] == [None, None]
+            await store.put(name, record(10_000))
+        await store.put("huge", record(50_000))
+        assert [name for name in ("other", "a", "l", "huge") if await store.get_cached(name)] == ["other", "l"]
+
+
+async def test_history_in_memory_does_not_wait_for_the_store(monkeypatch):
+    async with in_process() as gateway, asyncio.timeout(30):
+        for method in ("get", "txn"):
+            monkeypatch.setattr(gateway.store, method, lambda *_, **__: asyncio.Event().wait())
+        await gateway.response_store.put(ID, record())
+        assert await gateway.responses.find_history(f"resp_{ID}", Principal("ann"))
 
 
 async def test_a_response_expires_everywhere(monkeypatch):
     async with stores(retention=600) as (_, ours, theirs):
-        ours.put("a", record())
+        await ours.put("a", record())
         stored = await until(lambda: theirs.get("a"), 30, "it is shared")
         monkeypatch.setattr(response_store, "now_ms", lambda: stored.expires_ms)
         assert [await ours.get("a"), await theirs.get("a")] == [None, None]
 
 
 async def test_a_deletion_hides_a_late_write():
-    async with stores() as (_, ours, theirs):
-        await theirs.delete("a")
-        ours.put("a", record())
+    async with stores() as (gateway, ours, theirs):
+        await theirs.delete("a", "ann")
+        await ours.put("a", record(20_000))
         await ours.drain(30)
+        assert [kv.key for kv in (await gateway.store.range("/")).kvs] == [Keys().response_deleted("a")]
         for one in (ours, theirs):
             with pytest.raises(ResponseDeleted):
                 await one.get("a")
@@ -94,11 +105,11 @@ async def test_a_deletion_hides_a_late_write():
 
 async def test_a_filling_etcd_gets_nothing_until_it_has_room():
     async with stores() as (gateway, ours, theirs):
-        gateway.token_log.space.used = 0.5
-        ours.put("a", record())
+        gateway.budget.total = 0
+        await ours.put("a", record())
         await ours.drain(30)
         assert await ours.get("a") and await in_etcd(gateway) == set()
-        gateway.token_log.space.used = 0.1
+        gateway.budget.total = 1 << 20
         await until(lambda: theirs.get("a"), 30, "it is shared")
 
 
@@ -108,7 +119,7 @@ async def test_without_etcd_a_gateway_serves_its_own_responses(monkeypatch):
 
     async with in_process() as gateway:
         monkeypatch.setattr(gateway.store, "txn", down)
-        gateway.response_store.put(ID, record())
+        await gateway.response_store.put(ID, record())
         assert await gateway.responses.find(f"resp_{ID}", Principal("ann"))
         with pytest.raises(ClientError) as refused:
             await gateway.responses.find(f"resp_{ID[:-1]}3", Principal("ann"))

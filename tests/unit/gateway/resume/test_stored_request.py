@@ -9,10 +9,11 @@ from infctl.adapters.memory_store import MemoryStore
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from infctl.store.records import StreamRecord
-from infctl_daemon.gateway.journal.token_log import JournalSettings, TokenLog
+from infctl_daemon.gateway.journal.token_log import JournalSettings
 from infctl_daemon.gateway.request.logprobs import Logprobs
 from infctl_daemon.gateway.resume.stored_request import StoredRequest, read_stored, wanted
 from infctl_daemon.gateway.streams.fence import Fence
+from tests.support.storage import make_token_log
 from tests.support.stream_client import until
 from tests.unit.gateway.journal.test_writer import running
 from tests.unit.gateway.request.test_logprobs import meta, take
@@ -43,7 +44,7 @@ async def test_log_probabilities_of_each_answer_are_kept_with_its_tokens(top: in
     lease = (await store.grant(60)).id
     listed, plain = stream_of(f"{REQUEST}00", known), stream_of(f"{REQUEST}01")
     async with running(store) as journal:
-        ledger = TokenLog(store, journal, KEYS, lambda: lease, JournalSettings())
+        ledger = make_token_log(store, journal, lambda: lease, JournalSettings())
         for stream in (listed, plain):
             ledger.follow(stream, sync=False)
         for number in range(300):
@@ -77,7 +78,7 @@ async def test_an_answer_that_ended_is_kept_until_the_last_one_of_its_request_ha
     lease = (await store.grant(60)).id
     first, second = stream_of(f"{REQUEST}00"), stream_of(f"{REQUEST}01")
     async with running(store) as journal:
-        ledger = TokenLog(store, journal, KEYS, lambda: lease, JournalSettings(interval=0.01))
+        ledger = make_token_log(store, journal, lambda: lease, JournalSettings(interval=0.01))
         work = asyncio.create_task(ledger.run())
         for stream in (first, second):
             ledger.follow(stream, sync=False)

@@ -104,7 +104,7 @@ async def test_a_long_request_outlives_its_first_lease_and_is_taken_over_without
         found = await stored()
         long_ago = {"started_at": text_of(now_ms() - 3_600_000), "deadline_at": text_of(now_ms() - 3_000_000)}
         records = [replace_field(one.record, **long_ago) for one in found.choices]
-        taken = gateway.takeover._restore(records, found).client_request.streams[0]
+        taken = (await gateway.takeover._restore(records, found)).client_request.streams[0]
         assert not records[0].deadline
         assert taken.state.no_progress == 600 and taken.state.deadline > gateway.context.now()
 

@@ -225,8 +225,18 @@ async def test_records_are_bounded_in_number_and_all_expire():
             scene.store.expire(lease)
         assert (await scene.store.range("/")).kvs == ()
         assert await scene.tool()(scene.key, invoice=1) == "paid"
-        scene.gateway.token_log.space.used = 0.51
+        scene.gateway.budget.share = 0
         assert await scene.post(new_key(), CLAIM) == "tool_ledger_full"
+
+
+async def test_outcome_is_recorded_without_room_for_its_result(scene):
+    async def fill_budget():
+        scene.gateway.budget.share = 0
+        return "paid"
+
+    assert await scene.tool(fill_budget)(scene.key, invoice=1) == "paid"
+    with pytest.raises(ToolResultOmitted):
+        await scene.tool()(scene.key, invoice=1)
 
 
 async def test_bad_requests_claim_nothing(scene):

@@ -1,12 +1,15 @@
 """What a gateway does as etcd fills, and whose history it may discard."""
 
+import time
+
 import pytest
 
 from infctl.adapters.memory_store import MemoryStore
 from infctl.domain.errors import StoreDenied
 from infctl.store.keys import Keys
-from infctl_daemon.gateway.journal import space
-from infctl_daemon.gateway.journal.space import SpaceGuard
+from infctl_daemon.gateway.journal import compaction
+from infctl_daemon.gateway.journal.compaction import Compactor
+from tests.support.storage import make_budget
 
 KEYS = Keys()
 
@@ -31,20 +34,36 @@ class WithRoles(MemoryStore):
 async def test_only_an_etcd_that_is_known_to_be_ours_is_compacted(
     monkeypatch, kind, other_key, setting, size, compacted
 ):
-    monkeypatch.setattr(space, "HISTORY", 0.0)
+    monkeypatch.setattr(compaction, "HISTORY", 0.0)
     store = kind()
     await store.put(other_key, b"{}")
     await store.put(KEYS.prompt("r1"), b"x" * size)
-    await SpaceGuard(store, KEYS, 1000, setting).check()
+    await make_budget(store, 1000, Compactor(store, KEYS, setting)).check()
     assert bool(store.compact_revision) == compacted
 
 
-async def test_the_guard_follows_the_size_both_ways():
+async def test_total_follows_the_size_both_ways():
     store = MemoryStore()
-    guard = SpaceGuard(store, KEYS, 1000, "never")
-    seen = []
+    budget = make_budget(store, 1000)
+    room = []
     for size in (100, 650, 850, 100):
         await store.put(KEYS.prompt("r1"), b"x" * size)
-        await guard.check()
-        seen.append((guard.full, guard.critical))
-    assert seen == [(False, False), (True, False), (True, True), (False, False)]
+        await budget.check()
+        room.append((budget.has_room("amy"), budget.has_room("amy", started=True)))
+    assert room == [(True, True), (False, True), (False, False), (True, True)]
+
+
+async def test_deleted_bytes_count_until_compaction(monkeypatch):
+    store = MemoryStore()
+    writer, deleter = (
+        make_budget(store, compactor=Compactor(store, KEYS, "always"), max_bytes_per_key=1000) for _ in range(2)
+    )
+    now = time.time()
+    writer.charge("amy", 900, now + 3600)
+    deleter.refund("amy", 900, now + 3600)
+    for seconds, has_room in ((0, False), (110, True)):
+        monkeypatch.setattr(time, "time", lambda seconds=seconds: now + seconds)
+        await deleter.check()
+        await writer.check()
+        assert writer.has_room("amy", 500) == has_room
+        assert writer.has_room("bob", 500)
