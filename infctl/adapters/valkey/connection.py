@@ -24,9 +24,7 @@ from infctl.ports.request_store import RequestStoreAddress, RequestStoreCredenti
 
 Command = tuple[str | bytes | int, ...]
 MAX_CALLS = 32  # at a time; each takes a connection to every server that it needs
-CONNECT_TIMEOUT = 1.0
-REPLY_TIMEOUT = 2.5  # below the journal's timeout, so that the client itself notices a silent primary and looks again
-SENTINEL_TIMEOUT = 0.5
+TIMEOUT = 2.5  # below the journal's timeout, so that the client itself notices a silent primary and looks again
 CREDENTIALS_HINT = (
     "gateways take the password and certificates from requestStore in gateway.yaml; "
     "infctl and node daemons from INFCTL_REQUEST_STORE_PASSWORD_FILE, _USER, _CA, _CERT and _KEY"
@@ -61,8 +59,7 @@ class Connection:
                 startup_nodes=nodes, require_full_coverage=False, dynamic_startup_nodes=False, **options
             )
         elif address.mode == "sentinel":
-            quick = options | {"socket_timeout": SENTINEL_TIMEOUT, "socket_connect_timeout": SENTINEL_TIMEOUT}
-            sentinel = Sentinel(address.hosts, sentinel_kwargs=quick, **options)
+            sentinel = Sentinel(address.hosts, sentinel_kwargs=options, **options)
             self._sentinels = sentinel.sentinels
             self.client = sentinel.master_for(address.primary)
         else:
@@ -122,8 +119,8 @@ def _build_options(address: RequestStoreAddress, credentials: RequestStoreCreden
     options: dict[str, Any] = {
         "protocol": 2,
         "retry": Retry(NoBackoff(), 0),
-        "socket_timeout": REPLY_TIMEOUT,
-        "socket_connect_timeout": CONNECT_TIMEOUT,
+        "socket_timeout": TIMEOUT,
+        "socket_connect_timeout": TIMEOUT,
     }
     if credentials.password_file is not None:
         options["credential_provider"] = _PasswordFile(credentials)

@@ -152,7 +152,7 @@ async def test_takeover_with_lost_tokens(cluster):
     async with client.with_options(base_url=f"{cluster.url}/v1") as client:
         async with await client.responses.retrieve(cursors[whole], stream=True, starting_after=14) as events:
             assert (await anext(events)).sequence_number == 15
-        with pytest.raises(openai.ConflictError, match="position_unknown"):
+        with pytest.raises(openai.ConflictError, match="from the start"):
             await client.responses.retrieve(cursors[cut], stream=True, starting_after=14)
         for response in cursors.values():
             await client.responses.cancel(response)
@@ -203,9 +203,9 @@ async def test_data_in_etcd_is_still_read(cluster):
 @pytest.mark.long
 async def test_drain_counts_moved_streams(cluster):
     _, task = await start_stream(cluster.url, body(tokens=ENDLESS), group="a", headers=SYNC)
-    out = await run_cli(cluster, "restart", "group/a", "--deadline", "1s", "--yes")
+    out = await run_cli(cluster, "restart", "group/a", "--now", "--yes")
     task.cancel()
-    assert "1 migrated" in out
+    assert "1 moved" in out
 
 
 @pytest.mark.parametrize("fault", [pytest.param("frozen", marks=pytest.mark.long), "full", "down"])
