@@ -13,7 +13,11 @@ from infctl.adapters.etcd import EtcdStore
 from infctl.domain.errors import LeaseLost, RequestStoreUnavailable, StoreFull
 from infctl.domain.ids import stream_id
 from infctl.ports.store import Compare, Delete, Events, Get, Put, Relist
+from infctl.store.codec import encode
 from infctl.store.keys import Keys
+from infctl.store.records import StreamRecord
+from infctl_daemon.gateway.journal.writer import JournalWriter
+from infctl_daemon.gateway.streams.fence import Fence
 from tests.support.certs import Authority
 from tests.support.etcd import BINARIES, LiveEtcd
 from tests.support.stream_client import until
@@ -187,4 +191,28 @@ async def test_failover(tmp_path, mode, fault):
         valkey.servers[0].process.send_signal(fault)
         assert not await write()
         await until(write, 60, "the new primary takes writes", every=0.2)
+        await store.close()
+
+
+async def test_lost_takeover_fences_its_gateway(tmp_path):
+    request = new_request()
+    key = KEYS.stream(request)
+    async with running_valkey(tmp_path) as valkey:
+        store = valkey.connect()
+        server = valkey.servers[0].client
+        lease = (await store.grant(60)).id
+
+        async def write_record(owner, term):
+            record = StreamRecord(stream=request, owner=owner, term=term, attempt=1, state="DECODING")
+            return (await store.txn([], [Put(key, encode(record), lease)])).revision_of(key)
+
+        await write_record("first", 1)
+        (name,) = server.keys(f"*{key}")
+        on_replica = server.dump(name)
+        fence = Fence(key, "second", 0, 2, lambda term: None, revision=await write_record("second", 2))
+        server.restore(name, 0, on_replica, replace=True)
+        writer = JournalWriter(store, fence_all=True)
+        writer.put(KEYS.segment(request, 2, 5), b"x", lambda: lease, fence, fenced=False)
+        await writer.drain(30)
+        assert fence.gone and not (await store.range(KEYS.request_tokens(request))).kvs
         await store.close()
