@@ -46,7 +46,7 @@ def context(**fields):
     usual = {
         "name": "gw", "incarnation": 7, "keys": Keys(), "limits": Limits(), "recorder": SimpleNamespace(on=False),
         "counters": defaultdict(int), "metrics": MetricStore(), "now": lambda: 0.0, "call_soon": lambda work: work(),
-        "stopping": False, "replaced_by": "", "spawn": asyncio.ensure_future,
+        "stopping": False, "replaced_by": "", "spawn": asyncio.ensure_future, "valkey_url": "",
     }  # fmt: skip
     return SimpleNamespace(**usual | fields)
 
