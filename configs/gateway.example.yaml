@@ -52,12 +52,16 @@ snapshotMaxAgeSeconds: 900          # oldest snapshot to use if etcd is down at 
 journal:                            # lets another gateway continue resumable requests (docs/clients/resume.md)
   mode: interval                    # off, interval, or sync: each token is written to etcd before it is sent
   intervalSeconds: 0.25
-  quotaBytes: 2147483648            # etcd's --quota-backend-bytes; above 60 % of it no new streams are journalled
+  quotaBytes: 2147483648            # etcd's --quota-backend-bytes
   compact: auto                     # compact etcd only if it holds no other program's keys; or always, or never
+
+storage:                            # the budget for all that requests store
+  maxBytes: null                    # at most, and by default, 60 % of the store's capacity
+  maxBytesPerKey: null              # default: a quarter of that, or all of it without authentication
 
 responses:                          # stored responses of /v1/responses (docs/clients/responses.md)
   retentionSeconds: 3600            # 0 stores none
-  maxBytes: 134217728               # in this gateway's memory and in etcd; the oldest are dropped first
+  maxBytes: 134217728               # in this gateway's memory; the key with the most loses its oldest
 
 images:                             # limits for one chat request (docs/clients/images.md)
   maxCount: 100

@@ -171,5 +171,5 @@ async def test_a_stream_that_begins_while_the_clock_sleeps_is_written_when_it_wa
 
     monkeypatch.setattr(module, "asyncio", SimpleNamespace(sleep=sleep))
     with pytest.raises(asyncio.CancelledError):
-        await ledger.run()
+        await ledger._flush_periodically()
     assert written == [KEYS.segment("r1", 1, 0)] and slept == [0.25, 0.25]

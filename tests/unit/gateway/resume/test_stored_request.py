@@ -9,6 +9,7 @@ from infctl.adapters.memory_store import MemoryStore
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from infctl.store.records import StreamRecord
+from infctl_daemon.gateway.auth.principal import ANYONE
 from infctl_daemon.gateway.journal.token_log import JournalSettings
 from infctl_daemon.gateway.request.logprobs import Logprobs
 from infctl_daemon.gateway.resume.stored_request import StoredRequest, read_stored, wanted
@@ -26,7 +27,8 @@ def stream_of(name: str, logprobs: Logprobs | None = None) -> SimpleNamespace:
     state = SimpleNamespace(epoch=SimpleNamespace(term=1), owned=True)
     fence = Fence(KEYS.stream(name), "a", 7, 1, lambda term: None)
     job = SimpleNamespace(logprobs=logprobs, deltas=[])
-    return SimpleNamespace(id=name, tokens=[], buffer=None, fence=fence, state=state, job=job)
+    caller = SimpleNamespace(principal=ANYONE)
+    return SimpleNamespace(id=name, tokens=[], buffer=None, fence=fence, state=state, job=job, caller=caller)
 
 
 async def kept_of(store: MemoryStore, term: int = 1) -> StoredRequest:
