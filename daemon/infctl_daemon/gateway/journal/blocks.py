@@ -82,7 +82,7 @@ class BlockStore:
                 raise StoreError("other requests keep changing the shared content")
 
     async def _put_fields(self, key: str, content: Content, ttl: float, *, started: bool) -> None:
-        for digests in content.record.blocks.values():
+        for digests in sorted(content.record.blocks.values(), key=len):  # little is wasted if the largest is refused
             for _ in range(TRIES):
                 if await self._put_field(key, content.record.principal, digests, content.blocks, ttl, started=started):
                     break

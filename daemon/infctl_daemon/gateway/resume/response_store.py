@@ -196,13 +196,14 @@ class ResponseStore:
 
     async def _write_record(self, request: str, principal: str, content: Content) -> None:
         key = self._keys.response(request)
+        split_value = encode(content.record)
         try:
             value = await self._blocks.put(key, ResponseRecord, content, self.lease.ttl, started=False)
             charge = Charge(size=len(value) + 2 * KEY_BYTES, expires_at=int(time.time() + self.lease.ttl))
-            if not self._budget.has_room(principal, charge.size):
+            if not self._budget.has_room(principal, charge.size, started=value == split_value):
                 raise BudgetExceeded(principal, charge.size)
         except BudgetExceeded:
-            await self._blocks.release(key, encode(content.record))  # a deletion would not find them
+            await self._blocks.release(key, split_value)  # a deletion would not find them
             raise
         index_key = self._keys.response_index(principal) + request
         puts = [Put(key, value, self._lease()), Put(index_key, encode(charge), self._lease())]
