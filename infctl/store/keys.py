@@ -239,8 +239,8 @@ class Keys:
         return f"{self.root}tool-data/{key}/{principal}"
 
     def tool_run(self, request: str, principal: str) -> str:
-        """Return the prefix under which one run of an idempotency key, all of whose ids end alike, gets its claims."""
-        return f"{self.root}tools/runs/{principal}/{request[-13:]}/"
+        """Return the key that all runs of one idempotency key share, because their ids end alike."""
+        return f"{self.root}tools/runs/{principal}/{request[-13:]}"
 
     def tool_restart(self, request: str, principal: str) -> str:
         """Return the key that blocks claims of a request's calls, because another request has replaced it."""

@@ -25,6 +25,12 @@ class ToolRecord(Record, frozen=True, kw_only=True):
     resolved_by: str = ""
 
 
+class ToolRun(Record, frozen=True, kw_only=True):
+    """`tools/runs/<principal>/<ending>`: of the requests whose ids end alike, the one whose calls may be claimed."""
+
+    request: str
+
+
 class ToolData(Record, frozen=True, kw_only=True):
     """`tool-data/…`: what only the call's principal and operators may read. `arguments` is JSON, and may be cut."""
 

@@ -330,7 +330,7 @@ class Gateway:
             ImageLoader(settings.images, settings.media_hosts or (), self._session(256, 32)),
             ModelNames(table, settings.default_model, settings.accept_any_model),
             ResponsesRoutes(responses),
-            ToolRoutes(ToolLedger(store, context.keys, space)),
+            ToolRoutes(ToolLedger(store, context.keys, space, checks_runs=self._valkey is not None)),
             usage,
         )
         self.client_app = routes.app()

@@ -21,7 +21,7 @@ from infctl.ports.store import Compare, Delete, Get, KeyValue, Op, Put, Store
 from infctl.store.codec import Record, Stored, decode, encode
 from infctl.store.keys import Keys
 from infctl.store.stamp import now_text
-from infctl.store.tool_records import LEASE, RECORD, ToolData, ToolEntry, ToolRecord, calls_in, decode_entry
+from infctl.store.tool_records import LEASE, RECORD, ToolData, ToolEntry, ToolRecord, ToolRun, calls_in, decode_entry
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.journal.budget import KEY_BYTES, BudgetExceeded
 from infctl_daemon.gateway.journal.wait import wait_for_change
@@ -45,11 +45,12 @@ class Reading:
 
 @dataclass(eq=False)
 class ToolLedger:
-    """Its methods raise ClientError, StoreError and BadRecord."""
+    """Its methods raise ClientError, StoreError and BadRecord. `checks_runs`: idempotency keys may get lost."""
 
     store: Store
     keys: Keys
     space: LedgerSpace
+    checks_runs: bool = False
 
     async def claim(
         self, key: ToolKey, principal: str, claim: Claim, arguments: str, lease_seconds: float
@@ -156,7 +157,19 @@ class ToolLedger:
             raise ClientError(ErrorType.CONFLICT, message, code="tool_call_superseded")
         if isinstance(room := await self.space.reserve(principal, read.counts), str):
             raise ledger_full(room)
-        return [room[0], Compare.absent(self.keys.tool_restart(key.request, principal))], [room[1]]
+        compares = [room[0], Compare.absent(self.keys.tool_restart(key.request, principal))]
+        ops: list[Op] = [room[1]]
+        if self.checks_runs:
+            run_key = self.keys.tool_run(key.request, principal)
+            value = encode(ToolRun(request=key.request))
+            if (run := await self.store.get(run_key)) is None:
+                compares.append(Compare.absent(run_key))
+                self.space.charge(principal, KEY_BYTES + len(value))
+            elif (claimed := decode(ToolRun, run.value).request) != key.request:
+                message = f"request {claimed} had the same idempotency key, and its tool calls were claimed"
+                raise ClientError(ErrorType.CONFLICT, message, code="tool_call_superseded")
+            ops.append(Put(run_key, value, room[1].lease))
+        return compares, ops
 
     async def _write(
         self,
