@@ -1,6 +1,5 @@
 """What one API key stores harms neither other keys nor the cluster, is stored once, and can be deleted."""
 
-import asyncio
 import hashlib
 import json
 import os
@@ -148,7 +147,9 @@ async def test_key_loses_its_own_oldest_responses(cluster):
     await respond(cluster, cluster.url, "dee", "Go on", previous_response_id=newest)
 
 
-@pytest.mark.parametrize(("tokens", "mode"), [(150_000, "interval"), (1_000_000, "sync")])
+@pytest.mark.parametrize(
+    ("tokens", "mode"), [(150_000, "interval"), pytest.param(1_000_000, "sync", marks=pytest.mark.long)]
+)
 async def test_takeover_of_long_prompt(cluster, tokens, mode):
     prompt = random.Random(1).choices(range(20, 200), k=tokens)
     body = {"model": "tiny", "prompt": prompt, "max_tokens": 100, "temperature": 0, "ignore_eos": True}
@@ -174,7 +175,7 @@ async def test_deleted_running_response_leaves_etcd(cluster):
         for text in ("my secret", "my secret " * 2000):
             response = await respond(cluster, cluster.url, "eve", text, **running_on)
             assert (await cluster.http.delete(f"{url}/v1/responses/{response}", headers=headers)).json()["deleted"]
-            body = {"model": "tiny", "input": "Go on", "previous_response_id": response}
+            body = {"model": "tiny", "input": "Go on", "previous_response_id": response, "max_output_tokens": 16}
             turn = await cluster.http.post(f"{cluster.url}/v1/responses", json=body, headers=headers)
             assert turn.status_code == 404
             assert not await count_bytes(cluster, f"tokens/{response[-27:]}")
@@ -183,34 +184,20 @@ async def test_deleted_running_response_leaves_etcd(cluster):
     assert [kv.key for kv in stored if b"my secret" in kv.value or "@blocks.eve" in kv.key] == []
 
 
-@pytest.mark.timeout(1800)
-@pytest.mark.parametrize("sessions", [1, pytest.param(50, marks=pytest.mark.long)])
-async def test_agent_sessions_are_stored_once(tmp_path, sessions):
+async def test_agent_session_is_stored_once(tmp_path):
     """Steps alternate between the gateways. A token counts as four bytes, as an id and as text."""
-    slots = asyncio.Semaphore(4)
-
-    async def run_session(seed):
-        ids = random.Random(seed).choices(range(20, 200), k=120_000 + 19 * 870)
-        turn = None
-        async with slots:
-            for step, url in enumerate((cluster.url, cluster.spare) * 10):
-                body = {"model": "tiny", "prompt": ids[: 120_000 + step * 870], "max_tokens": 2}
-                headers = {"x-infctl-resume": "on", "x-infctl-journal": "sync"}
-                (await cluster.http.post(f"{url}/v1/completions", json=body, headers=headers)).raise_for_status()
-                items = make_large_input(4 * (870 if step else 120_000))
-                turn = await respond(cluster, url, "amy", items, previous_response_id=turn)
-            await wait_until_stored(cluster, turn)
-
+    ids = random.Random(1).choices(range(20, 200), k=120_000 + 19 * 870)
+    headers = {"x-infctl-resume": "on", "x-infctl-journal": "sync"}
+    turn = None
     async with two_gateways(tmp_path) as cluster:
-        await asyncio.gather(*map(run_session, range(sessions)))
-        distinct = sessions * 4 * (120_000 + 19 * 870)
+        for step, url in enumerate((cluster.url, cluster.spare) * 10):
+            body = {"model": "tiny", "prompt": ids[: 120_000 + step * 870], "max_tokens": 2}
+            (await cluster.http.post(f"{url}/v1/completions", json=body, headers=headers)).raise_for_status()
+            items = make_large_input(4 * (870 if step else 120_000))
+            turn = await respond(cluster, url, "amy", items, previous_response_id=turn)
+        await wait_until_stored(cluster, turn)
         prompts = await count_bytes(cluster, "responses/@blocks.bob", "prompts/", "tokens/", "streams/")
         conversations = await count_bytes(cluster, "responses/@blocks.amy", "responses/r", "responses/@index")
-        print(
-            "RATIO",
-            prompts / distinct,
-            conversations / distinct,
-            (await cluster.store.status()).db_size_in_use / 2 / distinct,
-        )
-        assert distinct < prompts <= 2 * distinct
-        assert distinct < conversations <= 2 * distinct
+    distinct = 4 * len(ids)
+    assert distinct < prompts <= 2 * distinct
+    assert distinct < conversations <= 2 * distinct

@@ -131,8 +131,9 @@ class StoredResponses(StreamObserver):
             raise _unavailable(error) from None
 
     async def forget(self, request: str) -> None:
-        """Drop an ended response from memory, and return once this gateway will write no more of it."""
-        await asyncio.sleep(0)  # lets a stream that has just ended close
+        """Drop an ended or cancelled response from memory, and return once this gateway will write no more of it."""
+        if client_request := self.requests.find(request):
+            await client_request.streams[0].ended.wait()  # for its worker to confirm the abort, which has a deadline
         if saving := self._saving.get(request):
             saving.cancel()
         await self.store.forget(request)
