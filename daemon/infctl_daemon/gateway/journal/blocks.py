@@ -30,7 +30,7 @@ from infctl_daemon.gateway.journal.writer import BATCH, MAX_BYTES
 
 BLOCKS_PER_TXN = 60  # with their links, within etcd's 128 operations
 EXTRA_TTL = 0.5  # of a record's; for so long, later records can use its blocks without writing them again
-TRIES = 5  # of a change that loses a race
+TRIES = 20  # of a change that loses a race
 
 
 @dataclass(eq=False)
@@ -139,8 +139,10 @@ class BlockStore:
         tree, links = self._locate(key, principal, digests)
         for link in (await self.store.txn([], [Get(links[-1]), Delete(links[-1])])).gets[0]:
             self.refund(principal, link)
-        for end in range(len(digests), 0, -BLOCKS_PER_TXN):
-            indexes = range(max(0, end - BLOCKS_PER_TXN), end)[::-1]
+        end = len(digests)
+        count = 4  # a step of a conversation usually has few blocks of its own
+        while end:  # looks again after each deletion, or two deleters could leave their common blocks to each other
+            indexes = range(max(0, end - count), end)[::-1]
             reads = []
             for index in indexes:
                 reads += [Get(links[index]), Get(f"{tree}links/{digests[index]}/", prefix=True, limit=2)]
@@ -151,14 +153,17 @@ class BlockStore:
                 if any(follower.key != deleted_follower for follower in followers):
                     break
                 unused[index] = own_link[0] if own_link else None
+            if not unused:
+                break
             compares = [Compare.unchanged(links[index], kv.mod_revision if kv else 0) for index, kv in unused.items()]
             deletes = [Delete(name) for index in unused for name in (links[index], f"{tree}data/{digests[index]}")]
-            if unused and not (await self.store.txn(compares, deletes)).succeeded:
+            if not (await self.store.txn(compares, deletes)).succeeded:
                 return False
             for kv in unused.values():
                 self.refund(principal, kv)
-            if len(unused) < len(indexes):
-                break
+            end -= len(unused)
+            if len(unused) == count:
+                count = BLOCKS_PER_TXN
         return True
 
     def refund(self, principal: str, stored_charge: KeyValue | None) -> None:
