@@ -39,6 +39,7 @@ SIM = ("--sim-decode-seconds", "0.01", "--sim-prefill-rate", "100000000", "--max
 @dataclass
 class Agents:
     urls: list[str]
+    current: dict[int, Seen] = field(default_factory=dict)  # by session
     faults: int = 0
     steps: int = 0
     wrong_steps: int = 0
@@ -69,6 +70,7 @@ class Agents:
     async def generate(self, number: int, prompt: list[int]) -> Seen:
         seen = Seen()
         for _ in range(MAX_TRIES):
+            self.current[number] = seen
             url = self.urls[number % len(self.urls)]
             with contextlib.suppress(aiohttp.ClientError):
                 if seen.stream:
@@ -95,7 +97,11 @@ async def inject_faults(cluster: Cluster, servers: list[Server], agents: Agents,
     empty = read_memory(primary)
     peak = 0
     while agents.steps < total_steps:
-        if agents.steps >= (agents.faults + 1) * total_steps / 4:
+        # odd sessions use the gateway that is killed
+        is_streaming = any(
+            number % 2 and 0 < len(seen.ids) < OUTPUT_TOKENS / 2 for number, seen in agents.current.items()
+        )
+        if is_streaming and agents.steps >= (agents.faults + 1) * total_steps / 4:
             if agents.faults == 0:
                 (await cluster.tree("a"))[0].kill()
             elif agents.faults == 1:
@@ -158,4 +164,5 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
 
 def failed(report: dict[str, Any]) -> bool:
     results = report["results"]
-    return bool(results["wrong_steps"] or results["unjournalled_steps"] or results["stored_by_distinct"] > 2)
+    is_incomplete = results["faults"] < 3 or results["unjournalled_steps"]
+    return bool(results["wrong_steps"] or is_incomplete or results["stored_by_distinct"] > 2)

@@ -111,7 +111,7 @@ async def test_commands_find_streams(cluster):
     for command in (("streams", "show", seen.stream), ("streams", "ls"), ("explain", address)):
         assert seen.stream in await run_cli(cluster, *command)
     assert "DECODING" in (await run_cli(cluster, "dashboard", "--once", "--view", "streams")).upper()
-    await run_cli(cluster, "migrate", address, "--to", "b")
+    await run_cli(cluster, "migrate", address, "--to", "group/b")
     await run_cli(cluster, "cancel", address)
     await task
     assert seen.error["type"] == "cancelled" and not seen.broken
@@ -121,6 +121,15 @@ async def test_commands_find_streams(cluster):
 
     await until(is_end_shown, 30, "the watch shows the end")
     cluster.processes["watch"].terminate()
+
+
+@pytest.mark.long
+async def test_drain_counts_moved_streams(cluster):
+    """It runs before any gateway is killed, whose open records would count as cut."""
+    _, task = await start_stream(cluster.url, body(tokens=ENDLESS), group="a", headers=SYNC)
+    out = await run_cli(cluster, "restart", "group/a", "--now", "--yes")
+    task.cancel()
+    assert "1 moved" in out
 
 
 async def test_doctor_checks_eviction(cluster):
@@ -198,14 +207,6 @@ async def test_data_in_etcd_is_still_read(cluster):
     await cluster.store.txn([], [Delete(prefix, prefix=True) for prefix in cluster.keys.request_data])  # as if expired
     last = await post(f"{cluster.url}/v1/responses", TURN | {"input": "More", "previous_response_id": following["id"]})
     assert last.status_code == 200, last.text
-
-
-@pytest.mark.long
-async def test_drain_counts_moved_streams(cluster):
-    _, task = await start_stream(cluster.url, body(tokens=ENDLESS), group="a", headers=SYNC)
-    out = await run_cli(cluster, "restart", "group/a", "--now", "--yes")
-    task.cancel()
-    assert "1 moved" in out
 
 
 @pytest.mark.parametrize("fault", [pytest.param("frozen", marks=pytest.mark.long), "full", "down"])
