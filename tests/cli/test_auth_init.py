@@ -27,6 +27,7 @@ from infctl_daemon.gateway.tools.ledger import ToolLedger
 from infctl_daemon.gateway.tools.space import LedgerSpace, ToolSettings
 from tests.support.certs import HAVE_OPENSSL, Authority, answering, etcdctl, tls_etcd
 from tests.support.etcd import BINARIES
+from tests.support.storage import make_budget
 
 pytestmark = [
     pytest.mark.skipif(not BINARIES, reason="no etcd on this machine"),
@@ -118,7 +119,7 @@ async def test_each_role_has_exactly_its_permissions(tmp_path: Path) -> None:
         assert not await allowed(stores[Role.ADMIN], write="/infctl/v1/other/policy")
 
         gateway, key = stores[Role.GATEWAY], ToolKey(stream_id(int(now_ms()), os.urandom(11)), 0)
-        ledger = ToolLedger(gateway, K, LedgerSpace(gateway, K, ToolSettings(), guard))
+        ledger = ToolLedger(gateway, K, LedgerSpace(gateway, K, ToolSettings(), make_budget(gateway)))
         await ledger.claim(key, "amy", Claim("c", "pay", "digest"), "private", 3600)
         await ledger.renew(key, "amy", "c")
         await ledger.record(key, "amy", "c", State.UNKNOWN, ToolData())
