@@ -111,8 +111,8 @@ async def test_commands_find_streams(cluster):
     for command in (("streams", "show", seen.stream), ("streams", "ls"), ("explain", address)):
         assert seen.stream in await run_cli(cluster, *command)
     assert "DECODING" in (await run_cli(cluster, "dashboard", "--once", "--view", "streams")).upper()
-    await run_cli(cluster, "migrate", address, "--to", "group/b")
-    await run_cli(cluster, "cancel", address)
+    await run_cli(cluster, "migrate", address, "--to", "group/b", "--yes")
+    await run_cli(cluster, "cancel", address, "--yes")
     await task
     assert seen.error["type"] == "cancelled" and not seen.broken
 
