@@ -1,10 +1,11 @@
 """Runs 50 agent sessions of 20 resumable steps on Valkey, and kills a worker, a gateway and the primary in turn.
 
-A session starts with 120,000 token ids of its own (`--prompt-tokens N`). Each step adds 870 and generates 250. Valkey
+A session starts with 120,000 token ids of its own. Each step adds 870 and generates 250. Valkey
 has a replica and a Sentinel. Every step's positions and checksums are verified, and the steps that ran during a fault
 are compared with an undisturbed run; `wrong_steps` counts those that fail either check. `typed_errors` are errors that
 clients were told of, after which they repeated the step. `stored_bytes` is the peak growth of the primary's memory
-without its connections' buffers, and `distinct_bytes` counts 4 bytes for each token of a session.
+without its connections' buffers, and `distinct_bytes` counts 4 bytes for each token of a session. `--sessions N`
+runs fewer or more.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from tests.support.lenient_timers import LIMITS, lenient_timers
 from tests.support.stream_client import Seen, body, come_back, until, watch
 from tests.support.valkey import Server, running_valkey
 
+PROMPT_TOKENS = 120_000
 NEW_TOKENS = 870
 OUTPUT_TOKENS = 250
 MAX_TRIES = 30
@@ -48,11 +50,11 @@ class Agents:
     typed_errors: Counter[str] = field(default_factory=Counter)
     disturbed: list[tuple[list[int], list[int]]] = field(default_factory=list)  # prompts and outputs
 
-    async def run_session(self, number: int, steps: int, prompt_tokens: int) -> int:
+    async def run_session(self, number: int, steps: int) -> int:
         """Return the session's length in tokens."""
         generator = random.Random(number)
         vocabulary = list(range(300, 1300))
-        history = generator.choices(vocabulary, k=prompt_tokens)
+        history = generator.choices(vocabulary, k=PROMPT_TOKENS)
         await asyncio.sleep(number * 0.2)
         for _ in range(steps):
             prompt = history + generator.choices(vocabulary, k=NEW_TOKENS)
@@ -120,10 +122,11 @@ async def inject_faults(cluster: Cluster, servers: list[Server], agents: Agents,
 async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
     sessions = 4 if quick else 50
     steps = 4 if quick else 20
-    prompt_tokens = int(args[args.index("--prompt-tokens") + 1]) if "--prompt-tokens" in args else 120_000
+    if "--sessions" in args:
+        sessions = int(args[args.index("--sessions") + 1])
     async with contextlib.AsyncExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="infctl-bench-")))
-        write_model(folder / "model", context=prompt_tokens + 32_768)
+        write_model(folder / "model", context=PROMPT_TOKENS + 32_768)
         valkey = await stack.enter_async_context(running_valkey(folder / "valkey", "sentinel"))
         timers = lenient_timers(folder)
         (folder / "gateway.yaml").write_text(json.dumps({"limits": LIMITS, "requestStore": valkey.settings}))
@@ -138,7 +141,7 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
         started = time.monotonic()
         stored_bytes, *lengths = await asyncio.gather(
             inject_faults(cluster, valkey.servers, agents, sessions * steps),
-            *(agents.run_session(number, steps, prompt_tokens) for number in range(sessions)),
+            *(agents.run_session(number, steps) for number in range(sessions)),
         )
         seconds = time.monotonic() - started
         for start in range(0, len(agents.disturbed), sessions):
