@@ -23,7 +23,7 @@ SHARES = [
     *(_PLAIN[n::3] for n in range(3)),
     [name for name, drill in shipped().items() if drill.paired],
     ["lose-kv-store"],
-    ["lose-request-store"],
+    pytest.param(["lose-request-store"], marks=pytest.mark.long),
 ]
 
 
