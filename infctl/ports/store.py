@@ -116,6 +116,11 @@ class TxnResult(Struct, frozen=True):
     revision: int
     gets: tuple[tuple[KeyValue, ...], ...] = ()
     deleted: int = 0
+    revisions: dict[str, int] | None = None  # of the keys that were put, from a store without a global revision
+
+    def revision_of(self, key: str) -> int:
+        """Return the revision of a key that the transaction has put."""
+        return self.revision if self.revisions is None else self.revisions[key]
 
 
 class Lease(Struct, frozen=True):
@@ -157,6 +162,7 @@ class Interrupted(Struct, frozen=True):
     """The watch is reconnecting; the local view is going stale."""
 
     reason: str
+    is_request_store: bool = False  # Valkey is unavailable, and not etcd
 
 
 class Alive(Struct, frozen=True):

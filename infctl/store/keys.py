@@ -201,6 +201,33 @@ class Keys:
         """Return the key that marks a response as deleted."""
         return f"{self.response(request)}/deleted"
 
+    @property
+    def request_data(self) -> tuple[str, ...]:
+        """The prefixes that are in the request store."""
+        return (self.streams, self.prompts, self.tokens, self.idems, self.response(""))
+
+    @property
+    def request_store(self) -> str:
+        """The URL of the gateways' Valkey. It is below `format`, which the roles of every release cover."""
+        return f"{self.format}/request-store"
+
+    # below `responses/`, which only gateways may read; no request's id starts with '@'
+    def response_index(self, principal: str) -> str:
+        return f"{self.root}responses/@index.{principal}/"
+
+    def blocks(self, principal: str, first_digest: str) -> str:
+        """Return the prefix of the principal's content that starts with the same block."""
+        return f"{self.root}responses/@blocks.{principal}.{first_digest}/"
+
+    @property
+    def valkey_usage(self) -> str:
+        return f"{self.root}responses/@usage/"
+
+    @property
+    def etcd_usage(self) -> str:
+        """What each principal has stored in etcd; beside the ledger, which never moves to Valkey."""
+        return f"{self.root}tools/usage/"
+
     # the tool ledger
     @property
     def tool_calls(self) -> str:
@@ -216,6 +243,10 @@ class Keys:
 
     def tool_data(self, key: ToolKey, principal: str) -> str:
         return f"{self.root}tool-data/{key}/{principal}"
+
+    def tool_run(self, request: str, principal: str) -> str:
+        """Return the key that all runs of one idempotency key share, because their ids end alike."""
+        return f"{self.root}tools/runs/{principal}/{request[-13:]}"
 
     def tool_restart(self, request: str, principal: str) -> str:
         """Return the key that blocks claims of a request's calls, because another request has replaced it."""

@@ -511,6 +511,7 @@ class GatewayRecord(Record, frozen=True, kw_only=True):
     poison: dict[str, PoisonCounts] = msgspec.field(default_factory=dict)  # by model
     refused_per_s: dict[str, float] = msgspec.field(default_factory=dict)  # by model, because its groups were full
     sends_probes: bool = False  # it follows `PoolStatus.on_trial`
+    reads_split_records: bool = False
     snapshot_revision: int = 0
     snapshot_age_ms: float = 0.0
     # every change of an endpoint up to this revision is in the gateway's routing table
@@ -578,6 +579,7 @@ class StreamRecord(Record, frozen=True, kw_only=True):
     # if set, the stream has no deadline and may go this many seconds without a token; only 0.1.0 reads `deadline_at`
     no_progress: float = 0.0
     capabilities: list[str] = msgspec.field(default_factory=list)  # that a worker needs to continue it
+    regenerated_from: int | None = None  # the earliest position of a takeover from Valkey, which may have lost tokens
 
     @property
     def deadline(self) -> str:

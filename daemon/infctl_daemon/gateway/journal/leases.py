@@ -1,6 +1,6 @@
-"""The gateway's etcd leases: held ones, replaced when lost, and rotating ones that just expire.
+"""The gateway's leases: held ones, replaced when lost, and rotating ones that just expire.
 
-`id` is 0 while there is no lease, and writers wait. An etcd outage never changes it (R5). With roles on, newer servers
+`id` is 0 while there is no lease, and writers wait. An outage never changes it (R5). With roles on, newer etcd servers
 check every key of a lease on each put, so no lease is given many keys.
 """
 
@@ -13,9 +13,9 @@ from functools import partial
 
 import structlog
 
-from infctl.domain.errors import StoreError
+from infctl.domain.errors import RequestStoreUnavailable, StoreError
 from infctl.domain.lease import LeaseState
-from infctl.ports.store import Store
+from infctl.ports.request_store import RequestStore
 from infctl.store.lease_keeper import LeaseKeeper
 
 log = structlog.get_logger()
@@ -26,7 +26,7 @@ KEYS_PER_LEASE = 128
 class HeldLease:
     """Keeps a lease of `ttl` seconds alive. `lost` counts confirmed losses; `on_new` runs after each replacement."""
 
-    def __init__(self, store: Store, ttl: float, on_new: Callable[[], None] = lambda: None) -> None:
+    def __init__(self, store: RequestStore, ttl: float, on_new: Callable[[], None] = lambda: None) -> None:
         self._store = store
         self._ttl = ttl
         self._on_new = on_new
@@ -73,7 +73,7 @@ class HeldLease:
 class LeasePool:
     """Held leases for up to KEYS_PER_LEASE streams each. It grows with the peak of streams, one lease ahead."""
 
-    def __init__(self, store: Store, ttl: float, on_new: Callable[[], None]) -> None:
+    def __init__(self, store: RequestStore, ttl: float, on_new: Callable[[], None]) -> None:
         self._new = partial(HeldLease, store, ttl, on_new)
         self._streams: dict[HeldLease, set[str]] = {}
         self._lease_of: dict[str, HeldLease] = {}
@@ -116,7 +116,7 @@ class RotatingLease:
     The old lease serves until the new one is granted.
     """
 
-    def __init__(self, store: Store, *, ttl: float, every: float) -> None:
+    def __init__(self, store: RequestStore, *, ttl: float, every: float) -> None:
         self._store = store
         self.ttl = ttl
         self._every = every
@@ -131,12 +131,17 @@ class RotatingLease:
         return self.id
 
     async def run(self) -> None:
+        is_failing = False
         while True:
             try:
                 self.id = (await self._store.grant(self.ttl)).id
-            except StoreError:
+            except StoreError as error:
+                if isinstance(error, RequestStoreUnavailable) and not is_failing:  # etcd's watcher reports etcd
+                    log.warning("request_store.unavailable", why=error.message, hint=error.hint)
+                is_failing = True
                 await asyncio.sleep(RETRY)
                 continue
+            is_failing = False
             self._uses = 0
             self._used_up.clear()
             with contextlib.suppress(TimeoutError):

@@ -19,6 +19,7 @@ from infctl.store import stamp
 from infctl.store.codec import encode
 from infctl.store.records import EventRecord, StreamRecord, Suspicion
 from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.journal.budget import KEY_BYTES
 from infctl_daemon.gateway.journal.leases import LeasePool
 from infctl_daemon.gateway.journal.token_log import TokenLog
 from infctl_daemon.gateway.journal.writer import JournalWriter
@@ -28,6 +29,8 @@ from infctl_daemon.gateway.streams.registry import StreamObserver
 from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.runtime.log import record_fields
 
+REQUEST_EVENTS = ("stream.cancelled", "stream.failed")  # clients can cause any number of these, without a fault
+EVENT_BYTES = 600  # without its message
 log = structlog.get_logger()
 
 
@@ -36,7 +39,8 @@ class Leases:
     """A lease id is 0 while there is no lease."""
 
     live: LeasePool  # for the records of running streams
-    expiring: Callable[[], int]  # for ended streams, prompts, tokens, events and suspicions
+    expiring: Callable[[], int]  # for ended streams, prompts and tokens
+    etcd: Callable[[], int]  # for events and suspicions; the others are the request store's
 
 
 class RecordPublisher(StreamObserver):
@@ -47,6 +51,7 @@ class RecordPublisher(StreamObserver):
         context: GatewayContext,
         table: RoutingTable,
         journal: JournalWriter,
+        etcd_writer: JournalWriter,
         token_log: TokenLog,
         leases: Leases,
         held_against: Callable[[Stream], tuple[int, int]],
@@ -54,6 +59,7 @@ class RecordPublisher(StreamObserver):
         self._context = context
         self._table = table
         self._journal = journal
+        self._etcd_writer = etcd_writer
         self._token_log = token_log
         self._leases = leases
         self._held_against = held_against
@@ -61,8 +67,15 @@ class RecordPublisher(StreamObserver):
     def state_changed(self, stream: Stream) -> None:
         """Queue a write of `streams/<id>`. A running stream's record is built only when it is sent."""
         key, soon = stream.fence.key, stream.needs_prompt_write
-        if self._token_log.space.critical and not (soon or stream.fence.sent or stream.journal is not JournalMode.OFF):
-            return  # recovery from a worker's failure needs no record, and a full etcd would stop the cluster
+        is_needed = (
+            stream.fence.sent
+            or stream.fence.revision
+            or stream.journal is not JournalMode.OFF
+            or stream.caller.options.key
+        )
+        if not (is_needed or self._token_log.budget.has_room(stream.caller.principal.name, started=True)):
+            self._journal.discard(key)
+            return  # recovery from a worker's failure needs no record
         if stream.state.phase in TERMINAL:
             self._token_log.ended(stream, self._context.limits.resume_window)
             self._journal.put(key, self._record(stream), self._leases.expiring, stream.fence, last=True, soon=soon)
@@ -123,11 +136,21 @@ class RecordPublisher(StreamObserver):
             updated_at=stamp.now_text(),
             deadline_at=stamp.text_of(stream.started_ms + stream.allowed * 1000.0),
             no_progress=state.no_progress,
+            regenerated_from=stream.regenerated_from,
             capabilities=sorted(required(stream.job.sampling)),
         )
-        return encode(record)
+        value = encode(record)
+        if state.phase in TERMINAL:
+            self._token_log.charge(record.principal, len(value) + KEY_BYTES)
+        else:
+            self._token_log.budget.charge_history(record.principal, len(value) + KEY_BYTES)
+        return value
 
     def announced(self, stream: Stream, event: ev.Announce) -> None:
+        if event.kind in REQUEST_EVENTS:
+            if not self._token_log.budget.has_room(stream.caller.principal.name, started=True):
+                return
+            self._token_log.charge(stream.caller.principal.name, EVENT_BYTES + len(event.message))
         state = stream.state
         fields: dict[str, Any] = {
             "stream": stream.id,
@@ -155,7 +178,11 @@ class RecordPublisher(StreamObserver):
             message=message,
             fields={"launch": launch, "at_ms": stamp.now_ms(), **fields},
         )
-        self._journal.put(self._context.keys.event(stamp.event_id()), encode(event), self._leases.expiring)
+        key = self._context.keys.event(stamp.event_id())
+        if kind in REQUEST_EVENTS and notice is None:
+            self._journal.put(key, encode(event), self._leases.expiring)
+        else:
+            self._etcd_writer.put(key, encode(event), self._leases.etcd)
 
     def suspicion(self, launch: str, kind: Break, why: str, at_ms: float) -> None:
         """Report a worker failure that was seen at the Unix time `at_ms`."""
@@ -164,8 +191,8 @@ class RecordPublisher(StreamObserver):
         suspicion = Suspicion(
             group=group, launch=launch, gateway=self._context.name, kind=kind.value, why=why, at=stamp.text_of(at_ms)
         )
-        self._journal.put(
-            self._context.keys.suspicion(group, launch, self._context.name), encode(suspicion), self._leases.expiring
+        self._etcd_writer.put(
+            self._context.keys.suspicion(group, launch, self._context.name), encode(suspicion), self._leases.etcd
         )
         self.announce(
             "worker.suspected", f"group/{group}", launch, f"{kind}: {why}", {"kind": kind.value, "at_ms": at_ms}

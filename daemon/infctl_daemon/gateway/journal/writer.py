@@ -1,4 +1,4 @@
-"""Writes to etcd in batches, off the token path, keeping only the newest value of each key.
+"""Writes to a store in batches, off the token path, keeping only the newest value of each key.
 
 During an outage values wait in a bounded queue: the oldest are dropped and counted, but never the final record of a
 stream that etcd shows as running. A write whose lease expired is retried with the next lease, and one that etcd rejects
@@ -16,7 +16,8 @@ import structlog
 from msgspec import Struct
 
 from infctl.domain.errors import LeaseLost, StoreError
-from infctl.ports.store import Get, Put, Store
+from infctl.ports.request_store import RequestStore
+from infctl.ports.store import Get, Put
 from infctl.store.stream_lookup import LEISURE
 from infctl_daemon.gateway.streams.fence import Fence
 
@@ -51,10 +52,12 @@ class _Value(Struct):
 class JournalWriter:
     """One task that writes a map of pending values.
 
-    Leases are read at send time; a value waits while its lease is 0.
+    Leases are read at send time; a value waits while its lease is 0. `fence_all` is for a store that may lose a
+    takeover, after which two gateways could write under the same term.
     """
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: RequestStore, *, fence_all: bool = False) -> None:
+        self._fence_all = fence_all
         self._store = store
         self._pending: dict[str, _Value] = {}
         self._wake = asyncio.Event()
@@ -87,7 +90,7 @@ class JournalWriter:
         """
         if fence is not None and fence.gone:
             return
-        self._pending[key] = _Value(value, lease, fence, written, fenced, last)
+        self._pending[key] = _Value(value, lease, fence, written, fenced or self._fence_all, last)
         if len(self._pending) > MAX_PENDING and len(self._pending) > self._room:
             self._make_room()
         if soon:
@@ -96,6 +99,9 @@ class JournalWriter:
             self._leisure = asyncio.get_running_loop().call_later(LEISURE, self._wake.set)
         if written is not None:
             self._hurry.set()
+
+    def discard(self, key: str) -> None:
+        self._pending.pop(key, None)
 
     def _make_room(self) -> None:
         """Drop several old values at once, because the scan is expensive."""
@@ -150,7 +156,9 @@ class JournalWriter:
         batches = self._batches()
         if not batches:
             if self._pending:
-                await asyncio.sleep(self._retry)
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(self._retry):
+                        await self._wake.wait()
                 self._wake.set()
             return
         all_of_it = sum(map(len, batches)) == len(self._pending)
@@ -223,7 +231,7 @@ class JournalWriter:
         self.written += len(batch)
         for key, value in batch.items():
             if value.fence is not None and value.fence.key == key:
-                value.fence.revision = done.revision
+                value.fence.revision = done.revision_of(key)
             if self._pending.get(key) is value:
                 del self._pending[key]
             if value.written is not None:

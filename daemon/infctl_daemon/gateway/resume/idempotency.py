@@ -1,8 +1,8 @@
 """`Idempotency-Key`: a repeated request gets the first one's response, on any gateway.
 
-A key is scoped to its principal and tied to its first body. It is bound in etcd before generation starts, so concurrent
-duplicates run once. After a failed request the key can be used again. During an etcd outage, requests with a key get a
-retryable error.
+A key is scoped to its principal and tied to its first body. It is stored before generation starts, so concurrent
+duplicates run once. After a failed request the key can be used again. While the store is down, requests with a key get
+a retryable error.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import os
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
@@ -18,7 +19,8 @@ from aiohttp import web
 
 from infctl.domain.errors import StoreError
 from infctl.domain.request.events import ErrorType
-from infctl.ports.store import Compare, Delete, Get, KeyValue, Put, Store
+from infctl.ports.request_store import RequestStore
+from infctl.ports.store import Compare, Delete, Get, KeyValue, Put
 from infctl.store.codec import BadRecord, decode, encode
 from infctl.store.stamp import ms_of, now_ms, now_text
 from infctl.store.stream_records import IdemRecord
@@ -49,7 +51,7 @@ class IdempotencyKeys:
     def __init__(
         self,
         context: GatewayContext,
-        store: Store,
+        store: RequestStore,
         takeover: Takeover,
         lease: Callable[[], int],
         wait: Callable[[], float],
@@ -60,6 +62,16 @@ class IdempotencyKeys:
         self._takeover = takeover
         self._lease = lease
         self._wait = wait
+
+    def make_entropy(self, request: web.Request, caller: RequestContext) -> bytes:
+        """Return the 11 bytes with which a new request's id ends.
+
+        Valkey may lose a binding. All runs of a key and body then have the same ending, by which the ledger knows them.
+        """
+        if not (caller.options.key and self._context.valkey_url):
+            return os.urandom(11)
+        key = idempotency_key(self._context, caller.principal.name, caller.options.key)
+        return os.urandom(2) + hashlib.sha256((key + _hash_body(request)).encode()).digest()[:9]
 
     async def join(
         self,
@@ -134,9 +146,13 @@ class IdempotencyKeys:
         try:
             if not (lease := self._lease()):
                 raise StoreError("no lease yet")
+            # a comparison in Valkey would miss a binding that is still in etcd
+            if self._context.valkey_url and failed is None and (holder := await self._store.get(key)):
+                return holder
             done = await self._store.txn([free], [Put(key, encode(mine), lease)], [Get(key)])
         except StoreError as error:
-            message = f"an idempotency key requires etcd, which is unavailable: {error.message}"
+            store = "the request store" if self._context.valkey_url else "etcd"
+            message = f"an idempotency key requires {store}, which is unavailable: {error.message}"
             raise ClientError(ErrorType.UNAVAILABLE, message) from None
         if done.succeeded:
             return IdempotencyBinding(key, done.revision)

@@ -8,6 +8,7 @@ outage, or from an owner that responds. See `domain.request.takeover` and ADR 6.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable
 from weakref import WeakValueDictionary
 
@@ -21,6 +22,7 @@ from infctl.domain.errors import StoreError
 from infctl.domain.ids import is_stream_id, request_of
 from infctl.domain.request.events import ErrorType
 from infctl.domain.request.takeover import OwnerProbe, TakeoverAction, judge
+from infctl.ports.request_store import RequestStore
 from infctl.ports.store import Compare, Put, Store
 from infctl.store.codec import BadRecord, decode
 from infctl.store.records import GatewayRecord, StreamRecord
@@ -31,6 +33,7 @@ from infctl_daemon.gateway.auth.principal import ANYONE, Principal
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.delivery.respond import Responder, ResumeOptions
 from infctl_daemon.gateway.errors import ClientError
+from infctl_daemon.gateway.journal.budget import BudgetExceeded
 from infctl_daemon.gateway.journal.prompt_record import UnreadablePromptRecord
 from infctl_daemon.gateway.journal.records import Leases
 from infctl_daemon.gateway.journal.txn_batch import TxnBatcher, batches
@@ -54,6 +57,7 @@ class Takeover:
         self,
         context: GatewayContext,
         store: Store,
+        request_store: RequestStore,
         requests: RequestRegistry,
         responder: Responder,
         restorer: Restorer,
@@ -64,7 +68,9 @@ class Takeover:
     ) -> None:
         self._context = context
         self._store = store
-        self._reads, self._writes = TxnBatcher(store), TxnBatcher(store)
+        self._reads = TxnBatcher(request_store)
+        # Valkey could apply a part of merged transactions, and their retries would then seem to have lost
+        self._writes = request_store if context.valkey_url else TxnBatcher(request_store)
         self._keys = context.keys
         self._requests = requests
         self._responder = responder
@@ -118,7 +124,7 @@ class Takeover:
             if stored.prompt_record is None and (ours or over):
                 raise _unknown()
             if ours:
-                self._adopt(stored)
+                await self._adopt(stored)
                 return None
             if probe is OwnerProbe.WITHOUT and let_go != stored.revision:
                 let_go = stored.revision  # the owner flushed its records before it responded, so read them again
@@ -128,7 +134,7 @@ class Takeover:
                 return lead.owner_peer
             if verdict is TakeoverAction.TAKE:
                 if stored.complete:
-                    self._adopt(stored)
+                    await self._adopt(stored)
                     return None
                 if await self._take(stored, probe):
                     return None
@@ -180,7 +186,7 @@ class Takeover:
         if not (live := self._leases.live.current()) or not (expiring := self._leases.expiring()):
             raise ClientError(ErrorType.UNAVAILABLE, "this gateway has no lease yet")
         ours = [self._ours(one) for one in stored.choices]
-        restored = self._restore(ours, stored)  # first, so that we take nothing that we cannot continue
+        restored = await self._restore(ours, stored)  # first, so that we take nothing that we cannot continue
         await self._guard.check_takeover(restored.client_request)
         assert stored.prompt_record is not None
         records = [Put(stored.prompt_record.key, stored.prompt_record.value, expiring)]
@@ -193,7 +199,11 @@ class Takeover:
         ]
         # segments of a term that no record names are ignored, so only the last transaction commits
         *before, last = batches([put for one in stored.choices for put in one.segments(keys, expiring)], records)
+        token_log = self._restorer.token_log
+        token_log.charge(stored.lead.principal, sum(len(put.value) for puts in (*before, last) for put in puts))
         try:
+            with contextlib.suppress(BudgetExceeded):  # only a second takeover would miss the blocks
+                await token_log.renew_prompt(stored.prompt_record)
             for some in before:
                 if not (await self._writes.txn(unchanged[:1], some)).succeeded:
                     return False
@@ -206,7 +216,7 @@ class Takeover:
         )
         self._context.metrics.count(TAKEOVERS, "won" if done.succeeded else "lost")
         if done.succeeded:
-            self._begin(restored, [done.revision] * len(ours))
+            self._begin(restored, [done.revision_of(keys.stream(record.stream)) for record in ours])
         return done.succeeded
 
     def _ours(self, one: StoredChoice) -> StreamRecord:
@@ -218,22 +228,28 @@ class Takeover:
             incarnation=us.incarnation, term=record.term + 1, chain=[*record.chain, (record.term + 1, count)],
             updated_at=now_text(),
         )  # fmt: skip
+        if us.valkey_url and not one.complete:
+            earlier = count if record.regenerated_from is None else record.regenerated_from
+            taken = msgspec.structs.replace(taken, regenerated_from=min(earlier, count))
         return taken if one.complete else msgspec.structs.replace(taken, attempt=0, state="MIGRATING", committed=count)
 
-    def _restore(self, records: list[StreamRecord], stored: StoredRequest) -> RestoredRequest:
+    async def _restore(self, records: list[StreamRecord], stored: StoredRequest) -> RestoredRequest:
         """Rebuild the request. Raises ClientError if this gateway cannot continue it."""
         if stored.prompt_record is None:
             message = "the gateway that had this request is gone, and the request was not journalled"
             raise ClientError(ErrorType.NOT_RECOVERABLE, message)
         try:
-            return self._restorer.restore(records, decode(PromptRecord, stored.prompt_record.value), stored.choices)
+            prompt = await self._restorer.token_log.blocks.load(PromptRecord, stored.prompt_record.value)
+            return self._restorer.restore(records, prompt, stored.choices)
+        except StoreError as error:
+            raise _unavailable(error) from None
         except (BadRecord, UnreadablePromptRecord) as error:
             log.warning("store.bad_record", key=stored.prompt_record.key, why=str(error))
             raise ClientError(ErrorType.NOT_RECOVERABLE, "the stored request cannot be read") from None
 
-    def _adopt(self, stored: StoredRequest) -> None:
+    async def _adopt(self, stored: StoredRequest) -> None:
         """Load a request that etcd already shows as ours, or that has ended. Raises ClientError."""
-        restored = self._restore([one.record for one in stored.choices], stored)
+        restored = await self._restore([one.record for one in stored.choices], stored)
         self._begin(restored, [one.stored.mod_revision for one in stored.choices])
 
     def _begin(self, restored: RestoredRequest, revisions: list[int]) -> None:
@@ -246,7 +262,7 @@ class Takeover:
 
 
 def _unavailable(error: StoreError) -> ClientError:
-    return ClientError(ErrorType.UNAVAILABLE, f"etcd is unavailable: {error.message}")
+    return ClientError(ErrorType.UNAVAILABLE, f"{error.store} is unavailable: {error.message}")
 
 
 def _unknown() -> ClientError:

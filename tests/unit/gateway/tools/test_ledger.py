@@ -85,7 +85,17 @@ async def scene():
         yield made
 
 
-async def test_concurrent_callers_share_one_run(scene):
+async def test_concurrent_callers_share_one_run(scene, monkeypatch):
+    txn = scene.store.txn
+    writes = []
+
+    async def write_after_all_have_read(compares, *ops, **options):
+        if compares:
+            writes.append(ops)
+            await until(lambda: len(writes) >= 5, 10, "every claim has found the call unclaimed")
+        return await txn(compares, *ops, **options)
+
+    monkeypatch.setattr(scene.store, "txn", write_after_all_have_read)
     release = asyncio.Event()
     pay = scene.tool(release.wait)
     callers = asyncio.gather(*(pay(scene.key, invoice=1) for _ in range(5)))
@@ -215,8 +225,18 @@ async def test_records_are_bounded_in_number_and_all_expire():
             scene.store.expire(lease)
         assert (await scene.store.range("/")).kvs == ()
         assert await scene.tool()(scene.key, invoice=1) == "paid"
-        scene.gateway.token_log.space.used = 0.51
+        scene.gateway.budget.share = 0
         assert await scene.post(new_key(), CLAIM) == "tool_ledger_full"
+
+
+async def test_outcome_is_recorded_without_room_for_its_result(scene):
+    async def fill_budget():
+        scene.gateway.budget.share = 0
+        return "paid"
+
+    assert await scene.tool(fill_budget)(scene.key, invoice=1) == "paid"
+    with pytest.raises(ToolResultOmitted):
+        await scene.tool()(scene.key, invoice=1)
 
 
 async def test_bad_requests_claim_nothing(scene):
