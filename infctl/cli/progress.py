@@ -16,6 +16,7 @@ from infctl.client.ops.drain_plan import DrainPlan
 from infctl.client.ops.gateway_drain import is_gateway
 from infctl.client.ops.intent_result import IntentResult, ended, node_of
 from infctl.client.ops.intents import WrittenIntent, follow, unheard
+from infctl.client.state.read import read_prefixes
 from infctl.domain.errors import (
     Conflict,
     DeadlineExceeded,
@@ -29,6 +30,7 @@ from infctl.domain.operations.disruption import REPLACE_FIRST, Rule
 from infctl.domain.operations.drain_forecast import Forecast
 from infctl.domain.operations.intents import State
 from infctl.ports.store import Store
+from infctl.store.gateway_workers import group_workers
 from infctl.store.intent_records import DrainProgress, IntentStatus
 from infctl.store.intent_timer import START_WITHIN
 from infctl.store.keys import Keys
@@ -210,7 +212,7 @@ async def _check_gateway(store: Store, keys: Keys, written: WrittenIntent, *, ov
     """Raise if the gateway has stopped, or if its intent is `overdue`."""
     target = written.intent.target
     with contextlib.suppress(StoreUnavailable):  # `follow` reports the outage
-        if await store.get(keys.gateway(written.executors[0])) is None:
+        if written.executors[0] not in group_workers((await read_prefixes(store, keys, ("gateways",))).gateways):
             raise InfctlError(f"{target} has stopped or lost its lease", reason="Failed", hint="infctl get gateways")
     if overdue:
         raise DeadlineExceeded(f"{target} has not reported by the deadline", hint=f"infctl describe {target}")

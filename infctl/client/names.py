@@ -49,7 +49,7 @@ def known_names(kind: str, endpoints: str = "", context: str = "", cluster: str 
         return cached
     for endpoint in place.endpoints:
         try:
-            read = read_gpu_names if kind == "gpu" else read_names
+            read = {"gpu": read_gpu_names, "gateway": read_gateway_names}.get(kind, read_names)
             found = read(endpoint, f"/infctl/v1/{place.cluster}/{_PREFIXES[kind]}/", until, place.tls)
         except (OSError, ValueError):
             continue
@@ -74,6 +74,15 @@ def read_gpu_names(endpoint: str, prefix: str, until: float, tls: TlsFiles | Non
             told = json.loads(a2b_base64(kv.get("value", "")))
             gpus = told.get("gpus") if isinstance(told, dict) else None
             names += [gpu["name"] for gpu in gpus or () if isinstance(gpu, dict) and isinstance(gpu.get("name"), str)]
+    return _legal(names)
+
+
+def read_gateway_names(endpoint: str, prefix: str, until: float, tls: TlsFiles | None = None) -> list[str]:
+    """Return the names of gateways rather than of their workers, whose records may be too large to read in time."""
+    names = []
+    for name in read_names(endpoint, prefix, until, tls):
+        gateway, _, number = name.rpartition("-w")
+        names.append(gateway if gateway and number.isdigit() else name)
     return _legal(names)
 
 

@@ -482,6 +482,7 @@ class GatewayRecord(Record, frozen=True, kw_only=True):
     queued: int = 0
     drained: bool | None = None  # None: its release cannot be drained
     replaced_by: str = ""  # the gateway that took its ports; it only finishes its streams
+    worker_of: str = ""  # the gateway, if this is the record of one of its several workers
     queued_by_model: dict[str, int] = msgspec.field(default_factory=dict)
     refused_per_s: dict[str, float] = msgspec.field(default_factory=dict)  # by model, because its groups were full
     sends_probes: bool = False  # it follows `PoolStatus.on_trial`

@@ -15,6 +15,7 @@ import structlog
 from infctl.config.host_address import only_this_host
 from infctl.domain.errors import Conflict, NotReady
 from infctl.domain.model import Limits
+from infctl.domain.routing.admission import AdmissionLimits
 from infctl.ports.store import Store
 from infctl.ports.tls import TlsFiles
 from infctl.store.codec import encode
@@ -32,7 +33,7 @@ from infctl_daemon.gateway.cli import GatewaySettings
 from infctl_daemon.gateway.context import GatewayContext, replaced_name
 from infctl_daemon.gateway.cors import allow_origins
 from infctl_daemon.gateway.delivery.respond import Responder
-from infctl_daemon.gateway.handover import Address, Offer, Predecessor, Released
+from infctl_daemon.gateway.handover import Address, Offer, Predecessor, Released, open_ports
 from infctl_daemon.gateway.health.detector import FailureDetector
 from infctl_daemon.gateway.health.pair_canary import PairCanary
 from infctl_daemon.gateway.journal.leases import HeldLease, LeasePool, RotatingLease
@@ -115,7 +116,11 @@ class Gateway:
     def __init__(self, settings: GatewaySettings, store: Store, tokenizers: TokenizerCache) -> None:
         self.settings = settings
         self.store = store
-        self.context = GatewayContext(settings.name, Keys(settings.cluster), settings.limits, Recorder("gateway"))
+        self.context = GatewayContext(
+            settings.process_name, Keys(settings.cluster), settings.limits, Recorder("gateway")
+        )
+        self.context.worker_of = settings.name if settings.worker else ""
+        self.on_drain_intent: Callable[[bool], None] = lambda drained: None
         self._log = logging.get("gateway", gateway=settings.name)
         self._sessions: list[aiohttp.ClientSession] = []
         self._exporter: OtlpExporter | None = None
@@ -124,6 +129,7 @@ class Gateway:
         self._build_journal()
         self._build_scheduler()
         self._build_ports()
+        self.has_table = self.table.ready
 
     def _session(
         self, limit: int = 0, limit_per_host: int = 0, tls: ssl.SSLContext | None = None
@@ -238,7 +244,7 @@ class Gateway:
             context, table, registry, self.records, store, self.migrator, aborts, canceller
         )
         self._drain = GatewayDrain(
-            context, store, registry, self.records, lambda: self.admission.stats()["waiting"], self._set_drained
+            context, store, registry, self.records, lambda: self.admission.stats()["waiting"], self._apply_drain_intent
         )
         registry.observers.append(self._drain)
 
@@ -268,7 +274,7 @@ class Gateway:
             context=context, table=table, registry=registry, requests=requests, access_log=self._access_log
         )
         registry.observers.insert(registry.observers.index(requests), usage)
-        auth = self._auth = AuthMiddleware(access, self._log, context.counters)
+        auth = self._auth = AuthMiddleware(access, self._log, context.counters, settings.usage_descriptor)
         routes = ClientRoutes(
             context,
             table,
@@ -295,7 +301,8 @@ class Gateway:
         )  # fmt: skip
         self.collector = GatewayMetricsCollector(self.status, self.stream_metrics)
         streams = StreamRoutes(context, registry, requests, self.stream_info, self.records, access.knows_operators)
-        tls = ServerTls(access.admin_tls, self._log, "the admin port") if access.admin_tls else None
+        admin_tls = None if settings.worker else access.admin_tls  # only the supervisor reaches a worker's
+        tls = ServerTls(admin_tls, self._log, "the admin port") if admin_tls else None
         limiter = ConnectionLimiter(ADMIN_CONNECTIONS, bounds.head, tls)
         admin = AdminRoutes(
             self.status, self.collector, streams, BearerTokens(access.admin_token_file, self._log), limiter
@@ -328,7 +335,17 @@ class Gateway:
         self.context.set_limits(limits)
         self._lease_grace.timeout = limits.probe
 
-    def _set_drained(self, drained: bool) -> None:
+    def set_bounds(self, bounds: AdmissionLimits) -> None:
+        self.admission.bounds = bounds
+
+    def set_log_level(self, level: str) -> None:
+        logging.set_level(level)
+
+    def _apply_drain_intent(self, drained: bool) -> None:
+        self.set_drained(drained)
+        self.on_drain_intent(drained)
+
+    def set_drained(self, drained: bool) -> None:
         self.context.drained = drained
         self._client_port.keep_alive = not drained and not self.context.replaced_by
         self.table.endpoints_changed.set()  # publishes our record
@@ -355,28 +372,18 @@ class Gateway:
 
     async def open(self, predecessor: Predecessor | None = None) -> None:
         """Start listening, on the predecessor's sockets where it has them. Raises Conflict if a port is taken."""
-        settings, context = self.settings, self.context
-        taken = {}
-        for flag, (_, address) in self._ports.items():  # whatever may fail comes before the predecessor lets go
-            if predecessor is not None and address.port in predecessor.ports:
-                taken[flag] = address
-                _check_host(flag, address.host)
-            else:
-                await self._listen(flag, address)
-        if predecessor is not None:
-            released, sockets = await predecessor.take(context.name, list(taken.values()))
-            self._set_drained(released.drained)
-            for flag, address in taken.items():
-                await self._listen(flag, address, sockets.get(address, ()))
+        addresses = {flag: address for flag, (_, address) in self._ports.items()}
+        await open_ports(addresses, predecessor, self.context.name, self._listen, self.set_drained)
         self._opened.set()
-        if only_this_host(settings.peer[0]) and not only_this_host(settings.listen[0]):
-            hint = "gateways on other hosts cannot reach this one: set --peer to this host's private address"
-            log.warning("gateway.peer_is_local", peer=context.peer, hint=hint)
-        if settings.media_hosts is None:
-            hint = "clients can make workers fetch any URL: set mediaUrlHosts in gateway.yaml ([] allows none)"
-            log.warning("gateway.media_urls_open", hint=hint)
-        endpoints = list(settings.etcd.endpoints)
-        log.info("gateway.listening", gateway=context.name, url=context.url, admin=context.admin, endpoints=endpoints)
+        log_listening(self.settings, self.context.url, self.context.admin)
+
+    async def open_as_worker(self, connections: socket.socket, admin: socket.socket, *peer: socket.socket) -> None:
+        """Start serving on the sockets that a supervisor has sent. Raises Conflict."""
+        del self._ports["--admin"]  # private, so no successor needs it
+        await self._admin_port.serve([admin])
+        await self._listen("--peer", Address(*self.settings.peer), peer)
+        await self._client_port.serve_passed(connections)
+        self._opened.set()
 
     def offer(self) -> tuple[Offer, list[int]]:
         """Return what a successor may take: the sockets of every fixed port."""
@@ -397,7 +404,7 @@ class Gateway:
                 port.stop_accepting()
                 with contextlib.suppress(Conflict):  # streams need neither port
                     await self._listen(flag, Address(address.host, 0))
-        if successor == context.name:
+        if successor == self.settings.name:
             context.name = replaced_name(context.name, context.incarnation)
             logging.bind_global(gateway_id=context.name)
         self.status.report()
@@ -430,13 +437,13 @@ class Gateway:
             self._engine_tls, self.kv_feeds, self.token_log.space, self.response_store, self.response_store.lease,
             self.renewal, self.detector.pairs,
         )  # fmt: skip
+        once_per_gateway = (self._drain.run, SnapshotWriter(self.table, self._snapshot).run)
         return [
             *(component.run() for component in components if component is not None),
             self._once_open(lambda: self.status.publish(self._peer_state)),
             self._once_open(self._intents.run),
             self._once_open(self._probes.run),
-            self._once_open(self._drain.run, until_replaced=True),
-            self._once_open(SnapshotWriter(self.table, self._snapshot).run, until_replaced=True),
+            *(self._once_open(run, until_replaced=True) for run in once_per_gateway if self.settings.worker <= 1),
             self.stream_metrics.impacts.run(self._write_impact),
         ]
 
@@ -457,16 +464,14 @@ class Gateway:
         self.context.recorder.close()
 
 
-def _check_host(flag: str, host: str) -> None:
-    """Raise Conflict unless this machine can listen on `host`."""
-    try:
-        family, kind, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
-        with socket.socket(family, kind) as sock:
-            sock.bind(address)
-    except OSError as error:
-        raise Conflict(
-            f"{flag} {host}: {error.strerror}", reason="PortTaken", hint="use an address of this host"
-        ) from None
+def log_listening(settings: GatewaySettings, url: str, admin: str) -> None:
+    if only_this_host(settings.peer[0]) and not only_this_host(settings.listen[0]):
+        hint = "gateways on other hosts cannot reach this one: set --peer to this host's private address"
+        log.warning("gateway.peer_is_local", peer=settings.peer[0], hint=hint)
+    if settings.media_hosts is None:
+        hint = "clients can make workers fetch any URL: set mediaUrlHosts in gateway.yaml ([] allows none)"
+        log.warning("gateway.media_urls_open", hint=hint)
+    log.info("gateway.listening", gateway=settings.name, url=url, admin=admin, endpoints=list(settings.etcd.endpoints))
 
 
 def _retention(limits: Limits) -> float:

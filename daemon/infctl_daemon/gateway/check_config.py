@@ -8,7 +8,15 @@ import json
 from infctl.config.daemons.gateway import GatewayConfig
 from infctl.domain.ids import check_name
 from infctl_daemon.gateway import cli_access, cli_tracing
-from infctl_daemon.gateway.cli import address, cors_origins, max_age, media_hosts, peer_address, shares_port
+from infctl_daemon.gateway.cli import (
+    address,
+    cors_origins,
+    count_workers,
+    max_age,
+    media_hosts,
+    peer_address,
+    shares_port,
+)
 from infctl_daemon.gateway.resume.peer_tls import try_peer_files
 from infctl_daemon.runtime.console import print_out
 from infctl_daemon.runtime.etcd_options import find_etcd
@@ -22,6 +30,7 @@ FLAGS = {
     "listen": "listen",
     "admin": "admin",
     "peer": "peer",
+    "workers": "workers",
     **cli_access.FLAGS,
     "stateDir": "state_dir",
     "snapshotMaxAgeSeconds": "snapshot_max_age",
@@ -48,6 +57,7 @@ def check(arguments: argparse.Namespace, file: str) -> CheckedSettings[GatewayCo
             lambda config: address(arguments.listen or config.listen, "--listen"),
             lambda config: address(arguments.admin or config.admin, "--admin"),
             lambda config: peer_address(arguments.peer or config.peer),
+            lambda config: count_workers(arguments, config),
             lambda config: shares_port(arguments, config),
             lambda config: cli_access.find_access(
                 arguments,

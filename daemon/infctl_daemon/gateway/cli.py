@@ -33,6 +33,7 @@ from infctl_daemon.runtime.etcd_options import EtcdTarget, add_etcd_options, fin
 if TYPE_CHECKING:
     from infctl.config.daemons.gateway import GatewayConfig
 
+MAX_WORKERS = 32
 STOP_GRACE = 5.0
 RESTART_GRACE = 900.0
 HANDOVER_SOCKET = "INFCTL_HANDOVER_SOCKET"  # set by the systemd unit
@@ -65,6 +66,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--listen", help="HOST:PORT for clients (default 127.0.0.1:8080)")
     parser.add_argument("--admin", help="HOST:PORT of the read-only admin API (default 127.0.0.1:8081)")
     add_access_options(parser)
+    parser.add_argument("--workers", type=int, metavar="N", help="processes that serve clients (default 1)")
     parser.add_argument("--share-port", action="store_true", help="share --listen with other gateways; needs --name")
     parser.add_argument(
         "--replace",
@@ -134,6 +136,14 @@ class GatewaySettings:
     snapshot_max_age: float
     traces: TraceSettings | None
     access_log: Path | None
+    workers: int
+    # set by the supervisor for each of several workers: its number from 1, and the file of `auth.shared_usage`
+    worker: int = 0
+    usage_descriptor: int | None = None
+
+    @property
+    def process_name(self) -> str:
+        return f"{self.name}-w{self.worker}" if self.worker else self.name
 
     def state_file(self, suffix: str) -> Path:
         return self.state_dir / f"{re.sub('[^a-zA-Z0-9.-]', '_', self.name)}.{suffix}"
@@ -187,7 +197,21 @@ def find_settings(arguments: argparse.Namespace) -> GatewaySettings:
         snapshot_max_age=max_age(arguments, config),
         traces=find_traces(arguments, config),
         access_log=Path(access_log).expanduser().absolute() if access_log else None,
+        workers=count_workers(arguments, config),
     )
+
+
+def count_workers(arguments: argparse.Namespace, config: GatewayConfig | None) -> int:
+    """Raises ConfigError."""
+    workers: int | None = arguments.workers
+    if workers is None:
+        workers = config.workers if config else 1
+    if not 1 <= workers <= MAX_WORKERS:
+        raise ConfigError(f"--workers: expected 1 to {MAX_WORKERS}, got {workers}")
+    peer = arguments.peer or (config and config.peer)
+    if peer and address(peer, "--peer")[1] + workers - 1 > 65535:
+        raise ConfigError(f"--peer: {workers} workers need as many ports from {peer} on", hint="choose a lower port")
+    return workers
 
 
 def max_age(arguments: argparse.Namespace, config: GatewayConfig | None) -> float:

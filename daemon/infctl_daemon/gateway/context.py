@@ -25,11 +25,20 @@ def replaced_name(name: str, incarnation: int) -> str:
     return f"{name[:54]}-old-{incarnation:04x}"
 
 
+def reload_limits(current: Limits, wanted: Limits) -> Limits:
+    """Return the wanted timers, except for the lengths of leases. Raises ConfigError if they conflict."""
+    limits = dataclasses.replace(wanted, lease_ttl=current.lease_ttl, resume_window=current.resume_window)
+    if problems := limits.problems():
+        raise ConfigError("; ".join(sentence for _, sentence in problems))
+    return limits
+
+
 class GatewayContext:
     """`incarnation` distinguishes this process from earlier ones with the same name."""
 
     def __init__(self, name: str, keys: Keys, limits: Limits, recorder: Recorder) -> None:
         self.name = name
+        self.worker_of = ""  # the name of the gateway, if this process is one of several workers
         self.keys = keys
         self.limits = limits
         self.recorder = recorder
@@ -46,11 +55,8 @@ class GatewayContext:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def set_limits(self, limits: Limits) -> None:
-        """Use new timers from now on, except for the lengths of leases. Raises ConfigError if they conflict."""
-        new = dataclasses.replace(limits, lease_ttl=self.limits.lease_ttl, resume_window=self.limits.resume_window)
-        if problems := new.problems():
-            raise ConfigError("; ".join(sentence for _, sentence in problems))
-        self.limits = new
+        """Use new timers from now on. Raises ConfigError."""
+        self.limits = reload_limits(self.limits, limits)
 
     def timeout(self, requested: float) -> tuple[float, str]:
         """Return a request's timeout and the setting behind it, given what its client asked for (0: nothing).

@@ -12,19 +12,21 @@ import asyncio
 import contextlib
 import os
 import socket
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TypeVar
 
 import msgspec
 import structlog
 
+from infctl.domain.errors import Conflict
+
 T = TypeVar("T")
 
 REPLY_TIMEOUT = 15.0
 TAKE_TIMEOUT = 120.0  # seconds; longer than a successor needs to start
 MAX_BYTES = 65536
-MAX_SOCKETS = 64
+MAX_SOCKETS = 128
 FAILURES = (OSError, msgspec.MsgspecError)  # including timeouts and a closed connection
 log = structlog.get_logger()
 
@@ -93,6 +95,40 @@ class Predecessor:
         return released, sockets
 
 
+async def open_ports(
+    addresses: Mapping[str, Address],
+    predecessor: Predecessor | None,
+    name: str,
+    open_port: Callable[[str, Address, Sequence[socket.socket]], Awaitable[None]],
+    set_drained: Callable[[bool], None],
+) -> None:
+    """Open the port of each flag, on the predecessor's sockets where it has them. Raises Conflict."""
+    taken = {}
+    for flag, address in addresses.items():  # whatever may fail comes before the predecessor lets go
+        if predecessor is not None and address.port in predecessor.ports:
+            taken[flag] = address
+            _check_host(flag, address.host)
+        else:
+            await open_port(flag, address, ())
+    if predecessor is not None:
+        released, sockets = await predecessor.take(name, list(taken.values()))
+        set_drained(released.drained)
+        for flag, address in taken.items():
+            await open_port(flag, address, sockets.get(address, ()))
+
+
+def _check_host(flag: str, host: str) -> None:
+    """Raise Conflict unless this machine can listen on `host`."""
+    try:
+        family, kind, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
+        with socket.socket(family, kind) as sock:
+            sock.bind(address)
+    except OSError as error:
+        raise Conflict(
+            f"{flag} {host}: {error.strerror}", reason="PortTaken", hint="use an address of this host"
+        ) from None
+
+
 def listen(path: Path) -> socket.socket | None:
     """Listen for a successor at `path`, for our own user only. Return None, with a warning, if that is impossible."""
     server = _socket()
@@ -120,7 +156,7 @@ async def hand_over(
     """Make the offer to one successor at a time, and return once one has taken it. `release` gets its name."""
     with server:
         while True:
-            await _readable(server)
+            await wait_readable(server)
             try:
                 with server.accept()[0] as connection:
                     connection.setblocking(False)
@@ -150,7 +186,7 @@ def _short(path: Path) -> Iterator[str]:
         os.close(folder)
 
 
-async def _readable(sock: socket.socket) -> None:
+async def wait_readable(sock: socket.socket) -> None:
     loop, readable = asyncio.get_running_loop(), asyncio.Event()
     loop.add_reader(sock.fileno(), readable.set)
     try:
@@ -162,7 +198,7 @@ async def _readable(sock: socket.socket) -> None:
 async def _receive(connection: socket.socket, kind: type[T], seconds: float) -> tuple[T, list[socket.socket]]:
     """Return the next message and the sockets that came with it. Raises FAILURES."""
     async with asyncio.timeout(seconds):
-        await _readable(connection)
+        await wait_readable(connection)
     data, descriptors, _, _ = socket.recv_fds(connection, MAX_BYTES, MAX_SOCKETS)
     sockets = [socket.socket(fileno=descriptor) for descriptor in descriptors]
     if not data:

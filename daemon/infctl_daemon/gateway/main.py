@@ -12,30 +12,23 @@ import asyncio
 import contextlib
 import faulthandler
 import os
-import signal
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import structlog
 import uvloop
 
-from infctl.adapters.etcd import EtcdStore
 from infctl.domain.errors import InfctlError
 from infctl_daemon.gateway import handover
 from infctl_daemon.gateway.app import Gateway
 from infctl_daemon.gateway.cli import HANDOVER_SOCKET, GatewaySettings, add_options, find_settings, read_arguments
 from infctl_daemon.gateway.parent import fork
-from infctl_daemon.gateway.routing.watcher import RoutingWatcher
-from infctl_daemon.gateway.shutdown import DRAIN
-from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
+from infctl_daemon.gateway.service import build_gateway, run_service
+from infctl_daemon.gateway.workers.supervisor import Supervisor
 from infctl_daemon.runtime import log as logging
 from infctl_daemon.runtime.console import print_error
 from infctl_daemon.runtime.sdnotify import Notifier, feed_watchdog
-from infctl_daemon.runtime.tuning import prepare
-
-if TYPE_CHECKING:
-    from infctl.config.daemons.gateway import GatewayConfig
 
 SERVING = "routing table loaded"
 SUCCESSOR_WAIT = 900.0  # seconds that a restarted gateway keeps serving while no new process starts
@@ -87,9 +80,8 @@ def _check_config(args: Sequence[str]) -> int:
 
 async def _run(arguments: argparse.Namespace, notify: Notifier, settings: GatewaySettings, parent: int | None) -> None:
     """`parent` becomes readable when the unit's main process has exited."""
-    loop, stop, restarting = asyncio.get_running_loop(), asyncio.Event(), asyncio.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop.set)
+    loop = asyncio.get_running_loop()
+    restarting = asyncio.Event()
 
     def detach(descriptor: int) -> None:
         loop.remove_reader(descriptor)
@@ -99,33 +91,20 @@ async def _run(arguments: argparse.Namespace, notify: Notifier, settings: Gatewa
     if parent is not None:
         loop.add_reader(parent, detach, parent)
     logging.bind_global(gateway_id=settings.name)
-    store = EtcdStore(settings.etcd.endpoints, tls=settings.etcd.tls)
-    gateway = Gateway(settings, store, TokenizerCache(settings.state_dir / "tokenizers"))
-    try:
-        prepare()
+
+    async def run(gateway: Gateway | Supervisor) -> None:
         feed_watchdog(notify, alarm=parent is not None)
-        async with asyncio.TaskGroup() as group:
-            serving = group.create_task(_serve(gateway, notify, restarting))
-            serving.add_done_callback(lambda _: stop.set())
-            tasks = [*map(group.create_task, gateway.tasks()), _follow_sighup(arguments, gateway, notify)]
-            await stop.wait()
-            grace = settings.stop_grace if serving.cancel() else 0.0
-            notify.stopping(grace + 2 * DRAIN + 1)
-            await gateway.stop(grace)
-            for task in tasks:
-                task.cancel()
-        with contextlib.suppress(InfctlError):
-            await gateway.own_lease.release()
-    except ExceptionGroup as errors:
-        if isinstance(first := errors.exceptions[0], InfctlError):
-            raise first from None
-        raise
-    finally:
-        await gateway.close()
-        await store.close()
+        reloading = _follow_sighup(arguments, gateway, notify)
+        await run_service(gateway, _serve(gateway, notify, restarting), reloading, asyncio.Event(), notify)
+
+    if settings.workers > 1:
+        await run(Supervisor(settings))
+    else:
+        async with build_gateway(settings) as gateway:
+            await run(gateway)
 
 
-async def _serve(gateway: Gateway, notify: Notifier, restarting: asyncio.Event) -> None:
+async def _serve(gateway: Gateway | Supervisor, notify: Notifier, restarting: asyncio.Event) -> None:
     """Open the ports and serve. Return once a restart is over or past its deadline. Raises Conflict and NotReady."""
     settings = gateway.settings
     predecessor = await handover.Predecessor.find(settings.handover_socket) if settings.replace else None
@@ -138,11 +117,14 @@ async def _serve(gateway: Gateway, notify: Notifier, restarting: asyncio.Event) 
         await restarting.wait()
         seconds = SUCCESSOR_WAIT if server else 0.0  # without the socket, we would only be in its way
         log.info("gateway.restarting", waits_for_successor_s=seconds)
-        deadline.reschedule(gateway.context.now() + seconds)
+        deadline.reschedule(asyncio.get_running_loop().time() + seconds)
 
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(None) as deadline, asyncio.TaskGroup() as group:
-            waits = [group.create_task(_notify(gateway.table, notify)), group.create_task(wait_for_successor(deadline))]
+            waits = [
+                group.create_task(_notify(gateway.has_table, notify)),
+                group.create_task(wait_for_successor(deadline)),
+            ]
             await (handover.hand_over(server, gateway.offer, gateway.release) if server else asyncio.Event().wait())
             for wait in waits:
                 wait.cancel()
@@ -150,29 +132,28 @@ async def _serve(gateway: Gateway, notify: Notifier, restarting: asyncio.Event) 
             await gateway.finished()
 
 
-async def _notify(table: RoutingWatcher, notify: Notifier) -> None:
+async def _notify(has_table: asyncio.Event, notify: Notifier) -> None:
     """Report readiness to systemd once listening: an etcd outage must not fail the start."""
-    notify.ready("waiting for etcd" if not table.ready.is_set() else SERVING)
-    await table.ready.wait()
+    notify.ready("waiting for etcd" if not has_table.is_set() else SERVING)
+    await has_table.wait()
     notify.status(SERVING)
 
 
-def _follow_sighup(arguments: argparse.Namespace, gateway: Gateway, notify: Notifier) -> asyncio.Task[None]:
+def _follow_sighup(
+    arguments: argparse.Namespace, gateway: Gateway | Supervisor, notify: Notifier
+) -> asyncio.Task[None]:
     """Reload settings on SIGHUP, if there is a configuration file."""
     from infctl_daemon.runtime.reload import Reloader, follow_sighup
 
-    logger = logging.get("gateway", gateway=gateway.context.name)
+    logger = logging.get("gateway", gateway=gateway.settings.name)
     if not arguments.config:
         return follow_sighup(None, logger)
     from infctl_daemon.gateway.check_config import check
 
-    def adopt_bounds(config: GatewayConfig) -> None:
-        gateway.admission.bounds = config.admission.to_bounds()
-
     rules: dict[str, Any] = {
-        "logLevel": lambda config: logging.set_level(config.log_level),
+        "logLevel": lambda config: gateway.set_log_level(config.log_level),
         "limits": lambda config: gateway.set_limits(config.limits),
-        "admission": adopt_bounds,
+        "admission": lambda config: gateway.set_bounds(config.admission.to_bounds()),
         "limits.leaseTtlSeconds": None,  # leases keep the length they were granted with
         "limits.resumeWindowSeconds": None,
     }

@@ -23,6 +23,8 @@ TOKENS = _counter("received_tokens", "Tokens received from engines.", unit="toke
 FIRST_TOKEN = _seconds("first_token_seconds", "TTFT, measured from sending a new request to an engine.")
 CONNECTIONS = _gauge("client_connections", "Open client connections.")
 CONNECTIONS_REFUSED = _counter("refused_client_connections", "Client connections refused at the connection limit.")
+WORKERS = _gauge("workers", "Processes that serve clients and answered this scrape.")
+WORKER_RESTARTS = _counter("worker_restarts", "Worker processes of this gateway that died or hung.")
 
 # prefix cache
 PROMPT_TOKENS = _counter("prompt_tokens", "Prompt tokens of new requests that got a first token.", unit="tokens")

@@ -87,6 +87,10 @@ def set_level(level: str) -> None:
     logging.getLogger().setLevel(max(_threshold.level, logging.WARNING))
 
 
+def current_level() -> str:
+    return logging.getLevelName(_threshold.level).lower()
+
+
 def is_enabled(level: str) -> bool:
     """Check whether this level is logged, so that callers can skip building expensive lines."""
     return _LEVELS[level] >= _threshold.level

@@ -61,4 +61,4 @@ async def open_gateway(record: GatewayRecord, place: ClusterTarget) -> AsyncIter
     """Connect to the gateway that wrote this record. Raises ConfigError."""
     url = str(record.stats.get("admin", ""))
     async with open_http(url, place, {"x-infctl-actor": actor()}) as http:
-        yield GatewayApi(record.gateway, url, http)
+        yield GatewayApi(record.worker_of or record.gateway, url, http)

@@ -28,6 +28,7 @@ from infctl.config.security.tls_files import check_files
 from infctl.domain.errors import Compacted, StoreDenied, StoreError
 from infctl.ports.login import PasswordLogin
 from infctl.ports.tls import TlsFiles
+from infctl.store.gateway_workers import group_workers, merge_workers
 from infctl.store.keys import Keys
 from infctl.store.stamp import now_ms
 from infctl.view.doctor import state_checks as state
@@ -84,12 +85,12 @@ async def _examine(
     except StoreError as error:
         return [*checks, Check("state", "bad", f"the cluster's keys cannot be read: {error.message}", error.hint)]
     clocks = [*state.gateway_clocks(s, now_ms()), *await _node_clocks(s, files)]
-    compacting = [name for name, gateway in s.gateways.items() if gateway.stats.get("compacts")]
+    compacting = [name for name, gateway in merge_workers(s.gateways).items() if gateway.stats.get("compacts")]
     return [
         *checks,
         store_side.check_compaction([look.status for look in looks if look.status], compacted, compacting),
         *await _certificates(place, files, s),
-        *state.check_clocks(clocks, len(s.gateways) + len(s.node_leases)),
+        *state.check_clocks(clocks, len(group_workers(s.gateways)) + len(s.node_leases)),
         *state.check_leases(leases),
         *state.check_timers(s),
         state.check_versions(s, __version__),
@@ -171,7 +172,7 @@ async def _certificates(place: ClusterTarget, files: TlsFiles | None, s: Snapsho
     """Check the local certificates and those served by etcd, gateways and daemons."""
     looks = [_own(path) for path in (files.ca, files.cert) if path] if files else []
     urls = [(f"etcd {one}", one if "://" in one else f"https://{one}") for one in place.endpoints if files]
-    urls += [(f"gateway/{name}", gateway.url) for name, gateway in s.gateways.items()]
+    urls += [(f"gateway/{name}", gateway.url) for name, gateway in merge_workers(s.gateways).items()]
     urls += [(f"node/{name}", lease.address) for name, lease in s.node_leases.items()]
     context = _trusting(files)
     served = await _gather_bounded(_served(whose, url, context) for whose, url in urls if url.startswith("https://"))

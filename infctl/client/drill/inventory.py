@@ -20,6 +20,7 @@ from infctl.client.ops.policy import read_policy
 from infctl.client.state.read import read_prefixes
 from infctl.domain.drill.plan import ClusterLayout, Gateway, Gpu, Group, Node, Pool, Process
 from infctl.domain.errors import NotFound
+from infctl.store.gateway_workers import group_workers
 from infctl.view.describe.context import TERMINAL
 from infctl.view.state.gpus import every_gpu
 from infctl.view.state.snapshot import Snapshot
@@ -36,7 +37,7 @@ async def read_inventory(target: DrillTarget) -> ClusterLayout:
     if (cluster := target.cluster) is None:
         return ClusterLayout(
             groups=tuple(_group(s, name, on) for name, spec in sorted(s.groups.items()) if spec.pool == target.pool),
-            gateways=tuple(Gateway(name, REMOTE) for name in s.gateways),
+            gateways=tuple(Gateway(name, REMOTE) for name in group_workers(s.gateways)),
             allows=policy.drills.enabled,
             live=True,
             pool=_pool(s, target.pool),

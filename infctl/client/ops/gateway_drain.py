@@ -10,6 +10,7 @@ from infctl.domain.errors import Conflict, NotFound
 from infctl.domain.operations.intents import IntentKind
 from infctl.ports.store import Store
 from infctl.store.codec import encode
+from infctl.store.gateway_workers import group_workers, merge_workers
 from infctl.store.intent_records import Intent
 from infctl.store.intent_timer import with_timer
 from infctl.store.keys import Keys
@@ -28,7 +29,11 @@ async def plan_gateway_drain(store: Store, keys: Keys, target: str, beside: list
     Raises NotFound, Conflict or StoreError.
     """
     s = await _drainable(store, keys, target)
-    others = [name for name in s.gateways if f"gateway/{name}" not in beside and gateway_phase(s, name) == "Ready"]
+    others = [
+        name
+        for name in group_workers(s.gateways)
+        if f"gateway/{name}" not in beside and gateway_phase(s, name) == "Ready"
+    ]
     return gateway_requests(s.gateways.values(), target.partition("/")[2]), len(others)
 
 
@@ -50,7 +55,7 @@ async def write_gateway_intent(
 
 async def _drainable(store: Store, keys: Keys, target: str) -> Snapshot:
     s = await read_prefixes(store, keys, ("gateways",))
-    if (record := s.gateways.get(target.partition("/")[2])) is None:
+    if (record := merge_workers(s.gateways).get(target.partition("/")[2])) is None:
         raise NotFound(f"{target} not found", hint="infctl get gateways")
     if record.replaced_by:
         why = f"{target} has been replaced, and exits once its streams have finished"

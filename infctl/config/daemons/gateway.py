@@ -110,6 +110,7 @@ class GatewayConfig(Part):
     admin: Listen = "127.0.0.1:8081"
     admin_token_file: str = ""
     admin_tls: ServerTlsPart = Field(default_factory=ServerTlsPart)
+    workers: int = Field(default=1, ge=1, le=32)
     share_port: bool = False
     stop_grace_seconds: float = Field(default=5.0, ge=0, le=3600)
     restart_grace_seconds: float = Field(default=900.0, ge=0, le=86400)

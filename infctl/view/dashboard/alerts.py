@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from infctl.domain.gpu.types import FaultClass
 from infctl.domain.operations.disruption import strength
+from infctl.store.gateway_workers import merge_workers
 from infctl.view.humanize import reason_and_message
 from infctl.view.state.drains import AT_REST, group_phase, node_phase, placed
 from infctl.view.state.gpus import class_weight, short_name
@@ -92,7 +93,7 @@ def _gpus(s: Snapshot) -> Iterator[Alert]:
 def _gateways(s: Snapshot) -> Iterator[Alert]:
     if s.endpoints and not s.gateways:
         yield Alert(Tone.BAD, "gateway", "no gateway is running; clients cannot reach this cluster")
-    for name, gateway in s.gateways.items():
+    for name, gateway in merge_workers(s.gateways).items():
         if gateway.snapshot_age_ms > STALE * 1000.0:
             text = f"routing table is {gateway.snapshot_age_ms / 1000.0:.0f} s old"
             yield Alert(Tone.WARN, f"gateway/{name}", text, gateway.updated_at)

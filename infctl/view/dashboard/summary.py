@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from infctl.domain.request.phases import TERMINAL
+from infctl.store.gateway_workers import group_workers
 from infctl.view.dashboard.alerts import Alert, alerts
 from infctl.view.describe.render import STYLES, Line
 from infctl.view.humanize import age
@@ -68,7 +69,7 @@ def _facts(s: Snapshot) -> Iterator[tuple[str, str]]:
                 f"{_count(len(s.groups), 'group')}: {', '.join(f'{n} {phase}' for phase, n in phases.most_common())}"
                 if s.groups
                 else "no groups",
-                _count(len(s.gateways), "gateway"),
+                _count(len(group_workers(s.gateways)), "gateway"),
                 f"{_count(gpus, 'GPU')}, {held} held" if gpus else "",
             )
             if part

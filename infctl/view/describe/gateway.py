@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from infctl.store.gateway_workers import group_workers, merge_workers
 from infctl.view.describe.context import GATEWAY_SILENT, STREAM_HEADS, PageContext, count, stream_rows
 from infctl.view.describe.page import Page
 from infctl.view.humanize import duration
@@ -13,7 +14,9 @@ _STALE_AFTER = 5.0
 
 
 def describe(ctx: PageContext, name: str) -> Page:
-    g = ctx.snapshot.gateways[name]
+    g = merge_workers(ctx.snapshot.gateways)[name]
+    workers = group_workers(ctx.snapshot.gateways)[name]
+    processes = [worker.gateway for worker in workers]
     silent = ctx.since(g.updated_at)
     table_age = g.snapshot_age_ms / 1000.0
     overdue = silent is not None and silent > GATEWAY_SILENT
@@ -38,14 +41,18 @@ def describe(ctx: PageContext, name: str) -> Page:
     lag = g.stats.get("journal_lag")
     page.fact("Load", count(g.streams, "stream"), f"{g.queued} queued",
               f"{lag} writes waiting for etcd" if isinstance(lag, int) else "")  # fmt: skip
+    if g.worker_of:
+        rows = [(worker.gateway, str(worker.streams), ctx.ago(worker.started_at)) for worker in workers]
+        page.table("Workers", ("WORKER", "STREAMS", "STARTED"), rows, right="STREAMS")
     counters = g.stats.get("counters")
     if isinstance(counters, dict):
         page.table("Counters since start", ("COUNTER", "VALUE"),
                    [(str(k), str(v)) for k, v in sorted(counters.items()) if v], right="VALUE")  # fmt: skip
-    suspicions = [x for (_, _, gw), x in sorted(ctx.snapshot.suspicions.items()) if gw == name]
+    suspicions = [x for (_, _, gw), x in sorted(ctx.snapshot.suspicions.items()) if gw in processes]
     page.table("Suspected launches", ("GROUP", "LAUNCH", "KIND", "WHEN", "REASON"),
                [(x.group, x.launch, x.kind, ctx.ago(x.at), x.why) for x in suspicions])  # fmt: skip
-    page.table("Streams", STREAM_HEADS, stream_rows(ctx, ctx.live_streams(owner=name)), right="TOKENS MIGRATIONS")
+    streams = [stream for process in processes for stream in ctx.live_streams(owner=process)]
+    page.table("Streams", STREAM_HEADS, stream_rows(ctx, streams), right="TOKENS MIGRATIONS")
     ctx.add_events(page, f"gateway/{name}", actor=f"gateway/{name}")
     curl = ("curl", f"{admin}/v1/status") if admin else ()
     if overdue:

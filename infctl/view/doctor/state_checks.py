@@ -12,6 +12,7 @@ from infctl.domain.model import CHAT, FRAMES, Limits
 from infctl.domain.operations.drain import DrainSchedule
 from infctl.domain.operations.intents import FOR_DAEMONS
 from infctl.domain.request.phases import TERMINAL
+from infctl.store.gateway_workers import merge_workers
 from infctl.store.records import EndpointRecord
 from infctl.store.stamp import ms_of
 from infctl.view.doctor.cluster_report import Check
@@ -59,7 +60,7 @@ def check_clocks(samples: Iterable[ClockSample], asked: int) -> Iterator[Check]:
 
 def gateway_clocks(s: Snapshot, now_ms: float) -> Iterator[ClockSample]:
     """Estimate each gateway's skew from the timestamp of its record, which should be seconds old."""
-    for name, gateway in sorted(s.gateways.items()):
+    for name, gateway in sorted(merge_workers(s.gateways).items()):
         try:
             age = (now_ms - ms_of(gateway.updated_at)) / 1000.0
         except ValueError:
@@ -105,7 +106,7 @@ def check_timers(s: Snapshot) -> Iterator[Check]:
 def check_versions(s: Snapshot, ours: str) -> Check:
     versions: dict[str, list[str]] = {ours: ["this CLI"]}
     told = [(f"node/{name}", lease.version) for name, lease in sorted(s.node_leases.items())]
-    told += [(f"gateway/{name}", gateway.version) for name, gateway in sorted(s.gateways.items())]
+    told += [(f"gateway/{name}", gateway.version) for name, gateway in sorted(merge_workers(s.gateways).items())]
     for who, version in told:
         versions.setdefault(version or "unknown", []).append(who)
     if len(versions) == 1:

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from infctl.store.controller_records import PoolStatus, RoleStatus
+from infctl.store.gateway_workers import merge_workers
 from infctl.store.records import StreamRecord
 from infctl.view.kinds import Kind
 from infctl.view.models import resources as m
@@ -328,7 +329,7 @@ def _gateways(s: Snapshot) -> list[m.GatewayView]:
                 updated_at=g.updated_at or None,
             ),
         )
-        for name, g in sorted(s.gateways.items())
+        for name, g in sorted(merge_workers(s.gateways).items())
     ]
 
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Any
 
+from infctl.store.gateway_workers import group_workers
 from infctl.store.records import GroupSpec
 from infctl.view.documents.build import Doc, documents
 from infctl.view.kinds import Kind
@@ -82,6 +83,8 @@ class DocumentTracker:
         names = self._touched(snapshot, changed)
         if names is None:
             names = {name for field in _LISTED[self.kind] for name in getattr(snapshot, field)}
+            if self.kind is Kind.GATEWAY:
+                names = set(group_workers(snapshot.gateways))
             names.update(name for name, _ in self._reported)
             self._place(snapshot)
         waiting, most, keys = sorted(names), most or max(1, len(names)), self._keys()
@@ -105,6 +108,10 @@ class DocumentTracker:
             found = {group for group, hosts in self._hosts.items() if not nodes.isdisjoint(hosts)}
             found |= {part.group for hosts in s.parts.values() for node, part in hosts.items() if node in nodes}
             only["groups"] = {group: s.groups[group] for group in found if group in s.groups}
+        if self.kind is Kind.GATEWAY:
+            only["gateways"] = {
+                name: record for name, record in s.gateways.items() if (record.worker_of or name) in names
+            }
         return replace(s, **only)
 
     def _keys(self) -> Callable[[str], Iterable[Key]]:
@@ -148,7 +155,7 @@ class DocumentTracker:
         for parts in changed:
             if parts[0] not in needed:
                 continue
-            if len(parts) == 1:
+            if len(parts) == 1 or self.kind is Kind.GATEWAY:  # a worker's key does not name its gateway
                 return None
             if parts[0] == own:
                 names.add(parts[1])

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from infctl.domain.errors import UsageError
+from infctl.store.gateway_workers import group_workers
 from infctl.view.explain.endpoint import signals
 from infctl.view.kinds import Kind, nearest
 from infctl.view.state.drains import AT_REST, gateway_phase, group_phase, node_phase
@@ -67,7 +68,7 @@ def exists(s: Snapshot, kind: Kind, name: str) -> bool:
         Kind.GROUP: lambda: name in s.groups,
         Kind.ENDPOINT: lambda: name in s.groups,
         Kind.STREAM: lambda: name in s.streams,
-        Kind.GATEWAY: lambda: name in s.gateways,
+        Kind.GATEWAY: lambda: name in group_workers(s.gateways),
         Kind.EVENT: lambda: name in s.events,
     }
     return known[kind]()

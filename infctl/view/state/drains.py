@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from infctl.domain.operations.intents import CLOSED
+from infctl.store.gateway_workers import group_workers
 from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.records import GatewayRecord
 from infctl.view.state.snapshot import Snapshot
@@ -108,14 +109,15 @@ def why_held(s: Snapshot, name: str) -> str:
 
 def gateway_requests(gateways: Iterable[GatewayRecord], name: str) -> int:
     """Count the requests in flight at a gateway, including those of the processes that it replaced."""
-    return sum(one.streams + one.queued for one in gateways if name in (one.gateway, one.replaced_by))
+    return sum(one.streams + one.queued for one in gateways if name in (one.gateway, one.worker_of, one.replaced_by))
 
 
 def gateway_phase(s: Snapshot, name: str) -> str:
     """Return Ready, Draining, Drained or Replaced."""
-    if s.gateways[name].replaced_by:
+    workers = group_workers(s.gateways)[name]
+    if all(worker.replaced_by for worker in workers):
         return "Replaced"
-    if not s.gateways[name].drained:
+    if not any(worker.drained for worker in workers):
         return "Ready"
     return "Draining" if gateway_requests(s.gateways.values(), name) else "Drained"
 

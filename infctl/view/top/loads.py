@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 from enum import StrEnum
 from typing import Any
 
+from infctl.store.gateway_workers import group_workers, merge_workers
 from infctl.store.key_usage import KeyUsage
 from infctl.store.stamp import text_of
 from infctl.view.documents.build import Doc, as_document
@@ -272,13 +273,15 @@ def _gpus(s: Snapshot, live: Live) -> list[View]:
 
 def _gateways(s: Snapshot, live: Live) -> list[View]:
     made: list[View] = []
-    for name, g in sorted(s.gateways.items()):
+    workers = group_workers(s.gateways)
+    for name, g in sorted(merge_workers(s.gateways).items()):
+        loads = [load for worker in workers[name] for load in worker.launches.values()]
         admission = g.stats.get("admission")
         kept_out, counters = g.stats.get("quarantined"), g.stats.get("counters")
         status = GatewayLoadStatus(
             streams=g.streams,
             queued=g.queued,
-            tokens_per_second=round(sum(load.tokens_per_s for load in g.launches.values()), 1),
+            tokens_per_second=round(sum(load.tokens_per_s for load in loads), 1),
             retries_left=_number(admission.get("retries_left") if isinstance(admission, dict) else None),
             journal_lag=lag if isinstance(lag := g.stats.get("journal_lag"), int) else None,
             kept_out=len(kept_out) if isinstance(kept_out, dict) else None,

@@ -55,7 +55,7 @@ class GatewayDrain(StreamObserver):
         set_drained: Callable[[bool], None],
     ) -> None:
         self._context = context
-        self._name = context.name
+        self._name = context.worker_of or context.name
         self._store = store
         self._registry = registry
         self._records = records
@@ -64,6 +64,7 @@ class GatewayDrain(StreamObserver):
         self._open: dict[str, _Open] = {}  # in the order in which they were written
         self._wake = asyncio.Event()
         self._busy_at = 0.0
+        self._admitted_by_siblings = 0
 
     def closed(self, stream: Stream) -> None:
         self._busy_at = self._context.now()
@@ -147,12 +148,18 @@ class GatewayDrain(StreamObserver):
         return verdict.why if isinstance(verdict, Expire) else ""
 
     async def _requests(self) -> int:
-        """Count our requests, and those of the processes that we replaced. Raises StoreError."""
+        """Count our requests, those of our other workers, and of the processes that we replaced. Raises StoreError."""
         count = len(self._registry.streams) + self._queued()
+        admitted = 0
         for kv in (await self._store.range(self._context.keys.gateways)).kvs:
             with contextlib.suppress(BadRecord):
-                if (record := decode(GatewayRecord, kv.value)).replaced_by == self._name:
+                record = decode(GatewayRecord, kv.value)
+                if self._name in (record.replaced_by, record.worker_of) and record.gateway != self._context.name:
                     count += record.streams + record.queued
+                    admitted += record.stats.get("counters", {}).get("admitted", 0)
+        if admitted > self._admitted_by_siblings:  # short requests fall between two of their records
+            self._busy_at = self._context.now()
+        self._admitted_by_siblings = admitted
         return count
 
     async def _write(self, one: _Open, state: State, outcome: str, message: str) -> None:

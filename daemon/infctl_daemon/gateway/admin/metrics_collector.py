@@ -58,6 +58,7 @@ class GatewayMetricsCollector:
             + sum(sum(tokens.values()) for tokens in status.registry.received().values()),
             of.MIGRATING: sum(s.state.phase is Phase.MIGRATING for s in status.registry.streams.values()),
             of.DETACHED: sum(s.state.detached for s in status.registry.streams.values()),
+            of.WORKERS: 1,
             of.CONNECTIONS: status.clients.open,
             of.CONNECTIONS_REFUSED: status.clients.refused,
             of.QUEUED: admission["waiting"],

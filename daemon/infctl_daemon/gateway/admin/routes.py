@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
+import msgspec
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
@@ -15,6 +17,27 @@ from infctl_daemon.gateway.errors import ClientError, json_response, typed_error
 from infctl_daemon.runtime.bearer import BearerTokens
 from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
 from infctl_daemon.runtime.exposition import metrics_response
+
+SERIES_PATH = "/series"  # a worker's metrics, for its supervisor
+
+
+def make_admin_app(tokens: BearerTokens, limiter: ConnectionLimiter, name: Callable[[], str]) -> web.Application:
+    """Return an application without routes that checks the operator's token and names the gateway."""
+
+    @web.middleware
+    async def authorize(request: web.Request, handler: Handler) -> web.StreamResponse:
+        if why := tokens.refusal(request.headers):
+            raise ClientError(ErrorType.UNAUTHORIZED, why)
+        limiter.request_received(request.protocol)
+        request[VIEWER] = tokens.is_viewers(request.headers)
+        return await handler(request)
+
+    async def sign(request: web.Request, response: web.StreamResponse) -> None:
+        response.headers["x-infctl-gateway"] = name()
+
+    app = web.Application(middlewares=[typed_errors, authorize], client_max_size=1024)
+    app.on_response_prepare.append(sign)
+    return app
 
 
 @dataclass(eq=False)
@@ -28,8 +51,9 @@ class AdminRoutes:
     limiter: ConnectionLimiter
 
     def app(self) -> web.Application:
-        app = web.Application(middlewares=[typed_errors, self._authorize], client_max_size=1024)
-        app.on_response_prepare.append(self._sign)
+        app = make_admin_app(self.tokens, self.limiter, lambda: self.status.context.name)
+        if self.status.context.worker_of:
+            app.router.add_get(SERIES_PATH, self._list_series)
         app.router.add_get("/v1/launches", self._launches)
         app.router.add_get("/v1/streams", self._streams)
         app.router.add_get("/v1/streams/{id}", self.stream_routes.show, allow_head=False)
@@ -37,17 +61,6 @@ class AdminRoutes:
         app.router.add_get("/v1/status", self._status)
         app.router.add_get("/metrics", self._metrics)
         return app
-
-    @web.middleware
-    async def _authorize(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        if why := self.tokens.refusal(request.headers):
-            raise ClientError(ErrorType.UNAUTHORIZED, why)
-        self.limiter.request_received(request.protocol)
-        request[VIEWER] = self.tokens.is_viewers(request.headers)
-        return await handler(request)
-
-    async def _sign(self, request: web.Request, response: web.StreamResponse) -> None:
-        response.headers["x-infctl-gateway"] = self.status.context.name
 
     async def _launches(self, request: web.Request) -> web.Response:
         """Return the number of attempts ever sent and still running, by launch."""
@@ -84,3 +97,8 @@ class AdminRoutes:
 
     async def _metrics(self, request: web.Request) -> web.Response:
         return await metrics_response(request, self.collector.read())
+
+    async def _list_series(self, request: web.Request) -> web.Response:
+        series = {metric.name: list(rows.items()) for metric, rows in self.collector.read()}
+        body = msgspec.json.encode(series, enc_hook=lambda histogram: (histogram.counts, histogram.total))
+        return web.Response(body=body, content_type="application/json")

@@ -111,6 +111,7 @@ class GatewayStatus:
             sends_probes=not context.drained and not context.replaced_by,
             drained=context.drained,
             replaced_by=context.replaced_by,
+            worker_of=context.worker_of,
             launches=self.load.loads(),
             trials=self.replays.trials(),
             usage=self.usage.list_recent(),

@@ -18,6 +18,7 @@ from infctl.domain.request.events import ErrorType
 from infctl_daemon.gateway.auth.api_keys import ApiKeyStore
 from infctl_daemon.gateway.auth.principal import ANYONE, Principal, set_principal
 from infctl_daemon.gateway.auth.rate_limit import UNBOUNDED, PrincipalUsage, RateLimiter, set_rate_limiter
+from infctl_daemon.gateway.auth.shared_usage import SharedUsage, UsageFile
 from infctl_daemon.gateway.cors import is_preflight
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.runtime.bearer import bearer
@@ -33,7 +34,9 @@ STREAMS = ("/v1/streams/", "/v1/responses/", "/v1/tool-executions/")
 class AuthMiddleware:
     """`limiter` limits connections; `check` authenticates and rate-limits each request."""
 
-    def __init__(self, access: Access, log: Logger, counters: dict[str, int]) -> None:
+    def __init__(
+        self, access: Access, log: Logger, counters: dict[str, int], usage_descriptor: int | None = None
+    ) -> None:
         """Count rejections by reason in `counters`. Raises ConfigError."""
         bounds = access.bounds
         self.bounds = bounds
@@ -48,6 +51,7 @@ class AuthMiddleware:
         )
         self._open = access.anonymous or not access.closed
         self._usage: dict[str, PrincipalUsage] = {}
+        self._usage_file = None if usage_descriptor is None else UsageFile(usage_descriptor)
         self._counters = counters
 
     @web.middleware
@@ -73,7 +77,9 @@ class AuthMiddleware:
         if key.expired(time.time()):
             raise ClientError(ErrorType.UNAUTHORIZED, "this API key has expired", code="key_expired")
         set_principal(request, Principal(key.name, key.operator))
-        rate_limiter = RateLimiter(key.limits, self._usage.setdefault(key.name, PrincipalUsage()))
+        if key.name not in self._usage:
+            self._usage[key.name] = SharedUsage(self._usage_file, key.name) if self._usage_file else PrincipalUsage()
+        rate_limiter = RateLimiter(key.limits, self._usage[key.name])
         set_rate_limiter(request, rate_limiter)
         if not request.path.startswith(STREAMS):
             rate_limiter.count_request()

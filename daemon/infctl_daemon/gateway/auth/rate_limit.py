@@ -6,6 +6,7 @@ can be refused without knowing its prompt's tokens is refused before any downloa
 
 from __future__ import annotations
 
+import contextlib
 import math
 import time
 from collections.abc import Sequence
@@ -50,6 +51,10 @@ class PrincipalUsage:
         self.requests: TokenBucket | None = None
         self.tokens: TokenBucket | None = None
 
+    def update(self) -> contextlib.AbstractContextManager[None]:
+        """Every access happens within this, and does not yield: other processes may share the usage."""
+        return contextlib.nullcontext()
+
 
 @dataclass(frozen=True, slots=True)
 class QuotaReservation:
@@ -66,11 +71,12 @@ class QuotaReservation:
 
     def end(self, used: int) -> None:
         """Release one finished choice. `used` includes its prompt tokens."""
-        self.usage.running -= 1
-        if used:
-            self.usage.average += (used - self.usage.average) * 0.2
-        if self.usage.tokens is not None:
-            self.usage.tokens = self.usage.tokens.give(self.tokens - used, time.monotonic())
+        with self.usage.update():
+            self.usage.running -= 1
+            if used:
+                self.usage.average += (used - self.usage.average) * 0.2
+            if self.usage.tokens is not None:
+                self.usage.tokens = self.usage.tokens.give(self.tokens - used, time.monotonic())
 
 
 @dataclass(eq=False, slots=True)
@@ -85,7 +91,8 @@ class RateLimiter:
     def count_request(self) -> None:
         """Count one request. Raises ClientError (429)."""
         if limit := self.limits.requests_per_minute:
-            self.usage.requests = _spend(self.usage.requests, limit, 1, "requests")
+            with self.usage.update():
+                self.usage.requests = _spend(self.usage.requests, limit, 1, "requests")
 
     def begin_preparing(self, size: RequestSize) -> None:
         """Hold concurrency slots until `end_preparing`. Raises ClientError (429)."""
@@ -93,19 +100,23 @@ class RateLimiter:
         limit = self.limits.tokens_per_minute
         if not (self.limits.concurrent or limit):
             return
-        self._check_concurrency(size.choices, in_use=usage.running + usage.preparing)
-        if limit and usage.last_refusal is not None:
-            refused_size, tokens = usage.last_refusal
-            if size.is_at_least(refused_size):
-                _spend(usage.tokens, limit, min(limit, tokens), "tokens")  # only a check: the new bucket is dropped
-                usage.last_refusal = None
-        self._size = size
-        self._preparing = size.choices
-        usage.preparing += size.choices
+        with usage.update():
+            self._check_concurrency(size.choices, in_use=usage.running + usage.preparing)
+            if limit and usage.last_refusal is not None:
+                refused_size, tokens = usage.last_refusal
+                if size.is_at_least(refused_size):
+                    _spend(usage.tokens, limit, min(limit, tokens), "tokens")  # only a check: the new bucket is dropped
+                    usage.last_refusal = None
+            self._size = size
+            self._preparing = size.choices
+            usage.preparing += size.choices
 
     def end_preparing(self) -> None:
         """Idempotent."""
-        self.usage.preparing -= self._preparing
+        if not self._preparing:
+            return
+        with self.usage.update():
+            self.usage.preparing -= self._preparing
         self._preparing = 0
 
     def _check_concurrency(self, choices: int, *, in_use: int) -> None:
@@ -124,18 +135,19 @@ class RateLimiter:
         limits, usage, count = self.limits, self.usage, len(choices)
         if not (limits.concurrent or limits.tokens_per_minute):
             return None
-        self._check_concurrency(count, in_use=usage.running)  # a prepared request goes before those that are not
-        tokens = 0.0
-        if limit := limits.tokens_per_minute:
-            # a request larger than the per-minute limit is admitted once the bucket is full
-            tokens = min(limit, sum(_expected(*choice, usage.average) for choice in choices))
-            try:
-                usage.tokens = _spend(usage.tokens, limit, tokens, "tokens")
-            except ClientError:
-                if self._size is not None:
-                    usage.last_refusal = (self._size, tokens)
-                raise
-        usage.running += count
+        with usage.update():
+            self._check_concurrency(count, in_use=usage.running)  # a prepared request goes before those that are not
+            tokens = 0.0
+            if limit := limits.tokens_per_minute:
+                # a request larger than the per-minute limit is admitted once the bucket is full
+                tokens = min(limit, sum(_expected(*choice, usage.average) for choice in choices))
+                try:
+                    usage.tokens = _spend(usage.tokens, limit, tokens, "tokens")
+                except ClientError:
+                    if self._size is not None:
+                        usage.last_refusal = (self._size, tokens)
+                    raise
+            usage.running += count
         return QuotaReservation(usage, count, tokens / count)
 
 

@@ -150,7 +150,7 @@ class RecordPublisher(StreamObserver):
             at=stamp.now_text(),
             kind=kind,
             subject=subject,
-            actor=actor or f"gateway/{self._context.name}",
+            actor=actor or f"gateway/{self._context.worker_of or self._context.name}",
             fault_id=notice.fault_id if notice else "",
             message=message,
             fields={"launch": launch, "at_ms": stamp.now_ms(), **fields},

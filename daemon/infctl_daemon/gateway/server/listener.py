@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import socket
 from collections.abc import Sequence
 from functools import partial
@@ -43,6 +44,7 @@ class Listener:
         self._servers: list[asyncio.Server] = []
         self.descriptors: list[int] = []  # of the listening sockets
         self.keep_alive = True
+        self._handshakes: set[asyncio.Task[None]] = set()
 
     async def _set_up(self) -> web.Server:
         await self._runner.setup()
@@ -56,13 +58,7 @@ class Listener:
         server.request_factory = request_factory
         return server
 
-    async def open(
-        self, at: tuple[str, int], flag: str, *, share: bool = False, inherited: Sequence[socket.socket] = ()
-    ) -> str:
-        """Listen at `at`, or on the `inherited` sockets, and return the URL. Raises Conflict.
-
-        With `share`, other processes may use the port too.
-        """
+    async def _connection_options(self) -> dict[str, Any]:
         loop, tls = asyncio.get_running_loop(), self._tls
         connection = partial(
             _Connection,
@@ -73,36 +69,56 @@ class Listener:
             access_log=None,  # type: ignore[arg-type]  # aiohttp's own way to turn it off
             tcp_keepalive=False,  # inherited from the listening socket
         )
-        listen = partial(
-            loop.create_server,
-            self._limiter.opened(connection),
-            ssl=tls.context if tls else None,
-            backlog=BACKLOG,
-            ssl_handshake_timeout=HANDSHAKE if tls else None,
-            ssl_shutdown_timeout=2.0 if tls else None,
-        )
-        try:
-            servers = [await listen(sock=sock, start_serving=False) for sock in inherited]
-            servers = servers or [await listen(*at, reuse_port=share or None, start_serving=False)]
-            self._servers += servers
-            sockets = [sock for server in servers for sock in server.sockets]
-            for sock in sockets:
-                self._limiter.prepare(sock)
-            for server in servers:
-                await server.start_serving()
-            self._servers += [await listen(sock=sock.dup()) for sock in sockets for _ in range(ACCEPTORS - 1)]
-        except OSError as error:
-            hint = "choose another port, or 0 for a free one"
-            raise Conflict(f"{flag} {at[0]}:{at[1]}: {error.strerror}", reason="PortTaken", hint=hint) from None
-        self.descriptors = [sock.fileno() for sock in sockets]
-        host, port = sockets[0].getsockname()[:2]
-        url = f"{'https' if tls else 'http'}://{in_url(host)}:{port}"
-        if tls is None and not only_this_host(at[0]):
-            hint = (
-                "API keys and responses travel unencrypted: configure TLS (docs/operate/security.md) or use a TLS proxy"
-            )
-            log.warning("gateway.plain_http", listener=flag.removeprefix("--"), url=url, hint=hint)
+        return {
+            "protocol_factory": self._limiter.opened(connection),
+            "ssl": tls.context if tls else None,
+            "ssl_handshake_timeout": HANDSHAKE if tls else None,
+            "ssl_shutdown_timeout": 2.0 if tls else None,
+        }
+
+    async def open(
+        self, at: tuple[str, int], flag: str, *, share: bool = False, inherited: Sequence[socket.socket] = ()
+    ) -> str:
+        """Listen at `at`, or on the `inherited` sockets, and return the URL. Raises Conflict.
+
+        With `share`, other processes may use the port too.
+        """
+        sockets = inherited or bind(at, flag, share=share)
+        url = announce_url(sockets[0], flag, has_tls=self._tls is not None)
+        await self.serve(sockets)
         return url
+
+    async def serve(self, sockets: Sequence[socket.socket]) -> None:
+        """Accept connections on listening sockets."""
+        listen = partial(asyncio.get_running_loop().create_server, backlog=BACKLOG, **await self._connection_options())
+        self.descriptors = [sock.fileno() for sock in sockets]
+        for sock in sockets:
+            self._limiter.prepare(sock)
+            copies = [sock.dup() for _ in range(ACCEPTORS - 1)]
+            self._servers += [await listen(sock=acceptor) for acceptor in (sock, *copies)]
+
+    async def serve_passed(self, channel: socket.socket) -> None:
+        """Serve the connections that another process accepts and passes over `channel`."""
+        loop = asyncio.get_running_loop()
+        options = await self._connection_options()
+
+        async def connect(sock: socket.socket) -> None:
+            with contextlib.suppress(OSError):  # such as a failed TLS handshake
+                self._limiter.prepare(sock)
+                await loop.connect_accepted_socket(sock=sock, **options)
+
+        def receive() -> None:
+            with contextlib.suppress(BlockingIOError):
+                for _ in range(ACCEPTORS):
+                    data, descriptors, _, _ = socket.recv_fds(channel, 1, 1)
+                    if not data:
+                        loop.remove_reader(channel.fileno())
+                    for descriptor in descriptors:
+                        task = loop.create_task(connect(socket.socket(fileno=descriptor)))
+                        self._handshakes.add(task)
+                        task.add_done_callback(self._handshakes.discard)
+
+        loop.add_reader(channel.fileno(), receive)
 
     def stop_accepting(self) -> None:
         """Close the port, unless another process has its sockets too; open connections stay."""
@@ -120,6 +136,35 @@ class Listener:
         """Close the port and every connection."""
         self.stop_accepting()
         await self._runner.cleanup()
+
+
+def bind(at: tuple[str, int], flag: str, *, share: bool = False) -> list[socket.socket]:
+    """Return a listening socket for each address of a host. Raises Conflict."""
+    sockets = []
+    try:
+        addresses = list(dict.fromkeys(socket.getaddrinfo(*at, type=socket.SOCK_STREAM)))
+        for entry in addresses:
+            family, _, _, _, address = entry
+            try:
+                sockets.append(socket.create_server(address, family=family, backlog=BACKLOG, reuse_port=share))
+            except OSError as error:
+                is_last_chance = not sockets and entry is addresses[-1]
+                if is_last_chance or error.errno not in (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL):  # IPv6 may be off
+                    raise
+    except OSError as error:
+        hint = "choose another port, or 0 for a free one"
+        raise Conflict(f"{flag} {at[0]}:{at[1]}: {error.strerror}".lower(), reason="PortTaken", hint=hint) from None
+    return sockets
+
+
+def announce_url(sock: socket.socket, flag: str, *, has_tls: bool) -> str:
+    """Return the URL of a listening socket, with a warning if other hosts reach it without TLS."""
+    host, port = sock.getsockname()[:2]
+    url = f"{'https' if has_tls else 'http'}://{in_url(host)}:{port}"
+    if not has_tls and not only_this_host(host):
+        hint = "API keys and responses travel unencrypted: configure TLS (docs/operate/security.md) or use a TLS proxy"
+        log.warning("gateway.plain_http", listener=flag.removeprefix("--"), url=url, hint=hint)
+    return url
 
 
 class _Connection(web.RequestHandler):

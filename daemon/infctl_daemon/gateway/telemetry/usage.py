@@ -169,7 +169,7 @@ class UsageMeter(StreamObserver):
 
     def _count(self, usage: RequestUsage) -> None:
         if self.access_log is not None:
-            usage.gateway_id = self._context.name
+            usage.gateway_id = self._context.worker_of or self._context.name
             usage.duration_ms = max(0, round(stamp.now_ms() - stamp.ms_of(usage.started_at)))
             self.access_log.append(msgspec.json.encode(usage))
         if not usage.key:
