@@ -72,6 +72,7 @@ from infctl_daemon.gateway.server.pipeline import Pipeline
 from infctl_daemon.gateway.server.probes import RolloutProbes
 from infctl_daemon.gateway.server.responses_routes import ResponsesRoutes
 from infctl_daemon.gateway.server.routes import ClientRoutes
+from infctl_daemon.gateway.server.shedding import LoadShedder
 from infctl_daemon.gateway.shutdown import DRAIN, drain_streams, streams_ended
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.streams.request_registry import RequestRegistry
@@ -275,6 +276,7 @@ class Gateway:
         )
         registry.observers.insert(registry.observers.index(requests), usage)
         auth = self._auth = AuthMiddleware(access, self._log, context.counters, settings.usage_descriptor)
+        self._shedder = LoadShedder(context, self.poller, self.last_seen)
         routes = ClientRoutes(
             context,
             table,
@@ -290,6 +292,7 @@ class Gateway:
             ResponsesRoutes(responses),
             ToolRoutes(ToolLedger(store, context.keys, space)),
             usage,
+            self._shedder,
         )
         self.client_app = routes.app()
         allow_origins(self.client_app, settings.cors_origins)
@@ -444,6 +447,7 @@ class Gateway:
             self._once_open(self._intents.run),
             self._once_open(self._probes.run),
             *(self._once_open(run, until_replaced=True) for run in once_per_gateway if self.settings.worker <= 1),
+            self._shedder.run(),
             self.stream_metrics.impacts.run(self._write_impact),
         ]
 

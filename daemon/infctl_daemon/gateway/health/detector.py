@@ -111,7 +111,13 @@ class FailureDetector(StreamObserver):
     def _unsent_tokens(self, attempt: Attempt) -> int:
         return self._output.unsent_tokens(attempt)
 
+    def _is_behind(self) -> bool:
+        """Return whether a silence may be our own, because we lack the CPU to read the frames."""
+        return self.last_seen.delay > self.context.limits.stall / 2
+
     def _stalled(self, launch: str, why: str, seconds: float, unreachable: float) -> None:
+        if self._is_behind():
+            return
         self.quarantine.frozen(launch, why)
         self._handler.handle(launch, why, seconds, unreachable)
 
@@ -123,6 +129,8 @@ class FailureDetector(StreamObserver):
         self.table.prefixes.observe(launch, loads, self.context.now())
         if loads:
             self.table.observe_load(launch, kv_pressure=any(one.num_prealloc_ready_tokens for one in loads))
-        self._output.observe_load(launch, loads, [a for a in self.registry.attempts_on(launch) if a.launch == launch])
-        self._transfers.observe_load(launch, loads)
+        if not self._is_behind():
+            attempts = [attempt for attempt in self.registry.attempts_on(launch) if attempt.launch == launch]
+            self._output.observe_load(launch, loads, attempts)
+            self._transfers.observe_load(launch, loads)
         return max(one.timestamp for one in loads) if loads else None

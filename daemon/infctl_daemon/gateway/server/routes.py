@@ -39,6 +39,7 @@ from infctl_daemon.gateway.server.model_routes import ModelRoutes
 from infctl_daemon.gateway.server.pipeline import Pipeline
 from infctl_daemon.gateway.server.readiness import readiness
 from infctl_daemon.gateway.server.responses_routes import ResponsesRoutes
+from infctl_daemon.gateway.server.shedding import LoadShedder
 from infctl_daemon.gateway.server.unserved import UNSERVED, refuse
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.telemetry.usage import MODEL, UsageMeter
@@ -67,6 +68,7 @@ class ClientRoutes:
     responses: ResponsesRoutes
     tools: ToolRoutes
     usage: UsageMeter
+    shedder: LoadShedder
 
     def app(self) -> web.Application:
         app = web.Application(middlewares=[typed_errors, self.usage.measure, self.auth.check])
@@ -92,6 +94,7 @@ class ClientRoutes:
 
     async def generate(self, name: str, request: web.Request) -> web.StreamResponse:
         """Read and parse a request of the API `name`, and hand it to the pipeline."""
+        self.shedder.check()
         parsed = await self._parse(request, lambda body: APIS[name].parse(body, self.media_hosts))
         target = self.names.resolve(request, parsed.model)
         request[MODEL] = target.model
@@ -128,16 +131,19 @@ class ClientRoutes:
 
     async def count_tokens(self, request: web.Request) -> web.Response:
         """Count the prompt of a `/v1/messages` request, as a worker renders it."""
+        self.shedder.check()
         chat = self._with_images(await self._parse(request, read_count_tokens))
         batch = await render_batch(chat, len(request[BODY]), self._served(request, chat.model), self.pipeline.rpc, "")
         return json_response({"input_tokens": batch.answers[0].prompt_tokens})
 
     async def tokenize(self, request: web.Request) -> web.Response:
+        self.shedder.check()
         parsed = self._with_images(await self._parse(request, read_tokenize))
         served = self._served(request, parsed.model)
         return json_response(await tokenize(parsed, len(request[BODY]), served, self.pipeline.rpc))
 
     async def detokenize(self, request: web.Request) -> web.Response:
+        self.shedder.check()
         parsed = await self._parse(request, read_detokenize)
         return json_response(await detokenize(parsed, self._served(request, parsed.model)))
 

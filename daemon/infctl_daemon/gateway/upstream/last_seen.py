@@ -13,7 +13,13 @@ class LastSeen:
         self.last: dict[str, float] = {}
         self.awake_until = math.inf
         self.on_wake: Callable[[], None] = lambda: None
+        self.probe_due_at = math.inf  # of `server.shedding`
         self._now = now
+
+    @property
+    def delay(self) -> float:
+        """For how many seconds frames may have been waiting for this process to read them."""
+        return max(0.0, self._now() - self.probe_due_at)
 
     def awake(self) -> float:
         """Check for a process pause, and return the current time."""

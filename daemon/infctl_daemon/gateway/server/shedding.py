@@ -1,0 +1,111 @@
+"""Refuses new requests while this process cannot keep up with the ones that it has.
+
+A probe waits in line with the engines' frames, so its delay is that of a token. CPU use would not do: frames are read
+in larger batches under load, so a process at 100 % may be well on time, and one under a CPU quota never gets there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+from dataclasses import dataclass
+
+import structlog
+
+from infctl.domain.request.events import ErrorType
+from infctl_daemon.gateway import metrics
+from infctl_daemon.gateway.context import GatewayContext
+from infctl_daemon.gateway.errors import ClientError
+from infctl_daemon.gateway.upstream.last_seen import LastSeen
+from infctl_daemon.gateway.upstream.poller import FastPath, Poller
+
+PROBE_SECONDS = 0.1
+LATE_SECONDS = 0.2
+TOLERATED_SECONDS = 5.0
+MAX_STEP_SECONDS = 1.0  # what a pause of the process counts for, however long it was
+LOG_SECONDS = 60.0
+log = structlog.get_logger()
+
+
+@dataclass(frozen=True, slots=True)
+class Lag:
+    """`behind` is the time spent late less the time spent on time, in seconds; `delay` is the latest probe's."""
+
+    behind: float = 0.0
+    delay: float = 0.0
+
+    def add_probe(self, delay: float, cpu_seconds: float) -> Lag:
+        """`cpu_seconds` is what the process has used since the probe before."""
+        step = min(PROBE_SECONDS + delay, MAX_STEP_SECONDS + cpu_seconds)
+        if delay < LATE_SECONDS:
+            return Lag(max(0.0, self.behind - step), delay)
+        return Lag(min(self.behind + step, TOLERATED_SECONDS + MAX_STEP_SECONDS), delay)
+
+    @property
+    def is_overloaded(self) -> bool:
+        return self.behind >= TOLERATED_SECONDS and self.delay >= LATE_SECONDS
+
+
+class LoadShedder:
+    def __init__(self, context: GatewayContext, poller: Poller, last_seen: LastSeen) -> None:
+        self._context = context
+        self._poller = poller
+        self._last_seen = last_seen
+        self._lag = Lag()
+        self._cpu_at_probe = 0.0
+        self._next_log_at = 0.0
+
+    def check(self) -> None:
+        """Call before a new request's body is read. Raises ClientError (503)."""
+        lag = self._lag
+        if self._last_seen.delay >= LATE_SECONDS:  # one turn of the loop may hold seconds of requests
+            lag = self._count_current_probe()
+        if not lag.is_overloaded:
+            return
+        context = self._context
+        context.counters["refused"] += 1
+        context.metrics.count(metrics.SHED_FOR_CPU)
+        if context.now() >= self._next_log_at:
+            self._next_log_at = context.now() + LOG_SECONDS
+            hint = "new requests are refused; raise `workers` if the host has idle cores, or add a gateway"
+            log.warning("gateway.overloaded", delay_s=round(lag.delay, 2), hint=hint)
+        raise ClientError(ErrorType.OVERLOADED, "the gateway is out of CPU; retry later", code="gateway_overloaded")
+
+    def _count_current_probe(self) -> Lag:
+        return self._lag.add_probe(self._last_seen.delay, time.process_time() - self._cpu_at_probe)
+
+    async def run(self) -> None:
+        sender, receiver = socket.socketpair()
+        transport, probe = await asyncio.get_running_loop().connect_accepted_socket(_Probe, receiver)
+        number = self._poller.register(transport, probe)
+        try:
+            while True:
+                self._last_seen.probe_due_at = self._context.now() + PROBE_SECONDS
+                self._cpu_at_probe = time.process_time()
+                await asyncio.sleep(PROBE_SECONDS)
+                probe.arrived.clear()
+                sender.send(b"p")
+                await probe.arrived.wait()
+                self._lag = self._count_current_probe()
+                self._context.metrics.add(metrics.LAG, self._lag.delay)
+        finally:
+            self._poller.unregister(number)
+            transport.close()
+            sender.close()
+
+
+class _Probe(asyncio.Protocol):
+    """Stands in the poller for a connection to an engine."""
+
+    def __init__(self) -> None:
+        self.arrived = asyncio.Event()
+
+    def data_received(self, data: bytes) -> None:
+        self.arrived.set()
+
+    def drained(self, fast_paths: dict[int, FastPath]) -> None:
+        pass
+
+    def abort(self) -> None:
+        pass
