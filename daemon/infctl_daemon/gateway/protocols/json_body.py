@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Container
 from types import NoneType
 from typing import Any, get_args
@@ -10,9 +11,11 @@ from typing import Any, get_args
 import msgspec
 
 from infctl_daemon.gateway.errors import invalid
+from infctl_daemon.gateway.request.size_limits import SLICE_BYTES, YIELD_SECONDS
 
 raw_fields = msgspec.json.Decoder(dict[str, msgspec.Raw])
 any_value = msgspec.json.Decoder()
+_ids = msgspec.json.Decoder(list[int])
 _NULL = msgspec.Raw(b"null")
 _SCALAR = 32  # bytes; longer values are left as they are
 _BOOLEANS = {
@@ -33,6 +36,30 @@ def decode(decoder: msgspec.json.Decoder[Any], body: bytes | msgspec.Raw) -> Any
         raise invalid(message, param) from None
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
         raise invalid(f"the body is not valid JSON: {error}", code="malformed_json") from None
+
+
+def split_ids(body: bytes, fields: dict[str, msgspec.Raw], name: str) -> tuple[list[int] | None, bytes]:
+    """If the field `name` is a flat list of integers, return it, and the body with an empty list in its place.
+
+    One call of a decoder holds the GIL throughout, so a long list is decoded in slices, with a turn for the event loop
+    before each. A body of that size must be parsed in a thread.
+    """
+    text = bytes(fields.get(name, b""))
+    if not text.startswith(b"["):
+        return None, body
+    ids: list[int] = []
+    start = 1
+    while start < len(text):
+        if len(text) > SLICE_BYTES:
+            time.sleep(YIELD_SECONDS)
+        if (end := text.find(b",", start + SLICE_BYTES)) < 0:
+            end = len(text) - 1
+        try:
+            ids += _ids.decode(b"[%b]" % memoryview(text)[start:end])
+        except ValueError:
+            return None, body
+        start = end + 1
+    return ids, msgspec.json.encode({**fields, name: []})
 
 
 class LaxDecoder:

@@ -78,6 +78,7 @@ class GenerationJob:
     tokenizer_path: str = ""  # on its latest worker; see `Revisions`
     image_tokens: int = 0  # what the engine adds to `prompt_ids`; the request's estimate until the first token
     deltas: list[TokenDeltas] = dataclasses.field(default_factory=list)  # by token, if the engine parses the output
+    blocks: list[int] | None = None  # the prompt's block hashes, once they are known
     parsed_differently: bool = False  # by a replay, so later ones repeat the original steps exactly
 
     def deltas_between(self, start: int, end: int | None) -> list[Delta]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence, Sized
 from itertools import accumulate, chain
 from typing import Any, NamedTuple
@@ -34,6 +35,10 @@ MAX_FIELD_BYTES = 64 * KIB
 MAX_SETTINGS_BYTES = 8 * MIB
 MAX_MEDIA_BYTES = 128 * MIB
 MAX_PROMPT_TOKENS = 16_000_000
+# Work on more than this is done in steps, between which the other streams get YIELD_SECONDS.
+SLICE_BYTES = MIB
+SLICE_TOKENS = 200_000
+YIELD_SECONDS = 0.005
 
 _LARGE_FIELDS = {
     **dict.fromkeys(("json_schema", "ebnf", "structural_tag", "token_ids_logprob", "token_ids_logprob_rows"), MIB),
@@ -61,6 +66,12 @@ def body_limits(configured: int | None, context_length: int) -> BodyLimits:
     return BodyLimits(size, values, max(MAX_OBJECTS, context_length), context_length)
 
 
+async def yield_after(tokens: int) -> None:
+    """Let the other streams run between two passes over a very long prompt."""
+    if tokens > SLICE_TOKENS:
+        await asyncio.sleep(YIELD_SECONDS)
+
+
 def too_large(what: str) -> ClientError:
     return ClientError(ErrorType.INVALID_REQUEST, f"the body {what}", code="body_too_large", status=413)
 
@@ -69,7 +80,9 @@ def check_json(body: bytes, limits: BodyLimits) -> None:
     """Reject JSON that is too deep or has too many values, without decoding it. Raises ClientError."""
     if len(body) <= MAX_KEYS and body.count(b"[") + body.count(b"{") <= MAX_DEPTH:
         return
-    marks = body.replace(b"\\\\", b"").replace(b'\\"', b"").translate(None, _NOT_STRUCTURE)
+    if b"\\" in body:
+        body = body.replace(b"\\\\", b"").replace(b'\\"', b"")
+    marks = body.translate(None, _NOT_STRUCTURE)
     objects = marks.count(b'"') // 2
     if objects <= MAX_OBJECTS:
         marks = b"".join(marks.split(b'"')[::2])  # drops what is inside strings

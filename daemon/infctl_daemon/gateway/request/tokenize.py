@@ -16,6 +16,7 @@ from tokenizers import Tokenizer
 
 from infctl.store.records import PromptAffixes
 from infctl_daemon.gateway.errors import invalid
+from infctl_daemon.gateway.request.size_limits import yield_after
 from infctl_daemon.gateway.request.validation import check_length, too_long
 from infctl_daemon.gateway.tokenizer.token_count import LONG, exceeds
 
@@ -47,6 +48,7 @@ async def encode(
         else:
             encoding = tokenizer.encode(text, add_special_tokens=affixes is None)
         ids = _with_affixes(encoding.ids, affixes)
+        await yield_after(len(ids))  # freeing the encoding takes as long
         check_length(len(ids), context_length)
         found.append(ids)
     return found
@@ -67,4 +69,7 @@ async def encode_within(
 
 
 def _with_affixes(ids: list[int], affixes: PromptAffixes | None) -> list[int]:
-    return ids if affixes is None else [*affixes.prefix, *ids, *affixes.suffix]
+    if affixes is not None:
+        ids[:0] = affixes.prefix
+        ids += affixes.suffix
+    return ids

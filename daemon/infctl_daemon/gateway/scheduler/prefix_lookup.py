@@ -38,6 +38,13 @@ def _prompt(job: GenerationJob) -> list[int]:
     return ids
 
 
+def hash_prompt(job: GenerationJob) -> list[int]:
+    """Return the prompt's block hashes, which are computed once for all attempts."""
+    if job.blocks is None:
+        job.blocks = block_hashes(_prompt(job))
+    return job.blocks
+
+
 @dataclass(eq=False, slots=True)
 class Booking:
     """An attempt's entry in the index. `known` of its `blocks` were cached; `uncached` is 0 after its first token."""
@@ -98,8 +105,12 @@ class PrefixLookup:
 
     @cached_property
     def _blocks(self) -> list[int]:
-        prompt, output = _prompt(self._stream.job), self._stream.tokens
-        return block_hashes(prompt + output if output else prompt) if self._indexed else []
+        if not self._indexed:
+            return []
+        job = self._stream.job
+        blocks = hash_prompt(job)
+        rest = _prompt(job)[len(blocks) * BLOCK :] + self._stream.tokens
+        return blocks + block_hashes(rest, blocks[-1] if blocks else 0)
 
     def _space(self, salt: str) -> int:
         """Return the prompt's namespace on an endpoint with this salt."""

@@ -20,12 +20,13 @@ from infctl_daemon.gateway.request.context import RequestContext
 from infctl_daemon.gateway.request.generation import GenerationJob, RequestBatch
 from infctl_daemon.gateway.request.options import JournalMode
 from infctl_daemon.gateway.request.prepared import PreparedRequest, RecoveryContract, ServedVariant, weakest
-from infctl_daemon.gateway.request.size_limits import MAX_PROMPT_TOKENS, check_at_most
+from infctl_daemon.gateway.request.size_limits import MAX_PROMPT_TOKENS, check_at_most, yield_after
 from infctl_daemon.gateway.request.tokenize import encode
 from infctl_daemon.gateway.request.validation import validate_all
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.routing.variants import Variants
 from infctl_daemon.gateway.scheduler.admission import Admission, QueueKey
+from infctl_daemon.gateway.scheduler.prefix_lookup import hash_prompt
 from infctl_daemon.gateway.streams.stream import Stream
 
 Prepare = Callable[[ServedVariant], Awaitable[PreparedRequest]]
@@ -81,9 +82,14 @@ async def _jobs(batch: RequestBatch, served: ServedVariant, *, seed_requests: bo
     for prompt in prompts:
         ids = next(encoded) if isinstance(prompt, str) else prompt
         answers = batch.answers[len(jobs) : len(jobs) + each]
+        await yield_after(len(ids))
         made = validate_all(answers, ids, record, random.getrandbits(30), seed_requests=seed_requests)
         tokens += len(ids) * each
         check_at_most(tokens, MAX_PROMPT_TOKENS, "prompt tokens across all choices", "n")
+        await yield_after(len(ids))
+        for job in made:
+            job.blocks = hash_prompt(made[0])
+        await yield_after(len(ids))
         if batch.echo:
             text = prompt if isinstance(prompt, str) else str(tokenizer.decode(ids, skip_special_tokens=True))
             for job in made:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -30,7 +31,7 @@ from infctl_daemon.gateway.request.generation import RequestBatch
 from infctl_daemon.gateway.request.images import ImageLoader, RequestImages
 from infctl_daemon.gateway.request.media import AllowedHosts
 from infctl_daemon.gateway.request.prepared import ServedVariant
-from infctl_daemon.gateway.request.size_limits import body_limits, check_json, too_large
+from infctl_daemon.gateway.request.size_limits import SLICE_BYTES, YIELD_SECONDS, body_limits, check_json, too_large
 from infctl_daemon.gateway.resume.remote_cancel import RemoteCanceller
 from infctl_daemon.gateway.resume.takeover import Takeover
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
@@ -164,6 +165,8 @@ class ClientRoutes:
 
         def parse() -> T:
             check_json(body, limits)
+            if len(body) > SLICE_BYTES:
+                time.sleep(YIELD_SECONDS)
             return read(body)
 
         return await asyncio.to_thread(parse) if len(body) > PARSE_IN_THREAD else parse()

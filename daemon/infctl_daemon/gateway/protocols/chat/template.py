@@ -6,6 +6,7 @@ cannot disagree about it.
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 from typing import Any, TypeVar
 
@@ -20,8 +21,10 @@ from infctl_daemon.gateway.protocols.chat.image_parts import sources_in
 from infctl_daemon.gateway.protocols.chat.request import ChatRequest, has_grammar
 from infctl_daemon.gateway.protocols.chat.size_check import check_chat
 from infctl_daemon.gateway.protocols.chat.vision import ImageRenderer
+from infctl_daemon.gateway.protocols.json_body import raw_fields, split_ids
 from infctl_daemon.gateway.request.generation import RequestBatch
 from infctl_daemon.gateway.request.prepared import ServedVariant
+from infctl_daemon.gateway.request.size_limits import SLICE_BYTES
 from infctl_daemon.gateway.routing.worker_rpc import NoWorkerResponse, WorkerRpc, WorkerTimeout
 from infctl_engine.protocol import RENDER_PATH, Rendered
 
@@ -96,7 +99,16 @@ async def _post(
         message = engine_message(reply.body)
         field = "tools" if message.startswith("Tool ") else "messages"
         raise invalid(f"the model's chat template rejected the request: {message}", field, code="template_refused")
+
+    def parse() -> Reply:
+        name = "input_ids" if reply_type is Rendered else "tokens"
+        ids, rest = split_ids(reply.body, raw_fields.decode(reply.body), name)
+        parsed = msgspec.json.decode(rest, type=reply_type)
+        if ids is not None:
+            setattr(parsed, name, ids)
+        return parsed
+
     try:
-        return msgspec.json.decode(reply.body, type=reply_type)
+        return await asyncio.to_thread(parse) if len(reply.body) > SLICE_BYTES else parse()
     except (msgspec.MsgspecError, ValueError):
         raise ClientError(ErrorType.INTERNAL, f"{reply.group} returned an invalid {path} response") from None

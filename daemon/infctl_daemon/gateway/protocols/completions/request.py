@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any, cast
 
 from infctl_daemon.gateway.errors import invalid
-from infctl_daemon.gateway.protocols.json_body import LaxDecoder
+from infctl_daemon.gateway.protocols.json_body import LaxDecoder, decode, raw_fields, split_ids
 from infctl_daemon.gateway.protocols.refused_fields import check_refused
 from infctl_daemon.gateway.protocols.sampling import SamplingBody, check_alternatives, extra_of, returns_of, sampling_of
 from infctl_daemon.gateway.request.generation import GenerationRequest, RequestBatch, check_count, check_total, multiply
@@ -31,6 +31,7 @@ _decoder = LaxDecoder(CompletionBody)
 
 def read_completion(body: bytes) -> RequestBatch:
     """Parse a body. Raises ClientError naming the invalid field."""
+    ids, body = split_ids(body, decode(raw_fields, body), "prompt")
     parsed: CompletionBody = _decoder.decode(body)
     check_refused({"suffix": parsed.suffix})
     keep = check_count(parsed.n)
@@ -39,7 +40,7 @@ def read_completion(body: bytes) -> RequestBatch:
         raise invalid("best_of cannot be streamed: choices are ranked when all have finished", "best_of")
     if parsed.logprobs is not None:
         check_alternatives(parsed.logprobs, "logprobs")
-    prompts = _prompts(parsed.prompt)
+    prompts = _prompts(parsed.prompt if ids is None else [ids])
     check_total(len(prompts), each)
     sampling = sampling_of(parsed)
     singles = [

@@ -12,7 +12,7 @@ from typing import Any, cast
 import msgspec
 
 from infctl_daemon.gateway.errors import invalid
-from infctl_daemon.gateway.protocols.json_body import LaxDecoder, any_value, decode, raw_fields
+from infctl_daemon.gateway.protocols.json_body import LaxDecoder, any_value, decode, raw_fields, split_ids
 from infctl_daemon.gateway.protocols.refused_fields import REFUSED, check_refused
 from infctl_daemon.gateway.request.generation import (
     GenerationRequest,
@@ -63,12 +63,14 @@ _NOT_COPIED = IGNORED | REFUSED.keys() | set(GenerateBody.__struct_fields__)
 
 def read_generate(body: bytes, media_hosts: AllowedHosts = ()) -> RequestBatch:
     """Parse a body; the model name may be empty. Raises ClientError naming the invalid field."""
-    extra = _forwarded(body, media_hosts)
+    fields = decode(raw_fields, body)
+    extra = _forwarded(fields, media_hosts)
+    ids, body = split_ids(body, fields, "input_ids")
     parsed: GenerateBody = _decoder.decode(body)
     extra |= {name: value for name in _LOGPROBS if (value := getattr(parsed, name)) is not None}
     if parsed.text is None and parsed.input_ids is None:
         raise invalid("text or input_ids is required", "text")
-    prompts, batch = _prompts(parsed)
+    prompts, batch = _prompts(parsed, ids)
     check_total(len(prompts), 1)
     given = parsed.sampling_params
     if isinstance(given, list) and (not batch or len(given) != len(prompts)):
@@ -101,9 +103,8 @@ def read_generate(body: bytes, media_hosts: AllowedHosts = ()) -> RequestBatch:
     )
 
 
-def _forwarded(body: bytes, media_hosts: AllowedHosts) -> dict[str, Any]:
+def _forwarded(fields: dict[str, msgspec.Raw], media_hosts: AllowedHosts) -> dict[str, Any]:
     """Return the fields that only the engine reads. Raises ClientError."""
-    fields = decode(raw_fields, body)
     check_at_most(len(fields), MAX_FIELDS, "fields", "body")
     check_refused(fields)
     given = ((name, decode(any_value, raw)) for name, raw in fields.items() if name not in _NOT_COPIED)
@@ -113,8 +114,10 @@ def _forwarded(body: bytes, media_hosts: AllowedHosts) -> dict[str, Any]:
     return extra
 
 
-def _prompts(parsed: GenerateBody) -> tuple[list[str | list[int]], bool]:
+def _prompts(parsed: GenerateBody, ids: list[int] | None) -> tuple[list[str | list[int]], bool]:
     """Return the prompts and whether they form a batch, whose response is a list even for one prompt."""
+    if ids is not None:
+        return [ids], False
     if parsed.input_ids is None:  # as in SGLang, ids take precedence
         if isinstance(parsed.text, str):
             return [parsed.text], False
