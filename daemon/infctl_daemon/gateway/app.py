@@ -344,6 +344,9 @@ class Gateway:
     def set_log_level(self, level: str) -> None:
         logging.set_level(level)
 
+    def set_crowded(self, crowded: bool) -> None:
+        self._client_port.is_crowded = crowded
+
     def _apply_drain_intent(self, drained: bool) -> None:
         self.set_drained(drained)
         self.on_drain_intent(drained)

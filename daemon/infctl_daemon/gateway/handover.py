@@ -70,7 +70,7 @@ class Predecessor:
         try:
             if path.lstat().st_uid != os.geteuid():
                 raise PermissionError("it belongs to another user")
-            with _short(path) as name:
+            with shorten_path(path) as name:
                 connection.connect(name)
             return cls(connection, *await _receive(connection, Offer, REPLY_TIMEOUT))
         except (FileNotFoundError, ConnectionRefusedError):
@@ -136,7 +136,7 @@ def listen(path: Path) -> socket.socket | None:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         if path.is_socket():
             path.unlink()
-        with _short(path) as name:
+        with shorten_path(path) as name:
             server.bind(name)
         path.chmod(0o600)
         server.listen()
@@ -177,7 +177,7 @@ def _socket() -> socket.socket:
 
 
 @contextlib.contextmanager
-def _short(path: Path) -> Iterator[str]:
+def shorten_path(path: Path) -> Iterator[str]:
     """Yield a name for `path` that fits the 108 bytes of a socket address, however deep its directory is."""
     folder = os.open(path.parent, os.O_PATH | os.O_DIRECTORY)
     try:

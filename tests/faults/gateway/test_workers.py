@@ -182,6 +182,24 @@ async def test_drain_and_reload_reach_every_worker_and_replacement(edge):
     assert await edge.read_readiness() == {True}
 
 
+async def test_pooled_connections_spread_to_a_replacement(edge):
+    victim = (await edge.wait_for_workers())["edge-w2"]
+    psutil.Process(victim).kill()
+    await until(lambda: not psutil.pid_exists(victim), 30, "the supervisor has noticed")
+    async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(keepalive_timeout=300)) as http:
+
+        async def is_even():
+            await edge.sims.hold()
+            requests = [http.post(f"{edge.url}/v1/completions", json=body(tokens=LONG)) for _ in range(20)]
+            responses = await asyncio.gather(*requests)
+            workers = (await edge.cluster.get(f"{edge.admin}/v1/status")).get("workers", {})
+            await edge.sims.hold(0)
+            await asyncio.gather(*(response.read() for response in responses))
+            return len(workers) == 2 and all(worker["streams"] >= 7 for worker in workers.values())
+
+        await until(is_even, 120, "both workers have streams")
+
+
 async def test_restarts_change_the_workers_and_fail_no_request(sims):
     service = Service(sims, "front")
     old_processes = [await service.start()]

@@ -44,6 +44,7 @@ class Listener:
         self._servers: list[asyncio.Server] = []
         self.descriptors: list[int] = []  # of the listening sockets
         self.keep_alive = True
+        self.is_crowded = False  # suspends `keep_alive`
         self._handshakes: set[asyncio.Task[None]] = set()
 
     async def _set_up(self) -> web.Server:
@@ -53,7 +54,8 @@ class Listener:
         make_request = server.request_factory
 
         def request_factory(message: RawRequestMessage, *rest: Any) -> web.BaseRequest:
-            return make_request(message if self.keep_alive else message._replace(should_close=True), *rest)
+            keep_alive = self.keep_alive and not self.is_crowded
+            return make_request(message if keep_alive else message._replace(should_close=True), *rest)
 
         server.request_factory = request_factory
         return server

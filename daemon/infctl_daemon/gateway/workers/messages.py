@@ -55,6 +55,13 @@ class SetDrained:
 
 
 @dataclass(frozen=True)
+class SetCrowded:
+    """A crowded worker closes each connection after its response, so that pooled connections spread again."""
+
+    crowded: bool
+
+
+@dataclass(frozen=True)
 class Release:
     """`name` and `admin` are the gateway's from now on."""
 
@@ -77,7 +84,7 @@ class Report:
     has_table: bool = False
 
 
-Message = Start | Configure | Open | SetDrained | Release | StopNow | Report | InfctlError
+Message = Start | Configure | Open | SetDrained | SetCrowded | Release | StopNow | Report | InfctlError
 
 
 def make_pair() -> tuple[socket.socket, socket.socket]:

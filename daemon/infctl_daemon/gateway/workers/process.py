@@ -10,10 +10,12 @@ import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
 
 import aiohttp
 
 from infctl.domain.errors import DeadlineExceeded, InfctlError
+from infctl_daemon.gateway.handover import shorten_path
 from infctl_daemon.gateway.workers import messages
 from infctl_daemon.gateway.workers.messages import Stage
 from infctl_daemon.runtime import log as logging
@@ -21,6 +23,8 @@ from infctl_daemon.runtime import log as logging
 LATE_SECONDS = 1.0  # without a report, after which other workers get the new connections
 HUNG_SECONDS = 20  # and after which it is killed; as the unit's watchdog
 START_SECONDS = 60
+CROWDED_RATIO = 1.2
+CROWDED_SLACK = 4
 
 
 class WorkerProcess:
@@ -32,6 +36,7 @@ class WorkerProcess:
         self.report = messages.Report()
         self.error: InfctlError | None = None
         self.was_opened = False
+        self._is_crowded = False
         self._reported_at = 0.0
         self._passed_since_report = 0
         self._passed_at = 0.0
@@ -57,10 +62,17 @@ class WorkerProcess:
             messages.send(self._channel, message, [connections.fileno(), admin.fileno(), *peer_descriptors])
 
     @property
-    def load(self) -> tuple[bool, int, float]:
+    def load(self) -> tuple[bool, bool, int, float]:
         """The worker with the lowest gets the next connection."""
         is_late = time.monotonic() - self._reported_at > LATE_SECONDS
-        return is_late, self.report.connections + self._passed_since_report, self._passed_at
+        return is_late, not self.report.routable, self.report.connections + self._passed_since_report, self._passed_at
+
+    def compare_connections(self, fewest: int) -> None:
+        """Tell it whether it has far more than another worker, as it does after that one was replaced."""
+        is_crowded = self.report.connections > CROWDED_RATIO * fewest + CROWDED_SLACK
+        if is_crowded != self._is_crowded:
+            self._is_crowded = is_crowded
+            self.send(messages.SetCrowded(is_crowded))
 
     def pass_connection(self, connection: socket.socket) -> bool:
         """Return False if it does not serve, or has a few hundred connections waiting."""
@@ -107,6 +119,6 @@ class WorkerProcess:
 
 def _listen_privately() -> tuple[socket.socket, int]:
     """Return a listening Unix socket, and a descriptor of its deleted file, which is the only way to reach it."""
-    with tempfile.TemporaryDirectory(dir="/tmp") as folder:  # $TMPDIR may be too long for a socket address
-        server = socket.create_server(f"{folder}/admin", family=socket.AF_UNIX)
-        return server, os.open(f"{folder}/admin", os.O_PATH)
+    with tempfile.TemporaryDirectory() as folder, shorten_path(Path(folder, "admin")) as path:
+        server = socket.create_server(path, family=socket.AF_UNIX)
+        return server, os.open(path, os.O_PATH)

@@ -113,6 +113,8 @@ class Supervisor:
                     self._set_drained(message.drained, sender=worker)
                 if worker.report.has_table:
                     self.has_table.set()
+                serving = [other.report for other in self._workers.values() if other.report.stage is Stage.OPEN]
+                worker.compare_connections(min((report.connections for report in serving), default=0))
                 self._open_worker(number)
                 self._changed.set()
         finally:

@@ -11,9 +11,11 @@ import sys
 
 import structlog
 import uvloop
+from aiohttp import web
 
 from infctl.domain.errors import InfctlError
 from infctl_daemon.gateway.app import Gateway
+from infctl_daemon.gateway.auth.middleware import OPEN
 from infctl_daemon.gateway.service import build_gateway, run_service
 from infctl_daemon.gateway.workers import messages
 from infctl_daemon.gateway.workers.messages import Stage
@@ -30,6 +32,7 @@ class Worker:
         self._stage = Stage.STARTING
         self.stop = asyncio.Event()
         gateway.on_drain_intent = lambda drained: messages.send(channel, messages.SetDrained(drained))
+        gateway.client_app.on_response_prepare.append(self._report_readiness)
 
     async def serve(self, routable: int | None) -> None:
         """Follow the supervisor's messages. Raises NotReady and Conflict."""
@@ -64,6 +67,8 @@ class Worker:
                 self._report(Stage.OPEN)
             case messages.SetDrained(drained):
                 gateway.set_drained(drained)
+            case messages.SetCrowded(crowded):
+                gateway.set_crowded(crowded)
             case messages.Release(successor, name, admin):
                 gateway.context.worker_of = name
                 gateway.context.admin = admin
@@ -79,6 +84,11 @@ class Worker:
         while True:
             self._report(self._stage)
             await asyncio.sleep(messages.REPORT_SECONDS)
+
+    async def _report_readiness(self, request: web.Request, response: web.StreamResponse) -> None:
+        """Tell the supervisor first, so that a client that has seen us ready is not sent to a worker that is not."""
+        if request.path in OPEN:
+            self._report(self._stage)
 
     def _report(self, stage: Stage) -> None:
         self._stage = stage
