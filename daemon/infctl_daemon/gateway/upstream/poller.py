@@ -21,7 +21,7 @@ from infctl_daemon.gateway.upstream.last_seen import LastSeen
 MIN_BATCH: Final = 32  # sockets per batch, so that other work runs in between
 BATCH_DIVISOR: Final = 8  # or this fraction of all sockets, up to `MAX_BATCH`: a batch costs as much as 2 or 3 frames
 MAX_BATCH: Final = 128
-SLOW_TURN: Final = 0.1  # seconds since the last batch, after which the next one has every ready socket
+CATCH_UP: Final = 0.1  # seconds of delay, from which a batch has every ready socket
 READ_SIZE: Final = 64 * 1024
 CACHE_BYTES: Final = 128 * 1024  # bytes to handle before reading more, while they are still in the CPU cache
 LONG: Final = 8 * 1024  # bytes; below this, one copy is cheaper than a vectored write
@@ -99,7 +99,6 @@ class Poller:
         self._epoll: select.epoll | None = None
         self._sockets: dict[int, tuple[FrameSource, asyncio.Transport]] = {}
         self._responses: list[Flushable] = []
-        self._polled_at = time.monotonic()
         self._writes: list[tuple[asyncio.Transport, Pieces, int]] | None = None
 
     def register(self, transport: asyncio.Transport, source: FrameSource) -> int:
@@ -146,7 +145,7 @@ class Poller:
     def _poll(self) -> None:
         assert self._epoll is not None
         batch = min(MAX_BATCH, max(MIN_BATCH, len(self._sockets) // BATCH_DIVISOR))
-        if time.monotonic() - self._polled_at > SLOW_TURN:  # or new requests would starve the running streams
+        if self._last_seen.delay > CATCH_UP:  # or new requests would starve the running streams
             batch = max(batch, len(self._sockets))
         ready = self._epoll.poll(0, batch)
         pieces: list[tuple[int, bytes]] = []
@@ -167,7 +166,6 @@ class Poller:
             self.unregister(number)  # EOF or error: the transport reads the rest and reports it
             transport.resume_reading()
         self._handle(pieces)
-        self._polled_at = time.monotonic()
 
     def _handle(self, pieces: list[tuple[int, bytes]]) -> None:
         if rest := self._by_fast_paths(pieces):
