@@ -46,7 +46,7 @@ KV_UPDATES = _counter(
 ADMITTED = _counter("admitted_requests", "Admitted requests; each choice counts once.")
 SHED = _counter("shed_requests", "Requests rejected for lack of capacity.")
 SHED_FOR_CPU = _counter("cpu_shed_requests", "Those of the shed requests for which the gateway itself lacked CPU.")
-LAG = _seconds("lag_seconds", "Time that a frame waits for the gateway's CPU, sampled ten times a second.")
+LAG = _seconds("lag_seconds", "Time that a frame waits for the gateway's CPU, sampled four times a second.")
 CALLERS_REFUSED = _counter(
     "refused_callers", "Requests rejected by authentication or by an API key's limits.", reason=()
 )

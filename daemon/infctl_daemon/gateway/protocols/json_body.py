@@ -55,7 +55,7 @@ def split_ids(body: bytes, fields: dict[str, msgspec.Raw], name: str) -> tuple[l
         if (end := text.find(b",", start + SLICE_BYTES)) < 0:
             end = len(text) - 1
         try:
-            ids += _ids.decode(b"[%b]" % memoryview(text)[start:end])
+            ids += _ids.decode(b"".join((b"[", memoryview(text)[start:end], b"]")))
         except ValueError:
             return None, body
         start = end + 1

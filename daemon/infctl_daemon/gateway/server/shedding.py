@@ -20,7 +20,7 @@ from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.upstream.last_seen import LastSeen
 from infctl_daemon.gateway.upstream.poller import FastPath, Poller
 
-PROBE_SECONDS = 0.1
+PROBE_SECONDS = 0.25
 LATE_SECONDS = 0.2
 TOLERATED_SECONDS = 5.0
 MAX_STEP_SECONDS = 1.0  # what a pause of the process counts for, however long it was
