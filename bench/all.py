@@ -28,7 +28,8 @@ TAIL = 2000  # characters of stderr to report
 # shortest first, so that most of them run even on a slow machine
 EACH = ("frames", "gateway", "sim_frames", "planner", "start", "bursts", "cli", "journal", "metrics", "scale", "gpu",
         "takeover", "streams", "recovery --only ranks", "recovery --only crowd", "targets",
-        "long_lines", "overload", "routing", "oversized", "noded", "tui", "store", "serve")  # fmt: skip
+        "long_lines", "overload", "routing", "oversized", "noded", "tui", "store", "serve",
+        "request_cost", "workers")  # fmt: skip
 EXCEPTION = re.compile(r"^[\w.]*(Error|Exception|Interrupt)\b")  # the last line of a traceback
 # errors that indicate a bug, unless they are about None, which may be a result that came too late
 BUGS = ("ImportError", "ModuleNotFoundError", "SyntaxError", "NameError", "UnboundLocalError", "AttributeError",

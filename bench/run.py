@@ -39,6 +39,7 @@ NAMES = (
     "planner",
     "plugin",
     "recovery",
+    "request_cost",
     "routing",
     "scale",
     "serve",
@@ -49,6 +50,7 @@ NAMES = (
     "takeover",
     "targets",
     "tui",
+    "workers",
 )
 
 

@@ -22,6 +22,7 @@ admin: "127.0.0.1:8081"             # operators, read only
 # adminTls:                         # the same keys as tls; with clientCa, operators use a certificate instead of a token
 #   cert: /etc/infctl/gateway-tls.pem
 #   key: /etc/infctl/gateway-tls.key
+# workers: 4                        # processes that serve clients, one for each core
 # sharePort: true                   # let several gateways on this host share the port; each needs its own name
 stopGraceSeconds: 5                 # time for streams to finish after SIGTERM; then other gateways take over
 restartGraceSeconds: 900            # time for the old process's streams to finish after a restart

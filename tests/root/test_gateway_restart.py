@@ -114,3 +114,31 @@ async def test_after_a_failed_restart_systemctl_kill_ends_the_old_process(system
     assert len(systemd.run(*left).stdout.split()) == 1
     systemd.run("systemctl", "kill", UNIT)
     await until(lambda: not systemd.run(*left, check=False).stdout, 60, "no process is left", every=0.2)
+
+
+@pytest.mark.long
+async def test_workers_restart_and_stop_under_systemd(systemd: RealSystemd, tmp_path: Path) -> None:
+    async with engines(tmp_path) as sims:
+        port, admin = free_ports(2)
+        url = f"http://127.0.0.1:{port}"
+        config = f"name: edge\nworkers: 2\nendpoints: [{sims.cluster.etcd.endpoint}]\n"
+        await asyncio.to_thread(
+            install, systemd, f"{config}listen: 127.0.0.1:{port}\nadmin: 127.0.0.1:{admin}\n{LIMITS}"
+        )
+
+        async def is_ready() -> bool:
+            return bool((await sims.cluster.get(f"{url}/ready"))["ready"])
+
+        await asyncio.to_thread(systemd.run, "systemctl", "start", UNIT, timeout=120)
+        await until(is_ready, 60, "the gateway serves")
+        await sims.hold()
+        async with steady_load(url) as load:
+            stream = await LongStream(url).started()
+            await asyncio.to_thread(systemd.run, "systemctl", "restart", UNIT, timeout=120)
+            await load.serves_more()
+            await sims.hold(0)
+            await stream.task
+        await asyncio.to_thread(systemd.run, "systemctl", "stop", UNIT, timeout=120)
+        left = ("pgrep", "--uid", "infctl-gateway")
+        await until(lambda: not systemd.run(*left, check=False).stdout, 60, "no process is left", every=0.2)
+        assert systemd.show(UNIT)["Result"] == "success"
