@@ -24,7 +24,7 @@ from infctl_daemon.gateway.upstream.pool import ConnectionPool
 CONNECT_TIMEOUT: Final = 2.0
 TLS_TIMEOUT: Final = 5.0  # includes the handshake; a failover starts hundreds at once
 CLOSE_TIMEOUT: Final = 1.0  # seconds to wait for the end of the response after its last frame
-LOOP_LAG: Final = 0.1  # seconds; if our own timer fires later than this, the timeout is not the engine's fault
+CONNECT_STEPS: Final = 20  # a connection needs several turns of our loop, and slow ones are not the engine's fault
 BODY_LIMIT: Final = 64 * 1024
 FRAME_LIMIT: Final = 128 * 1024 * 1024  # a cumulative frame of 30,000 tokens with 20 alternatives each takes 20 MiB
 LONG_FRAME: Final = 32 * 1024  # bytes; after a longer cumulative frame, others are skipped
@@ -112,15 +112,12 @@ class EngineConnection(asyncio.Protocol):
                 if self._timer is not None:
                     self._timer.cancel()
 
-    def _await_connection(self, timeout: float, retries: int = 2) -> None:
-        loop = asyncio.get_running_loop()
-        self._timer = loop.call_later(timeout, self._connect_timed_out, timeout, loop.time() + timeout, retries)
-
-    def _connect_timed_out(self, timeout: float, due: float, retries: int) -> None:
+    def _await_connection(self, timeout: float, steps: int = CONNECT_STEPS) -> None:
         if self._listener is None or self._transport is not None:
             return
-        if retries and asyncio.get_running_loop().time() > due + LOOP_LAG:
-            self._await_connection(timeout, retries - 1)  # our loop was late; it may have connected long ago
+        if steps:
+            loop = asyncio.get_running_loop()
+            self._timer = loop.call_later(timeout / CONNECT_STEPS, self._await_connection, timeout, steps - 1)
             return
         self._end(False, "connection timed out")
         self.close()

@@ -102,6 +102,18 @@ async def test_a_gateway_that_stood_still_does_not_blame_the_worker_for_it(monke
     assert (ids, end.connected) == ([1, 2], True)
 
 
+async def test_slow_loop_turns_do_not_time_out_a_connection(monkeypatch):
+    monkeypatch.setattr(module, "CONNECT_TIMEOUT", 0.02)
+
+    def hold_loop(turns=12):
+        time.sleep(0.03)
+        if turns:
+            asyncio.get_running_loop().call_soon(hold_loop, turns - 1)
+
+    ids, end = await heard([frame(2), b"data: [DONE]\n\n"], before=hold_loop)
+    assert (ids, end.connected) == ([1, 2], True)
+
+
 async def test_a_worker_that_never_answers_is_given_up_in_time(monkeypatch):
     monkeypatch.setattr(module, "CONNECT_TIMEOUT", 0.3)
 
