@@ -64,7 +64,12 @@ async def _run_steady(cluster: Cluster, streams: int, seconds: float) -> dict[st
         while True:
             request = body(tokens=random.randint(200, 1000), return_token_ids=False)
             async with http.post(f"{cluster.url}/v1/completions", json=request) as response:
-                outcomes["completed" if b'"length"' in await response.read() else "failed"] += 1
+                answer = await response.read()
+            if b'"length"' in answer:
+                outcomes["completed"] += 1
+            else:
+                outcomes[answer[-250:].decode(errors="replace")] += 1
+                await asyncio.sleep(1.0)
 
     cpu_before = cpu_seconds(gateway.pid)
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as http, asyncio.TaskGroup() as group:
