@@ -29,6 +29,7 @@ from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.telemetry.stream_info import StreamInfoCache
 
 VIEWER = web.RequestKey("viewer", bool)  # the request's token may not read prompts or output
+ACTOR_HEADER = "x-infctl-actor"
 MAX_FOLLOWERS = 16
 POLL_INTERVAL = 0.25
 KEEP_ALIVE = 5.0  # seconds between lines when nothing changes
@@ -170,5 +171,5 @@ def _content(stream: Stream) -> dict[str, Any]:
 
 def _reader(request: web.Request) -> str:
     """Return the reader's self-reported name; all operators share one token."""
-    given = request.headers.get("x-infctl-actor", "")[:MAX_NAME]
+    given = request.headers.get(ACTOR_HEADER, "")[:MAX_NAME]
     return given if given and given.isprintable() else f"unknown user at {request.remote}"

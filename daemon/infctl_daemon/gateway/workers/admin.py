@@ -18,6 +18,7 @@ from aiohttp import web
 from infctl.domain.request.events import ErrorType
 from infctl.store.gateway_workers import merge_stats
 from infctl_daemon.gateway.admin.routes import SERIES_PATH, make_admin_app
+from infctl_daemon.gateway.admin.stream_routes import ACTOR_HEADER
 from infctl_daemon.gateway.errors import ClientError, json_response
 from infctl_daemon.gateway.workers.merged_metrics import MergedMetrics
 from infctl_daemon.gateway.workers.messages import Stage
@@ -26,8 +27,8 @@ from infctl_daemon.runtime.bearer import BearerTokens
 from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
 from infctl_daemon.runtime.exposition import metrics_response
 
-ANSWER_SECONDS = 1.5  # within the 2 s for which `infctl get streams` waits
-FORWARDED_HEADERS = ("authorization", "x-infctl-actor")
+ANSWER_SECONDS = 4.0  # long enough for an overloaded worker, and within a scrape's usual 10 s
+FORWARDED_HEADERS = ("authorization", ACTOR_HEADER)
 FAILURES = (aiohttp.ClientError, TimeoutError)
 
 
@@ -119,7 +120,7 @@ async def _get(worker: WorkerProcess, request: web.Request, path: str) -> aiohtt
     if worker.admin.closed:
         raise aiohttp.ServerDisconnectedError
     headers = {name: request.headers[name] for name in FORWARDED_HEADERS if name in request.headers}
-    headers.setdefault("x-infctl-actor", f"unknown user at {request.remote}")
+    headers.setdefault(ACTOR_HEADER, f"unknown user at {request.remote}")
     return await worker.admin.get(path, headers=headers)
 
 
