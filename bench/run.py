@@ -41,6 +41,7 @@ NAMES = (
     "planner",
     "plugin",
     "recovery",
+    "request_cost",
     "routing",
     "scale",
     "serve",
@@ -52,6 +53,7 @@ NAMES = (
     "takeover",
     "targets",
     "tui",
+    "workers",
 )
 
 

@@ -506,6 +506,7 @@ class GatewayRecord(Record, frozen=True, kw_only=True):
     queued: int = 0
     drained: bool | None = None  # None: its release cannot be drained
     replaced_by: str = ""  # the gateway that took its ports; it only finishes its streams
+    worker_of: str = ""  # the gateway, if this is the record of one of its several workers
     queued_by_model: dict[str, int] = msgspec.field(default_factory=dict)  # `queued`, and streams that wait for a slot
     demands: dict[str, list[tuple[int, int, float]]] = msgspec.field(default_factory=dict)  # `Demand`s by model
     poison: dict[str, PoisonCounts] = msgspec.field(default_factory=dict)  # by model

@@ -23,6 +23,8 @@ TOKENS = _counter("received_tokens", "Tokens received from engines.", unit="toke
 FIRST_TOKEN = _seconds("first_token_seconds", "TTFT, measured from the admission of a new request.")
 CONNECTIONS = _gauge("client_connections", "Open client connections.")
 CONNECTIONS_REFUSED = _counter("refused_client_connections", "Client connections refused at the connection limit.")
+WORKERS = _gauge("workers", "Processes that serve clients and answered this scrape.")
+WORKER_RESTARTS = _counter("worker_restarts", "Worker processes of this gateway that died or hung.")
 
 # prefix cache
 PROMPT_TOKENS = _counter("prompt_tokens", "Prompt tokens of new requests that got a first token.", unit="tokens")
@@ -43,6 +45,8 @@ KV_UPDATES = _counter(
 # overload
 ADMITTED = _counter("admitted_requests", "Admitted requests; each choice counts once.")
 SHED = _counter("shed_requests", "Requests rejected for lack of capacity.")
+SHED_FOR_CPU = _counter("cpu_shed_requests", "Those of the shed requests for which the gateway itself lacked CPU.")
+LAG = _seconds("lag_seconds", "Time that a frame waits for the gateway's CPU, sampled four times a second.")
 CALLERS_REFUSED = _counter(
     "refused_callers", "Requests rejected by authentication or by an API key's limits.", reason=()
 )

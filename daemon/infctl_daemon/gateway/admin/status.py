@@ -117,6 +117,7 @@ class GatewayStatus:
             reads_split_records=True,
             drained=context.drained,
             replaced_by=context.replaced_by,
+            worker_of=context.worker_of,
             launches=self.load.loads(),
             poison=self.poison.count_by_model(),
             trials=self.replays.trials(),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
@@ -30,7 +31,7 @@ from infctl_daemon.gateway.request.generation import RequestBatch
 from infctl_daemon.gateway.request.images import ImageLoader, RequestImages
 from infctl_daemon.gateway.request.media import AllowedHosts
 from infctl_daemon.gateway.request.prepared import ServedVariant
-from infctl_daemon.gateway.request.size_limits import body_limits, check_json, too_large
+from infctl_daemon.gateway.request.size_limits import SLICE_BYTES, YIELD_SECONDS, body_limits, check_json, too_large
 from infctl_daemon.gateway.resume.remote_cancel import RemoteCanceller
 from infctl_daemon.gateway.resume.takeover import Takeover
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
@@ -40,6 +41,7 @@ from infctl_daemon.gateway.server.model_routes import ModelRoutes
 from infctl_daemon.gateway.server.pipeline import Pipeline
 from infctl_daemon.gateway.server.readiness import readiness
 from infctl_daemon.gateway.server.responses_routes import ResponsesRoutes
+from infctl_daemon.gateway.server.shedding import LoadShedder
 from infctl_daemon.gateway.server.unserved import UNSERVED, refuse
 from infctl_daemon.gateway.streams.registry import StreamRegistry
 from infctl_daemon.gateway.telemetry.usage import MODEL, UsageMeter
@@ -69,6 +71,7 @@ class ClientRoutes:
     responses: ResponsesRoutes
     tools: ToolRoutes
     usage: UsageMeter
+    shedder: LoadShedder
 
     def app(self) -> web.Application:
         app = web.Application(middlewares=[typed_errors, errors_as_events, self.usage.measure, self.auth.check])
@@ -94,6 +97,7 @@ class ClientRoutes:
 
     async def generate(self, name: str, request: web.Request) -> web.StreamResponse:
         """Read and parse a request of the API `name`, and hand it to the pipeline."""
+        self.shedder.check()
         parsed = await self._parse(request, lambda body: APIS[name].parse(body, self.media_hosts))
         target = self.names.resolve(request, parsed.model)
         request[MODEL] = target.model
@@ -134,6 +138,7 @@ class ClientRoutes:
 
     async def count_tokens(self, request: web.Request) -> web.StreamResponse:
         """Count the prompt of a `/v1/messages` request, as a worker renders it."""
+        self.shedder.check()
         chat = self._with_images(await self._parse(request, read_count_tokens))
 
         async def count(served: ServedVariant) -> dict[str, int]:
@@ -143,6 +148,7 @@ class ClientRoutes:
         return await self._answer(request, chat.model, count)
 
     async def tokenize(self, request: web.Request) -> web.StreamResponse:
+        self.shedder.check()
         parsed = self._with_images(await self._parse(request, read_tokenize))
         size = len(request[BODY])
         return await self._answer(
@@ -150,6 +156,7 @@ class ClientRoutes:
         )
 
     async def detokenize(self, request: web.Request) -> web.StreamResponse:
+        self.shedder.check()
         parsed = await self._parse(request, read_detokenize)
         return await self._answer(request, parsed.model, partial(detokenize, parsed))
 
@@ -177,6 +184,8 @@ class ClientRoutes:
 
         def parse() -> T:
             check_json(body, limits)
+            if len(body) > SLICE_BYTES:
+                time.sleep(YIELD_SECONDS)
             return read(body)
 
         return await asyncio.to_thread(parse) if len(body) > PARSE_IN_THREAD else parse()

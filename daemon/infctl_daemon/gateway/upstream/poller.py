@@ -21,6 +21,7 @@ from infctl_daemon.gateway.upstream.last_seen import LastSeen
 MIN_BATCH: Final = 32  # sockets per batch, so that other work runs in between
 BATCH_DIVISOR: Final = 8  # or this fraction of all sockets, up to `MAX_BATCH`: a batch costs as much as 2 or 3 frames
 MAX_BATCH: Final = 128
+CATCH_UP: Final = 0.1  # seconds of delay, from which a batch has every ready socket
 READ_SIZE: Final = 64 * 1024
 CACHE_BYTES: Final = 128 * 1024  # bytes to handle before reading more, while they are still in the CPU cache
 LONG: Final = 8 * 1024  # bytes; below this, one copy is cheaper than a vectored write
@@ -143,7 +144,10 @@ class Poller:
 
     def _poll(self) -> None:
         assert self._epoll is not None
-        ready = self._epoll.poll(0, min(MAX_BATCH, max(MIN_BATCH, len(self._sockets) // BATCH_DIVISOR)))
+        batch = min(MAX_BATCH, max(MIN_BATCH, len(self._sockets) // BATCH_DIVISOR))
+        if self._last_seen.delay > CATCH_UP:  # or new requests would starve the running streams
+            batch = max(batch, len(self._sockets))
+        ready = self._epoll.poll(0, batch)
         pieces: list[tuple[int, bytes]] = []
         size = 0
         for number, events in ready:
