@@ -10,17 +10,16 @@ from dataclasses import dataclass
 
 from bench.cli import record as stream_record
 from infctl.store.codec import Record
+from infctl.store.gateway_records import GatewayRecord, LaunchLoad
 from infctl.store.gpu_records import GpuRecord
 from infctl.store.keys import Keys
 from infctl.store.records import (
     Condition,
     EndpointRecord,
     EventRecord,
-    GatewayRecord,
     Generation,
     GroupSpec,
     GroupStatus,
-    LaunchLoad,
     LaunchRecord,
     NodeLease,
     NodeStatus,

@@ -11,10 +11,8 @@ from typing import Any
 import msgspec
 
 from infctl.domain.group.restart import LONGEST_LOAD
-from infctl.domain.request.poison import PoisonCounts
 from infctl.store.codec import Record
 from infctl.store.gpu_records import FindingRecord, GpuRecord
-from infctl.store.key_usage import KeyUsage
 from infctl.store.kv_store import KvStore
 from infctl.store.replica_records import Autoscale, Placement, RolloutPolicy
 from infctl.store.routing_choice import RoutingChoice
@@ -459,71 +457,6 @@ class Suspicion(Record, frozen=True, kw_only=True):
     kind: str
     why: str = ""
     at: str = ""
-
-
-class LaunchLoad(msgspec.Struct, frozen=True, kw_only=True):
-    """A gateway's load on one launch: running streams, their tokens so far, and the start of the oldest.
-
-    TTFT (p50 and p95) and ITL cover the last minute; null without samples. The prefill rate and the KV cache size (0:
-    unknown) come from the engine's counters.
-    """
-
-    streams: int = 0
-    tokens: int = 0
-    oldest_at_ms: float = 0.0
-    tokens_per_s: float = 0.0
-    ttft_ms: float | None = None
-    ttft_p95_ms: float | None = None
-    itl_ms: float | None = None
-    prefill_tokens_per_s: float | None = None
-    kv_tokens: int = 0
-    # of about the last minute's prompts: all tokens, those expected in the prefix cache, and those found there
-    prompt_tokens: int = 0
-    predicted_tokens: int = 0
-    cached_tokens: int = 0
-    # attempts that ended in about the last minute, and those of them that the worker failed
-    attempts: int = 0
-    failures: int = 0
-    waiting: int = 0  # this gateway's requests there that have no first token yet
-    kv_usage: float | None = None  # the share of the engine's KV memory in use
-    unpaired: int = 0  # 1: half of a pair that has passed the pair canary with none of its possible partners
-    just_sent: int = 0  # those of `waiting` that were sent less than a second ago
-    # in about the last minute: requests that any group could have taken and that got a token here, and probes answered
-    served: int = 0
-    probes: int = 0
-    slowdown: float | None = None  # of a lasting straggler: how many times slower it decodes than its peers
-
-
-class GatewayRecord(Record, frozen=True, kw_only=True):
-    """`gateways/<gw>`, leased; refreshed every 2 s."""
-
-    gateway: str
-    incarnation: str
-    url: str
-    peer: str = ""
-    version: str = ""
-    streams: int = 0
-    queued: int = 0
-    drained: bool | None = None  # None: its release cannot be drained
-    replaced_by: str = ""  # the gateway that took its ports; it only finishes its streams
-    worker_of: str = ""  # the gateway, if this is the record of one of its several workers
-    queued_by_model: dict[str, int] = msgspec.field(default_factory=dict)  # `queued`, and streams that wait for a slot
-    demands: dict[str, list[tuple[int, int, float]]] = msgspec.field(default_factory=dict)  # `Demand`s by model
-    poison: dict[str, PoisonCounts] = msgspec.field(default_factory=dict)  # by model
-    refused_per_s: dict[str, float] = msgspec.field(default_factory=dict)  # by model, because its groups were full
-    sends_probes: bool = False  # it follows `PoolStatus.on_trial`
-    reads_split_records: bool = False
-    snapshot_revision: int = 0
-    snapshot_age_ms: float = 0.0
-    # every change of an endpoint up to this revision is in the gateway's routing table
-    endpoints_revision: int = 0
-    launches: dict[str, LaunchLoad] = msgspec.field(default_factory=dict)
-    # by launch: the crash count of each poison suspect on trial there, now or when it ended (R8)
-    trials: dict[str, list[int]] = msgspec.field(default_factory=dict)
-    usage: list[KeyUsage] = msgspec.field(default_factory=list)
-    started_at: str = ""
-    updated_at: str = ""
-    stats: dict[str, Any] = msgspec.field(default_factory=dict)
 
 
 class StreamRecord(Record, frozen=True, kw_only=True):

@@ -14,6 +14,7 @@ import pytest
 from infctl.adapters.etcd import EtcdStore
 from infctl.adapters.etcd_server import EmbeddedEtcd
 from infctl.store.codec import Record, encode
+from infctl.store.gateway_records import GatewayRecord
 from infctl.store.gpu_records import FindingRecord, GpuRecord
 from infctl.store.keys import Keys
 from infctl.store.records import (
@@ -21,7 +22,6 @@ from infctl.store.records import (
     EndpointRecord,
     EventRecord,
     FaultNotice,
-    GatewayRecord,
     Generation,
     GroupSpec,
     GroupStatus,

@@ -18,7 +18,7 @@ import pytest
 import pytest_asyncio
 
 from infctl.cli.tree import LazyGroup
-from infctl.store.records import GatewayRecord
+from infctl.store.gateway_records import GatewayRecord
 from tests.cli.shell import Shell, Shown
 from tests.cli.test_help import every
 from tests.support.cluster import Cluster, running

@@ -17,7 +17,15 @@ from infctl.domain.operations import drain
 from infctl.domain.operations.drain_events import DrainEvent
 from infctl.domain.request import machine as request
 from infctl.domain.request.events import RequestEvent
-from infctl.store import controller_records, intent_records, notifications, records, stream_records, tool_records
+from infctl.store import (
+    controller_records,
+    gateway_records,
+    intent_records,
+    notifications,
+    records,
+    stream_records,
+    tool_records,
+)
 from infctl.store.codec import Record, decode
 from infctl_daemon.gateway.routing.snapshot import SnapshotFile
 from infctl_daemon.proc import exit_records
@@ -30,7 +38,7 @@ RECORDS = {
     "endpoints/*": records.EndpointRecord,
     "events/*": records.EventRecord,
     "faults/*": records.FaultNotice,
-    "gateways/*": records.GatewayRecord,
+    "gateways/*": gateway_records.GatewayRecord,
     "groups/*/generation": records.Generation,
     "groups/*/hold": intent_records.Hold,
     "groups/*/launches/*": records.LaunchRecord,

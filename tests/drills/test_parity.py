@@ -19,7 +19,8 @@ from infctl.domain.drill.model import Limits
 from infctl.domain.errors import StoreDenied
 from infctl.ports.store import Delete, Put
 from infctl.store.codec import decode, encode
-from infctl.store.records import GatewayRecord, Secret
+from infctl.store.gateway_records import GatewayRecord
+from infctl.store.records import Secret
 from tests.support.drills import failed
 from tests.support.serve import Home, serving
 

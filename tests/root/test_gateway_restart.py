@@ -11,7 +11,7 @@ import pytest
 
 from infctl import __version__
 from infctl.adapters.free_port import free_ports
-from infctl.store.records import GatewayRecord
+from infctl.store.gateway_records import GatewayRecord
 from tests.support.openai_load import LIMITS, LongStream, engines, steady_load
 from tests.support.real_systemd import PROJECT, RealSystemd
 from tests.support.stream_client import until

@@ -24,8 +24,9 @@ import yaml
 
 from infctl.adapters.etcd import EtcdStore, TlsFiles
 from infctl.store.codec import Record, decode
+from infctl.store.gateway_records import GatewayRecord
 from infctl.store.keys import Keys
-from infctl.store.records import EndpointRecord, EventRecord, FaultNotice, GatewayRecord, GroupStatus, StreamRecord
+from infctl.store.records import EndpointRecord, EventRecord, FaultNotice, GroupStatus, StreamRecord
 from infctl_daemon.engine.sim.model import write_model
 from infctl_daemon.proc import kill
 from infctl_daemon.proc.state_file import StateFile

@@ -24,7 +24,8 @@ from infctl.client.local.group_watch import GroupWatch
 from infctl.client.local.paired import ROLES, cut_transfers, paired_documents, restore_transfers, transfers_cut
 from infctl.client.local.plan import GATEWAY, MODEL, NODE, Engine, Layout, profile
 from infctl.store.codec import decode
-from infctl.store.records import EndpointRecord, GatewayRecord, Secret, StreamRecord
+from infctl.store.gateway_records import GatewayRecord
+from infctl.store.records import EndpointRecord, Secret, StreamRecord
 from infctl_daemon.engine.kv_store import PAGE_TOKENS
 from tests.support.collector import Collector
 from tests.support.drills import Dev

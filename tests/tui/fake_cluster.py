@@ -10,18 +10,17 @@ from datetime import UTC, datetime, timedelta
 from infctl.client.state.etcd_status import EtcdStatus
 from infctl.store.codec import Record, encode
 from infctl.store.controller_records import Leader, PoolStatus, RoleStatus
+from infctl.store.gateway_records import GatewayRecord, LaunchLoad
 from infctl.store.gpu_records import FindingRecord, GpuRecord
 from infctl.store.intent_records import DrainProgress, Intent, IntentStatus
 from infctl.store.keys import Keys
 from infctl.store.records import (
     EndpointRecord,
     EventRecord,
-    GatewayRecord,
     Generation,
     GroupSpec,
     GroupStatus,
     Host,
-    LaunchLoad,
     NodeLease,
     NodeSpec,
     NodeStatus,

@@ -19,8 +19,9 @@ from infctl.domain.operations.planner import spec as domain
 from infctl.domain.operations.planner.cluster import Cluster, DrainedBy, Gpu, Group, Load, Node, Pool
 from infctl.domain.request.poison import PoisonCounts
 from infctl.store.controller_records import CONTROLLER
+from infctl.store.gateway_records import LaunchLoad
 from infctl.store.intent_records import Intent
-from infctl.store.records import GroupSpec, LaunchLoad, NodeSpec, NodeStatus, PoolSpec
+from infctl.store.records import GroupSpec, NodeSpec, NodeStatus, PoolSpec
 from infctl.store.spec_hash import template_hash
 from infctl.store.stamp import now_ms
 from infctl_daemon.controller.snapshot import Snapshot

@@ -17,11 +17,11 @@ from infctl.ports.store import Compare, Events, Interrupted, KeyValue, Relist, S
 from infctl.store.codec import BadRecord, Record, decode
 from infctl.store.controller_records import PoolStatus, RolloutControl
 from infctl.store.fence import FenceTarget
+from infctl.store.gateway_records import GatewayRecord
 from infctl.store.intent_records import Hold, Intent, IntentStatus
 from infctl.store.keys import Keys
 from infctl.store.records import (
     EndpointRecord,
-    GatewayRecord,
     Generation,
     GroupSpec,
     GroupStatus,

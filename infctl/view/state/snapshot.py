@@ -5,13 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from infctl.store.controller_records import ControllerPause, Leader, PoolStatus, RolloutControl
+from infctl.store.gateway_records import GatewayRecord
 from infctl.store.intent_records import Hold, Intent, IntentStatus
 from infctl.store.launch_forecast import LaunchTime
 from infctl.store.records import (
     EndpointRecord,
     EventRecord,
     FaultNotice,
-    GatewayRecord,
     Generation,
     GroupSpec,
     GroupStatus,

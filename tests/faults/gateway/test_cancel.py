@@ -15,8 +15,9 @@ import pytest_asyncio
 
 from infctl.client.ops.intents import WrittenIntent
 from infctl.store.codec import decode, encode
+from infctl.store.gateway_records import GatewayRecord
 from infctl.store.intent_records import IntentStatus
-from infctl.store.records import EventRecord, GatewayRecord, StreamRecord
+from infctl.store.records import EventRecord, StreamRecord
 from infctl.store.stamp import now_ms
 from tests.support.cluster import BIN, Cluster, running
 from tests.support.stream_client import Seen, body, until, watch

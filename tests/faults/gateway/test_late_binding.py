@@ -8,7 +8,7 @@ import httpx
 import pytest
 import pytest_asyncio
 
-from infctl.store.records import GatewayRecord
+from infctl.store.gateway_records import GatewayRecord
 from infctl_daemon.engine.sim.model import write_model
 from tests.faults.gateway.test_access import keys
 from tests.support.cluster import BIN, running

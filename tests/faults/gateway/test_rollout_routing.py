@@ -13,7 +13,7 @@ import pytest_asyncio
 from infctl.ports.store import Delete
 from infctl.store.codec import decode, encode
 from infctl.store.controller_records import PoolStatus, RoleStatus
-from infctl.store.records import GatewayRecord
+from infctl.store.gateway_records import GatewayRecord
 from tests.support.scripted_engines import WORD, Engine, Stage, staged
 from tests.support.stream_client import Seen, body, until, watch
 

@@ -13,7 +13,7 @@ import pytest_asyncio
 
 from infctl.adapters.free_port import free_ports
 from infctl.store.codec import decode
-from infctl.store.records import GatewayRecord
+from infctl.store.gateway_records import GatewayRecord
 from tests.faults.gateway.test_access import keys
 from tests.faults.gateway.test_restart import exit_code
 from tests.support.certs import HAVE_OPENSSL, Authority

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from infctl.client.local.plan import Engine, Layout, profile
-from infctl.store.records import GatewayRecord, LaunchLoad
+from infctl.store.gateway_records import GatewayRecord, LaunchLoad
 from tests.support.cluster import running
 from tests.support.gpu_cluster import watching
 from tests.support.gpus import FakeGpus

@@ -10,14 +10,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from infctl.store import records
+from infctl.store import gateway_records, records
 from infctl.store.codec import BadRecord, Record, decode, decode_stored, encode
 from infctl.store.records import EventRecord, Generation, GroupSpec
 
 SPEC = GroupSpec(name="a", pool="p", node="n", model_path="/m", max_running=4, max_queued=4)
 KINDS = [
     kind
-    for kind in vars(records).values()
+    for kind in (vars(records) | vars(gateway_records)).values()
     if isinstance(kind, type) and issubclass(kind, Record) and kind is not Record
 ]
 

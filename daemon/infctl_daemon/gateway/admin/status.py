@@ -12,7 +12,7 @@ from infctl import __version__
 from infctl.domain.ids import base32
 from infctl.store import stamp
 from infctl.store.codec import encode
-from infctl.store.records import GatewayRecord
+from infctl.store.gateway_records import GatewayRecord
 from infctl_daemon.gateway.admin.abort_check import AbortCheck
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.compaction import Compactor

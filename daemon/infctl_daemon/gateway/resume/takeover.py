@@ -25,7 +25,8 @@ from infctl.domain.request.takeover import OwnerProbe, TakeoverAction, judge
 from infctl.ports.request_store import RequestStore
 from infctl.ports.store import Compare, Put, Store
 from infctl.store.codec import BadRecord, decode
-from infctl.store.records import GatewayRecord, StreamRecord
+from infctl.store.gateway_records import GatewayRecord
+from infctl.store.records import StreamRecord
 from infctl.store.stamp import now_text
 from infctl.store.stream_lookup import read_patiently
 from infctl.store.stream_records import PromptRecord

@@ -11,7 +11,7 @@ from infctl.domain.routing.peer_load import PeerReport, combine_reports
 from infctl.domain.routing.slots import Demand
 from infctl.ports.store import KeyValue, Store, WatchEvent
 from infctl.store.codec import BadRecord, decode
-from infctl.store.records import GatewayRecord
+from infctl.store.gateway_records import GatewayRecord
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.watch import follow
 from infctl_daemon.gateway.routing.table import RoutingTable

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from infctl.domain.model import EndpointState, Role
 from infctl.domain.request.events import Announce, Break, ErrorType
 from infctl.domain.routing.headroom import GroupUsage
-from infctl.store.records import LaunchLoad
+from infctl.store.gateway_records import LaunchLoad
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.health.pending_prefill import PendingPrefill
 from infctl_daemon.gateway.metrics import CACHED_TOKENS, PREDICTED_TOKENS, PROMPT_TOKENS

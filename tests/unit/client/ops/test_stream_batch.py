@@ -16,9 +16,10 @@ from infctl.domain.operations.bulk import Fate, Outcome
 from infctl.domain.operations.intents import IntentKind
 from infctl.ports.store import Events, Put
 from infctl.store.codec import decode, encode
+from infctl.store.gateway_records import GatewayRecord
 from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.keys import Keys
-from infctl.store.records import GatewayRecord, StreamRecord
+from infctl.store.records import StreamRecord
 from infctl.view.streams.filter import StreamFilter
 
 KEYS = Keys()

@@ -9,16 +9,15 @@ from typing import Any
 import pytest
 
 from infctl.store.codec import encode
+from infctl.store.gateway_records import GatewayRecord, LaunchLoad
 from infctl.store.gpu_records import FindingRecord, GpuRecord
 from infctl.store.keys import Keys
 from infctl.store.records import (
     EndpointRecord,
     EventRecord,
-    GatewayRecord,
     Generation,
     GroupSpec,
     GroupStatus,
-    LaunchLoad,
     NodeLease,
     NodeStatus,
     PoolSpec,

@@ -14,12 +14,12 @@ from infctl.domain.group.machine import Phase as GroupPhase
 from infctl.domain.request.events import ErrorType
 from infctl.domain.request.machine import TERMINAL as TERMINAL_PHASES
 from infctl.domain.request.machine import Phase as RequestPhase
+from infctl.store.gateway_records import GatewayRecord
 from infctl.store.records import (
     Condition,
     EndpointRecord,
     EventRecord,
     FaultNotice,
-    GatewayRecord,
     Generation,
     GroupSpec,
     GroupStatus,

@@ -12,9 +12,10 @@ from hypothesis import strategies as st
 
 from infctl.store.codec import Record, encode
 from infctl.store.controller_records import Leader, PoolStatus, RoleStatus
+from infctl.store.gateway_records import LaunchLoad
 from infctl.store.gpu_records import GpuRecord
 from infctl.store.intent_records import Hold
-from infctl.store.records import Host, LaunchLoad, LaunchPlan, NodeLease, NodeSpec, NodeStatus, RankPart, StreamRecord
+from infctl.store.records import Host, LaunchPlan, NodeLease, NodeSpec, NodeStatus, RankPart, StreamRecord
 from infctl.store.spec_hash import launch_hash
 from infctl.view.documents.build import documents
 from infctl.view.documents.changes import Change, ChangeType, DocumentTracker
