@@ -16,6 +16,7 @@ Totals = dict[tuple[str, ...], Value]
 # Every worker sees the same thing here, so the worst view counts. All other metrics are sums.
 _NOT_SUMMED: dict[Metric, Callable[[float, float], float]] = {
     metrics.ENDPOINTS: max,
+    metrics.GROUP_SLOWDOWN: max,
     metrics.INDEXED_TOKENS: max,
     metrics.KV_FEEDS: min,
     metrics.LEASE_HELD: min,
