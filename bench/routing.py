@@ -122,7 +122,7 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
         for others in filter(None, (rivals, names[1 + len(rivals) :])):
             verdicts += [_compare(letter, workload, outcomes, others, statistic, bound) for statistic in STATISTICS]
     if "s" in letters and SGLANG_PYTHON.exists():
-        rates = await _measure_sglang(1 if quick else 7)
+        rates = await _measure_sglang(1 if quick else 21)
         results["s"] = {name: {"tokens_per_s": round(statistics.median(rates[name]))} for name in rates}
         verdicts.append(_judge_throughput("s", rates["infctl"], rates[DIRECT]))
     decisions = await decision_ms(3 if quick else 30)
@@ -143,11 +143,9 @@ def _judge_contention(
     failed = _summary(workload, outcomes["infctl"])["failed"]
     verdicts = [verdict.judge(f"({letter}) requests refused or failed, background apart", [failed], 0)]
     if letter == "e":
-        # each engine may already hold one in its queue, to keep its batch full
+        # one may have got its slot just before, and be in prefill
         ahead = _count_started_ahead(workload, outcomes["infctl"])
-        verdicts.append(
-            verdict.judge("(e) batch requests that start while an interactive one waits", ahead, len(GROUPS))
-        )
+        verdicts.append(verdict.judge("(e) batch requests that start while an interactive one waits", ahead, 1))
         verdicts.append(_judge_throughput("e", [_throughput(outcomes["infctl"])], [_throughput(outcomes[DIRECT])]))
     if letter in "gh" and rivals:
         latency = "total_ms" if letter == "g" else "ttft_ms"

@@ -37,6 +37,7 @@ async def decision_ms(rounds: int) -> dict[int, list[float]]:
             table.set_load(name, number % 7)
 
         def decide(stream: Any) -> float:
+            stream.job.blocks = None  # so that hashing counts
             began = time.thread_time()
             prompt = PrefixLookup(table, deque(), stream)
             route: Any = table.candidates().route(Requirements("m"), table.cluster_load.load, policy=prompt.policy)
