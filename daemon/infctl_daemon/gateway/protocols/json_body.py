@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import time
 from collections.abc import Container
 from types import NoneType
@@ -16,6 +17,8 @@ from infctl_daemon.gateway.request.size_limits import SLICE_BYTES, YIELD_SECONDS
 raw_fields = msgspec.json.Decoder(dict[str, msgspec.Raw])
 any_value = msgspec.json.Decoder()
 _ids = msgspec.json.Decoder(list[int])
+DECODE_BYTES = 32 * 1024  # copies of this size reuse their memory; larger ones cost page faults
+_COMMA = re.compile(b",")
 _NULL = msgspec.Raw(b"null")
 _SCALAR = 32  # bytes; longer values are left as they are
 _BOOLEANS = {
@@ -42,20 +45,22 @@ def split_ids(body: bytes, fields: dict[str, msgspec.Raw], name: str) -> tuple[l
     """If the field `name` is a flat list of integers, return it, and the body with an empty list in its place.
 
     One call of a decoder holds the GIL throughout, so a long list is decoded in slices, with a turn for the event loop
-    before each. A body of that size must be parsed in a thread.
+    after every SLICE_BYTES. A body of that size must be parsed in a thread.
     """
-    text = bytes(fields.get(name, b""))
-    if not text.startswith(b"["):
+    text = memoryview(fields.get(name, b""))
+    if text[:1] != b"[":
         return None, body
     ids: list[int] = []
     start = 1
+    yield_at = 0 if len(text) > SLICE_BYTES else len(text)
     while start < len(text):
-        if len(text) > SLICE_BYTES:
+        if start >= yield_at:
             time.sleep(YIELD_SECONDS)
-        if (end := text.find(b",", start + SLICE_BYTES)) < 0:
-            end = len(text) - 1
+            yield_at = start + SLICE_BYTES
+        comma = _COMMA.search(text, start + DECODE_BYTES)
+        end = comma.start() if comma else len(text) - 1
         try:
-            ids += _ids.decode(b"".join((b"[", memoryview(text)[start:end], b"]")))
+            ids += _ids.decode(b"".join((b"[", text[start:end], b"]")))
         except ValueError:
             return None, body
         start = end + 1

@@ -186,7 +186,8 @@ class Dispatcher(StreamObserver):
         ):
             return late
         job.tokenizer_path = record.tokenizer
-        ids, trace = job.prompt_ids + stream.tokens, self.trace_of(stream, epoch)
+        ids = job.prompt_ids + stream.tokens if stream.tokens else job.prompt_ids  # a long prompt is slow to copy
+        trace = self.trace_of(stream, epoch)
 
         def request(to: EndpointRecord, options: Options) -> tuple[bytes, FrameReader]:
             """Return the HTTP request for one worker, and the reader of its response."""

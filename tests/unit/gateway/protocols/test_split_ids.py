@@ -15,6 +15,6 @@ def test_slices_of_any_size(monkeypatch, text):
     body = f'{{"prompt": {text} , "n": 2}}'.encode()
     monkeypatch.setattr(json_body, "YIELD_SECONDS", 0)
     for size in range(1, 20):
-        monkeypatch.setattr(json_body, "SLICE_BYTES", size)
+        monkeypatch.setattr(json_body, "DECODE_BYTES", size)
         expected = (json.loads(text), b'{"prompt":[],"n":2}') if text in LISTS else (None, body)
         assert json_body.split_ids(body, json_body.raw_fields.decode(body), "prompt") == expected
