@@ -162,10 +162,10 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
             "distinct_bytes": 4 * sum(lengths),
             "stored_by_distinct": round(stored_bytes / (4 * sum(lengths)), 2),
         }
-    return make_report(results, ["infctl"])
+    return make_report({"sessions": results}, ["infctl"])
 
 
 def failed(report: dict[str, Any]) -> bool:
-    results = report["results"]
+    results = report["results"]["sessions"]
     is_incomplete = results["faults"] < 3 or results["unjournalled_steps"]
     return bool(results["wrong_steps"] or is_incomplete or results["stored_by_distinct"] > 2)
