@@ -6,6 +6,7 @@ from infctl.domain.causes import Cause
 from infctl.domain.group.state import Group, Phase
 
 RESTART_GAP_SECONDS = 10.0  # a restart leaves the group idle until its hold is removed
+REPLAY_SECONDS = 5.0
 
 
 def find_conflict(*, hosts: int, dp: int, port: int) -> str:
@@ -17,6 +18,11 @@ def find_conflict(*, hosts: int, dp: int, port: int) -> str:
     if port:
         return "a standby needs a port of its own, so the group's port cannot be fixed"
     return ""
+
+
+def may_start(group: Group, seconds_in_phase: float) -> bool:
+    """After a relaunch, the interrupted streams get the CPU before the next standby's imports do."""
+    return group.phase is Phase.READY and (group.generation <= 1 or seconds_in_phase >= REPLAY_SECONDS)
 
 
 def expects_launch(group: Group, seconds_in_phase: float) -> bool:

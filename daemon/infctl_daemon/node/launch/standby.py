@@ -18,8 +18,8 @@ from infctl import __version__
 from infctl.config.host_address import LOOPBACK
 from infctl.domain.errors import StartFailed, StoreError
 from infctl.domain.group.restart import RestartPolicy
-from infctl.domain.group.standby import expects_launch, find_conflict
-from infctl.domain.group.state import Group, Phase
+from infctl.domain.group.standby import expects_launch, find_conflict, may_start
+from infctl.domain.group.state import Group
 from infctl.domain.ids import launch_id
 from infctl.store.records import GroupSpec, PoolSpec, StandbyStatus
 from infctl.store.spec_hash import launch_hash
@@ -138,10 +138,14 @@ class Standby:
                 self._set_status("blocked", obstacle)
             elif self.launch is not None:
                 await self._check(self.launch, spec)
-            elif self._group_state.phase is Phase.READY and time.monotonic() >= self._retry_at:
+            elif self._is_due():
                 await self._start(spec)
             elif not self._failure_count:
                 self._set_status("pending", "it starts once the group is ready")
+
+    def _is_due(self) -> bool:
+        now = time.monotonic()
+        return now >= self._retry_at and may_start(self._group_state, now - self._phase_began)
 
     def _find_obstacle(self, spec: GroupSpec) -> str:
         """Return why the group must not have a standby now, or ""."""
