@@ -202,6 +202,6 @@ def test_a_drill_on_pairs_leaves_a_group_of_each_role():
 def test_every_drill_that_is_shipped_can_be_made_where_everything_is_there() -> None:
     for drill in shipped().values():
         for fault in drill.faults:
-            scene = PAIRS if drill.paired else replace(SCENE, kv_store=True)
+            scene = PAIRS if drill.paired else replace(SCENE, kv_store=True, request_store=SCENE.groups[0].ranks[0])
             layout = replace(scene, groups=scene.groups[:1], waits_for_launch=True) if drill.single else scene
             assert isinstance(aim(fault, layout, drill.limits.groups), Hit), drill.name

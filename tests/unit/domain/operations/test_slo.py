@@ -108,7 +108,9 @@ def test_an_event_keeps_all_of_it(damage: FaultImpact) -> None:
 
 def tracker(clock: Any = None) -> FaultImpactTracker:
     """The tracker of a gateway that sent its last request to a-22222222 one and a half seconds after the fault."""
-    table = SimpleNamespace(record=lambda launch: None, dispatched={"a-22222222": (5, NOW + 1500.0)})
+    table = SimpleNamespace(
+        record=lambda launch: None, dispatched={"a-22222222": (5, NOW + 1500.0)}, longest_launch_wait=lambda: 0.0
+    )
     return FaultImpactTracker(SimpleNamespace(name="gw1", now=lambda: clock.now if clock else 0.0), table)
 
 
