@@ -32,7 +32,8 @@ from tests.support.cpu_flood import count_blame, flood
 from tests.support.scrape import scrape
 from tests.support.stream_client import body, until
 
-SIM = ("--sim-decode-seconds=0.048", "--sim-prefill-rate=1e7", "--max-total-tokens=100000000",
+# With the simulator's own work on 700 streams, a step takes about 50 ms.
+SIM = ("--sim-decode-seconds=0.042", "--sim-prefill-rate=1e7", "--max-total-tokens=100000000",
        "--chunked-prefill-size=1000000", "--sim-first-token-seconds=0.0001")  # fmt: skip
 SAMPLES = 10
 ROUNDS = 5
