@@ -7,10 +7,11 @@ for the same workers: the last one may have been served elsewhere.
 
 from __future__ import annotations
 
+import heapq
 import math
 from bisect import insort
-from collections import Counter
-from collections.abc import Callable, Container, Hashable
+from collections import Counter, defaultdict
+from collections.abc import Callable, Container, Hashable, Iterator
 from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import NamedTuple
@@ -22,6 +23,13 @@ class Tenant(NamedTuple):
     rank: int
     name: str = ""
     weight: float = 1.0
+
+
+class Backlog(NamedTuple):
+    """A tenant's waiting `tokens`, divided by its weight. Unlike the counters, it can be compared between queues."""
+
+    rank: int
+    tokens: float
 
 
 @dataclass(eq=False, slots=True)
@@ -130,6 +138,29 @@ class FairQueue:
         if line is None or last_turn(line.tenant, line.cost) <= last_turn(waiter.tenant, own_cost):
             return None
         return line.waiters[-1]
+
+    def backlog_with(self, waiter: Waiter) -> Backlog:
+        """Return the backlog that the waiter's tenant would have if it joined."""
+        cost = waiter.cost + sum(line.cost for line in self._lines.values() if line.tenant == waiter.tenant)
+        return Backlog(waiter.tenant.rank, cost / waiter.tenant.weight)
+
+    def list_beyond(self, limit: Backlog) -> list[Iterator[tuple[Backlog, Waiter]]]:
+        """Return each tenant's waiters beyond this backlog, newest first, with the backlog up to each."""
+        by_tenant: dict[Tenant, list[_Line]] = defaultdict(list)
+        for line in self._lines.values():
+            by_tenant[line.tenant].append(line)
+
+        def walk_back(tenant: Tenant, lines: list[_Line]) -> Iterator[tuple[Backlog, Waiter]]:
+            cost = sum(line.cost for line in lines)
+            newest_first = [reversed(line.waiters) for line in lines]
+            for waiter in heapq.merge(*newest_first, key=attrgetter("arrived_at"), reverse=True):
+                backlog = Backlog(tenant.rank, cost / tenant.weight)
+                if backlog <= limit:
+                    return
+                yield backlog, waiter
+                cost -= waiter.cost
+
+        return [walk_back(tenant, lines) for tenant, lines in by_tenant.items()]
 
     def _counter(self, tenant: Tenant, competes: Callable[[Hashable], bool]) -> float:
         if self._waiting[tenant]:

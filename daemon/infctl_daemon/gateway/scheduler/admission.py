@@ -74,21 +74,24 @@ class Admission:
         endpoints = self._able(key)
         if isinstance(endpoints, NoRoute):
             raise ClientError(*why_not(endpoints, key.model, known=self._table.serves(key.model)))
-        if self._streams() + count > self.bounds.streams and not self._shed_for(key, endpoints, waiter):
-            raise self._refuse(QueueRejection(f"this gateway is at its limit of {self.bounds.streams} streams", 1))
+        to_shed = self._choose_to_shed(key, waiter)
         ahead = self._queues[key].ahead(waiter.tenant) if key in self._queues else 0
         if not self._fits(key, endpoints, waiter.tenant, count + ahead + self._entering.get(key.model, 0)):
             self._make_room_to_wait(key, endpoints, waiter)
             await self._wait(key, waiter, min(timeout, self.bounds.wait))
+            to_shed = self._choose_to_shed(key, waiter)
+        self.slot_queue.shed(to_shed)
         self._count_admitted(count)
 
-    def _shed_for(self, key: QueueKey, endpoints: list[Endpoint], waiter: Waiter) -> bool:
-        """Make room under the limit of streams, but not for a request that can never run."""
-        if waiter.count > self.bounds.streams:
-            return False
-        self._check_choices(key, endpoints, waiter)
+    def _choose_to_shed(self, key: QueueKey, waiter: Waiter) -> list[Waiter]:
+        """Return the waiters that must make room under the limit of streams. Raises ClientError if too few can."""
         excess = min(waiter.count, self._streams() + waiter.count - self.bounds.streams)
-        return all(self.slot_queue.shed_for(key.model, waiter) for _ in range(excess))
+        if excess <= 0:
+            return []
+        to_shed = self.slot_queue.choose_to_shed(key.model, waiter, excess)
+        if len(to_shed) < excess:
+            raise self._refuse(QueueRejection(f"this gateway is at its limit of {self.bounds.streams} streams", 1))
+        return to_shed
 
     def _check_choices(self, key: QueueKey, endpoints: list[Endpoint], waiter: Waiter) -> None:
         priority = _PRIORITIES[waiter.tenant.rank]

@@ -7,13 +7,17 @@ slot holds up only those that wait for the same workers. Admission bounds the qu
 from __future__ import annotations
 
 import asyncio
+import heapq
 from collections import Counter
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, replace
+from itertools import islice
+from operator import itemgetter
 from typing import NamedTuple
 
 from infctl.domain.model import Role
 from infctl.domain.request import events as ev
+from infctl.domain.request.phases import Phase
 from infctl.domain.request.replay import context_needed
 from infctl.domain.routing.admission import REPLAY_RANK, QueueKey, expected_cost
 from infctl.domain.routing.fair_queue import FairQueue, Tenant, Waiter
@@ -82,16 +86,23 @@ class SlotQueue:
 
         return queue.ahead(tenant, competes)
 
-    def shed_for(self, model: str, newcomer: Waiter) -> bool:
-        """Fail the stream that would start last, unless that would be the newcomer. Return whether one was failed."""
-        heaviest = self._queues[model].heaviest(newcomer) if model in self._queues else None
-        if heaviest is None:
-            return False
-        stream, _ = self._waiting[heaviest]
-        self.release(stream)
+    def choose_to_shed(self, model: str, newcomer: Waiter, count: int) -> list[Waiter]:
+        """Return up to `count` waiters of any model with a lower class or a larger backlog than the newcomer's."""
+        own_backlog = self._queues.get(model, FairQueue()).backlog_with(newcomer)
+        by_tenant = [waiters for queue in self._queues.values() for waiters in queue.list_beyond(own_backlog)]
+        heaviest_first = (waiter for _, waiter in heapq.merge(*by_tenant, key=itemgetter(0), reverse=True))
+        return list(islice(filter(self._may_shed, heaviest_first), count))
+
+    def _may_shed(self, waiter: Waiter) -> bool:
+        """A stream that lost its worker or its gateway keeps its place."""
+        stream, _ = self._waiting[waiter]
+        return stream.state.phase is Phase.ADMITTED or stream.state.shed
+
+    def shed(self, waiters: list[Waiter]) -> None:
         why = "this gateway is at its limit of streams, and gave the place to a higher class or a lighter key"
-        stream.feed(ev.NoWorker(stream.state.epoch, ev.ErrorType.OVERLOADED, why))
-        return stream.error is not None
+        for stream, _ in [self._waiting[waiter] for waiter in waiters]:
+            self.release(stream)
+            stream.feed(ev.NoWorker(stream.state.epoch, ev.ErrorType.OVERLOADED, why))
 
     def has_turn(self, stream: Stream) -> bool:
         """Return whether the stream may look for a slot now, without overtaking others."""

@@ -162,7 +162,8 @@ async def test_what_can_never_fit_is_refused_at_once() -> None:
 async def test_impossible_request_sheds_no_stream(pin: str, count: int) -> None:
     gateway = Gateway(3)
     gateway.table.load["a-1"] = BOUNDS.streams
-    gateway.room.slot_queue.shed_for = lambda *_: pytest.fail("a waiting stream was shed")
+    gateway.room.slot_queue.choose_to_shed = lambda model, newcomer, excess: [newcomer] * excess
+    gateway.room.slot_queue.shed = lambda *_: pytest.fail("a waiting stream was shed")
     with pytest.raises(ClientError):
         await gateway.room.enter(PLACE._replace(pin=pin), Waiter(Tenant(RANK[Priority.INTERACTIVE]), count), 1.0)
 
