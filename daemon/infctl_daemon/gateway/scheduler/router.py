@@ -27,7 +27,6 @@ from infctl_daemon.gateway.streams.stream import Stream
 
 MIN_SAVING_SECONDS = 0.1  # for less, no slot is left empty
 MAX_PREFERRED = 8
-SESSION_WAIT_SECONDS = 10.0
 
 
 class Router:
@@ -92,7 +91,7 @@ class Router:
             home = prompt.policy([free, *others], load)
             if home is free or preferring[home.launch] >= home.max_queued:
                 return None
-            return Preference(frozenset([home.launch]), SESSION_WAIT_SECONDS)
+            return Preference(frozenset([home.launch]), seconds=None)
         load_at_start = {e.launch: min(load.get(e.launch, 0), e.max_running - 1) for e in (free, *others)}
         free_cost, *costs = estimate_costs(prompt, [free, *others], load_at_start)
         savings = {e.launch: free_cost - cost for e, cost in zip(others, costs, strict=True)}

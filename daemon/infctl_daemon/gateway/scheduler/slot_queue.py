@@ -30,10 +30,10 @@ ANNOUNCE_INTERVAL = 1.0
 
 
 class Preference(NamedTuple):
-    """Busy `launches` for which a stream would rather wait up to `seconds` than take a free slot elsewhere."""
+    """Busy `launches` for which a stream would rather wait than take a free slot, up to `seconds` if given."""
 
     launches: frozenset[str]
-    seconds: float
+    seconds: float | None
 
 
 class _Destination(NamedTuple):
@@ -112,7 +112,7 @@ class SlotQueue:
         return self.slots.busy_check(stream.job.request.model, self._tenant(stream).rank)
 
     def may_prefer(self, stream: Stream) -> bool:
-        """A stream waits for better workers only once."""
+        """A stream waits for better workers only once. A session has no timer, and follows its hash every time."""
         return self._entry(stream).preference_timer is None
 
     def hold(self, stream: Stream, preference: Preference | None = None) -> None:
@@ -123,8 +123,11 @@ class SlotQueue:
         destination = _Destination(self._queue_key(stream), self._tenant(stream).rank, wants_long_context)
         if preference is not None:
             destination = destination._replace(preferred=preference.launches)
-            loop = asyncio.get_running_loop()
-            entry.preference_timer = loop.call_later(preference.seconds, self._end_preference, stream)
+            if preference.seconds is not None:
+                loop = asyncio.get_running_loop()
+                entry.preference_timer = loop.call_later(preference.seconds, self._end_preference, stream)
+            if entry.waiter is not None and entry.waiter.destination == destination:
+                return  # as a new waiter it would be offered the same slot forever
         elif entry.waiter is not None:
             return
         self._join(stream, destination)
