@@ -74,3 +74,11 @@ class GatewayRecord(Record, frozen=True, kw_only=True):
     started_at: str = ""
     updated_at: str = ""
     stats: dict[str, Any] = msgspec.field(default_factory=dict)
+
+    @property
+    def waiting_for_slot(self) -> int:
+        """Those of `streams` that no worker has room for yet."""
+        match self.stats:
+            case {"admission": {"waiting_for_slot": int(count)}}:
+                return count
+        return 0

@@ -75,7 +75,9 @@ def _facts(s: Snapshot) -> Iterator[tuple[str, str]]:
             if part
         ),
     )
-    running = sum(gateway.streams for gateway in s.gateways.values())
+    waiting = sum(gateway.waiting_for_slot for gateway in s.gateways.values())
+    waiting_text = f"{waiting} waiting for a slot, " if waiting else ""
+    running = sum(gateway.streams for gateway in s.gateways.values()) - waiting
     queued = sum(gateway.queued for gateway in s.gateways.values())
     rate, first, between = 0.0, 0.0, 0.0
     for gateway in s.gateways.values():
@@ -91,7 +93,7 @@ def _facts(s: Snapshot) -> Iterator[tuple[str, str]]:
         "; ".join(
             part
             for part in (
-                f"{running} running, {queued} queued",
+                f"{running} running, {waiting_text}{queued} queued",
                 f"{rate:.0f} tokens/s",
                 f"slowest group: TTFT {_ms(first)}, ITL {_ms(between or None)}" if first else "",
                 f"{detached} detached" if detached else "",

@@ -39,7 +39,8 @@ def describe(ctx: PageContext, name: str) -> Page:
     page.fact("Routing table", f"{table_age:.1f}s old", f"revision {g.snapshot_revision}",
               f"etcd is at {ctx.snapshot.revision}" if ctx.snapshot.revision else "")  # fmt: skip
     lag = g.stats.get("journal_lag")
-    page.fact("Load", count(g.streams, "stream"), f"{g.queued} queued",
+    waiting = f" ({g.waiting_for_slot} waiting for a slot)" if g.waiting_for_slot else ""
+    page.fact("Load", count(g.streams, "stream") + waiting, f"{g.queued} queued",
               f"{lag} writes waiting for etcd" if isinstance(lag, int) else "")  # fmt: skip
     if g.worker_of:
         rows = [(worker.gateway, str(worker.streams), ctx.ago(worker.started_at)) for worker in workers]
