@@ -51,7 +51,8 @@ class ClientRequest:
     def unstarted(self) -> bool:
         """Whether all its streams are waiting for a worker and have no token yet."""
         return all(
-            not one.tokens and one.attempt is None and one.state.phase is Phase.MIGRATING for one in self.streams
+            not stream.tokens and stream.attempt is None and stream.state.phase in (Phase.ADMITTED, Phase.MIGRATING)
+            for stream in self.streams
         )
 
     @property
