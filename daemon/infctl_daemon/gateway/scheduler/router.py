@@ -51,8 +51,9 @@ class Router:
         `about_prompt`: it wants the prompt's logprobs, which pairs cannot give. If only another variant has a worker or
         a slot for a request without tokens, start preparing the request for that one.
         """
-        # a planned move has been given its target, and a takeover frees its own slot
-        may_wait = effect.epoch == FIRST or bool(stream.state.excluded or stream.state.retries)
+        # a planned move has been given its target, and the takeover of a running stream frees its own slot
+        is_unstarted = effect.epoch.attempt == 1 and not stream.tokens
+        may_wait = is_unstarted or bool(stream.state.excluded or stream.state.retries)
         if may_wait and not self._queue.has_turn(stream):
             self._queue.hold(stream)
             return None
