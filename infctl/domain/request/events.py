@@ -131,13 +131,17 @@ class AttemptFinished:
 
 @value
 class AttemptBroken:
-    """`spends`: it counts against the migration limit, unless the gateway's own network failed (R6)."""
+    """`spends`: it counts against the migration limit, unless the gateway's own network failed (R6).
+
+    `try_peer`: the worker called the request invalid, and another should confirm that.
+    """
 
     epoch: Epoch
     launch: str
     kind: Break
     why: str
     spends: bool = True
+    try_peer: bool = False
 
 
 @value

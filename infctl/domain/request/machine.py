@@ -133,7 +133,7 @@ def step(request: Request, event: RequestEvent, now: float) -> Step:
                 return _migrate(request, launch, Break.GAP, f"finished at {total}, committed {request.committed}", now)
             return _complete(request, reason)
         case ev.AttemptBroken(epoch, launch, kind, why, spends) if epoch == request.epoch and _carries(request, launch):
-            if kind in _NOT_THE_WORKER:
+            if kind in _NOT_THE_WORKER and not event.try_peer:
                 return _fail(request, ErrorType.INVALID_REQUEST, why)
             return _migrate(request, launch, kind, why, now, spends=spends)
         case ev.LaunchLost(launch, kind, why, spends) if _carries(request, launch):
@@ -260,9 +260,9 @@ def _first_token(request: Request) -> tuple[RequestEffect, ...]:
 
 
 def _migrate(request: Request, lost: str, kind: Break, why: str, now: float, *, spends: bool = True) -> Step:
-    """Leave a worker that failed the request. A rejection for overload does not count as a migration."""
+    """Leave a worker that failed the request. A rejection does not count as a migration."""
     spoke = request.phase is Phase.DECODING
-    refused = kind is Break.OVERLOADED and not spoke
+    refused = kind in (Break.OVERLOADED, Break.ERROR_FRAME) and not spoke
     again = request.epoch.attempt > 1 and not spoke  # still searching for a worker
     since = request.searching_since if again and not request.awaited_at else now
     restarts = _may_restart(request) and (not request.replayable or kind is Break.NOT_RESTORED)
@@ -297,6 +297,7 @@ def _migrate(request: Request, lost: str, kind: Break, why: str, now: float, *, 
         waiting=again and kind in _HASTY,
         shed=refused and not request.committed,
     )
+    announcement = ev.Announce("stream.migrating", lost, f"{kind} at token {request.committed}: {why}", kind)
     return moving, (
         *((ev.Rewind(),) if restarts else ()),
         ev.SetTimer("retry", epoch, _pause(request))
@@ -304,7 +305,7 @@ def _migrate(request: Request, lost: str, kind: Break, why: str, now: float, *, 
         else ev.Dispatch(epoch, moving.committed, excluded, recovering=True, retry=moving.shed),
         _abort(request),
         ev.Record(),
-        ev.Announce("stream.migrating", lost, f"{kind} at token {request.committed}: {why}", kind),
+        *(() if kind in _NOT_THE_WORKER else (announcement,)),  # or bad requests would count as failed migrations
     )
 
 

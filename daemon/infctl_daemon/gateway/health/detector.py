@@ -28,6 +28,7 @@ from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.scheduler.router import Router
 from infctl_daemon.gateway.streams.attempt import Attempt
 from infctl_daemon.gateway.streams.registry import StreamObserver, StreamRegistry
+from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.upstream.last_seen import LastSeen
 from infctl_daemon.runtime.log import record_fields
 
@@ -56,6 +57,7 @@ class FailureDetector(StreamObserver):
 
     def __post_init__(self) -> None:
         context, table = self.context, self.table
+        self._rejected_by: dict[Stream, str] = {}  # the launch, until a second one has answered
         self.prefills = PendingPrefill(self.registry.pending_prefill)
         self.quarantine = Quarantine(context, table, self.breakers, self.records, self._heartbeat)
         self.stalls = StallDetector(
@@ -78,8 +80,27 @@ class FailureDetector(StreamObserver):
             self.context.spawn(self.ownership.confirm(attempt.stream, event))
         elif kind in _GONE:
             self.replays.on_failure(attempt.stream, event)
+        elif kind is Break.ERROR_FRAME and self._may_try_peer(attempt.stream, launch):
+            self._rejected_by[attempt.stream] = launch
+            attempt.stream.feed(ev.AttemptBroken(attempt.epoch, launch, kind, why, try_peer=True))
         else:
             attempt.stream.feed(event)
+
+    def _may_try_peer(self, stream: Stream, launch: str) -> bool:
+        """Check whether a second worker could tell a bad request from a worker that rejects good ones."""
+        is_pinned = bool(stream.caller.pin) and not stream.state.lost
+        if stream.decoding or is_pinned or stream in self._rejected_by:
+            return False
+        route = self.router.alternative(stream, (launch, *stream.state.excluded), urgent=bool(stream.tokens))
+        variant = stream.placement.revision, stream.placement.tokenizer_digest
+        return route is not None and route.speaker.variant == variant
+
+    def first_token(self, stream: Stream) -> None:
+        if launch := self._rejected_by.pop(stream, ""):
+            self.breakers.on_failure(launch, Break.ENGINE_FAILED, "it rejected a request that another worker accepted")
+
+    def closed(self, stream: Stream) -> None:
+        self._rejected_by.pop(stream, None)
 
     def attempt_succeeded(self, launch: str) -> None:
         self.breakers.succeeded(launch)

@@ -249,7 +249,9 @@ class SlotQueue:
 
     def _tenant(self, stream: Stream) -> Tenant:
         tenant = self._entry(stream).tenant
-        has_lost_worker = bool(stream.placement.launch) and not stream.state.shed
+        # a worker that answers with errors always has a free slot, and would turn the whole queue into replays
+        was_refused = stream.state.shed or stream.state.lost.startswith(ev.Break.ENGINE_FAILED)
+        has_lost_worker = bool(stream.placement.launch) and not was_refused
         return Tenant(REPLAY_RANK) if stream.tokens or has_lost_worker else tenant
 
     def _queue_key(self, stream: Stream) -> QueueKey:
