@@ -188,7 +188,8 @@ class ReplayQueue:
         lost = recovering and epoch > FIRST and (state.excluded or state.retries)
         # the budget may use only half of the search time, leaving the rest to find a worker
         early = self._context.now() - state.searching_since < state.patience / 2
-        if lost and early and not self._has_room(model, cost):
+        # a refused request is no replay: slots pace it, and a delay here would fail it
+        if lost and early and not state.shed and not self._has_room(model, cost):
             self._context.counters["recoveries_held"] += 1
             self.waits(stream, epoch, cost)
             return ev.NoWorker(epoch, ErrorType.UNAVAILABLE, "waiting for other replays to be prefilled")
