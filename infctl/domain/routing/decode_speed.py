@@ -13,6 +13,7 @@ from infctl.domain.request.replay import Sampling
 
 SLOW = 1.5  # a lower factor may be noise
 RECOVERED = 1.25
+SLOW_WITH_BATCH = 2.0  # from here on requests are better off at the peers, even if only the batch is to blame
 LIKE_LOAD = 1.5  # two loads within this factor are alike
 FIXED_COST_TOKENS = 4096  # a step's fixed time is at least that of attending to so many tokens
 MIN_SLOW_SAMPLES = 2  # one pause, such as a compile, falls into one sample
@@ -50,8 +51,15 @@ class SpeedSample:
 
 @dataclass(frozen=True, slots=True, order=True)
 class Comparison:
+    """`factor_with_batch` does not excuse a larger batch, only longer contexts."""
+
     factor: float
     is_like_load: bool
+    factor_with_batch: float
+
+    @property
+    def is_hidden_by_batch(self) -> bool:
+        return self.factor < SLOW and self.factor_with_batch >= SLOW_WITH_BATCH
 
 
 def compare_with_peers(sample: SpeedSample, peers: Iterable[Collection[SpeedSample]]) -> Comparison | None:
@@ -63,7 +71,9 @@ def compare_with_peers(sample: SpeedSample, peers: Iterable[Collection[SpeedSamp
         ratio = min(sample.step_seconds / peer.step_seconds, sample.token_seconds / peer.token_seconds)
         extra_load = sample.load_over(peer)
         is_like_load = max(extra_load, peer.load_over(sample)) <= LIKE_LOAD
-        comparisons.append(Comparison(ratio / extra_load, is_like_load))
+        context_tokens = sample.context_tokens * peer.batch_size / sample.batch_size
+        at_peer_batch = replace(sample, batch_size=peer.batch_size, context_tokens=context_tokens)
+        comparisons.append(Comparison(ratio / extra_load, is_like_load, ratio / at_peer_batch.load_over(peer)))
     if not comparisons:
         return None
     return sorted(comparisons)[len(comparisons) // 2]

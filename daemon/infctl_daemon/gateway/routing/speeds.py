@@ -60,15 +60,18 @@ class _Worker:
 
 
 class DecodeSpeeds:
-    """Routing reads two dicts by launch. A launch without traffic leaves both, so that it is tried again.
+    """Routing reads three dicts by launch. A launch without traffic leaves them, so that it is tried again.
 
     `token_seconds`: the time between two tokens of one stream, at the launch's recent load and with any slowdown.
     `slowdown`: how many times slower it is than its peers at a like load; absent unless it is clearly slower.
+    `batch_slowdown`: the same against peers that were only seen at smaller batches. It blames nobody, but sends them
+    the traffic that makes a fair comparison possible.
     """
 
     def __init__(self) -> None:
         self.token_seconds: dict[str, float] = {}
         self.slowdown: dict[str, float] = {}
+        self.batch_slowdown: dict[str, float] = {}
         self._workers: dict[str, _Worker] = {}
         self._peers: dict[tuple[str, str], dict[str, _Worker]] = {}  # those with samples, the newest last
         self._slowness: dict[str, Slowness] = {}
@@ -145,12 +148,13 @@ class DecodeSpeeds:
         for launch in list(self.token_seconds):
             if launch not in self.slowdown and now - self._workers[launch].measured_at >= FIRST_RETRY_SECONDS:
                 del self.token_seconds[launch]
+                self.batch_slowdown.pop(launch, None)
 
     def forget(self, launch: str) -> None:
         if (worker := self._workers.pop(launch, None)) is None:
             return
         peers = self._peers.get(worker.pool_role, {})
-        for by_launch in (self.token_seconds, self.slowdown, self._slowness, peers):
+        for by_launch in (self.token_seconds, self.slowdown, self.batch_slowdown, self._slowness, peers):
             by_launch.pop(launch, None)
         if not peers:
             self._peers.pop(worker.pool_role, None)
@@ -172,6 +176,9 @@ class DecodeSpeeds:
             peer.samples.values() for peer in reversed(self._peers[worker.pool_role].values()) if peer is not worker
         )
         comparison = compare_with_peers(sample, islice(peers, MAX_PEERS))
+        self.batch_slowdown.pop(launch, None)
+        if is_load_known and comparison and comparison.is_hidden_by_batch:
+            self.batch_slowdown[launch] = comparison.factor_with_batch
         slowness = self._slowness.get(launch) or Slowness(first_at=now)
         if comparison is None or slowness.is_ended_by(sample, comparison):
             self._slowness.pop(launch, None)

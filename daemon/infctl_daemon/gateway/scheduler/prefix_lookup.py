@@ -149,19 +149,21 @@ class PrefixLookup:
             replicas = self._table.prefixes[endpoint.launch]
             replica = replicas[0] if len(replicas) == 1 else self._choose(replicas, endpoint.gateways)
             state = self.state_on(replica)
-        if endpoint.launch in self._table.speeds.slowdown and not self._table.is_on_trial(endpoint.launch):
-            state = state._replace(decode_delay=self._decode_delay(endpoint.launch))
+        speeds = self._table.speeds
+        slowdown = speeds.slowdown.get(endpoint.launch) or speeds.batch_slowdown.get(endpoint.launch)
+        if slowdown and not self._table.is_on_trial(endpoint.launch):
+            state = state._replace(decode_delay=self._decode_delay(endpoint.launch, slowdown))
         self._found[endpoint.launch] = replica, state
         return replica, state
 
-    def _decode_delay(self, launch: str) -> float:
+    def _decode_delay(self, launch: str, slowdown: float) -> float:
         """Return how much longer than its peers a slow launch would take for the rest of the output."""
         speeds = self._table.speeds
         job = self._stream.job
         produced = len(self._stream.tokens)
         usual = self._table.mean_streams[job.request.model].tokens
         output_tokens = min(job.sampling.max_new - produced, max(usual, produced, MIN_EXPECTED_OUTPUT))
-        return output_tokens * speeds.token_seconds.get(launch, 0.0) * (1 - 1 / speeds.slowdown[launch])
+        return output_tokens * speeds.token_seconds.get(launch, 0.0) * (1 - 1 / slowdown)
 
     def _choose(self, replicas: list[Replica], gateways: int) -> Replica:
         """Apply the policy to a data-parallel group. Each replica has its own queue, which must not overflow."""

@@ -70,6 +70,17 @@ def test_explained_step_time_is_no_slowdown(step, cause):
     assert pool.speeds.token_seconds["a"] == pytest.approx(step / cause.get("accepted", 1))
 
 
+def test_batch_slowdown_ends_with_a_like_peer():
+    pool = Pool()
+    pool.decode("a", 0.1, context=120_000)
+    assert not pool.speeds.batch_slowdown
+    pool.decode("a", 0.1, batch=20)
+    assert pool.speeds.batch_slowdown == {"a": pytest.approx(5)}
+    pool.decode("peer", 0.1, batch=20)
+    pool.decode("a", 0.1, batch=20)
+    assert "a" not in pool.speeds.batch_slowdown
+
+
 def test_rejected_drafts_are_no_slowdown():
     pool = Pool()
     pool.decode("peer", 0.02, accepted=4)
