@@ -62,6 +62,7 @@ class Engine:
         self.meta: dict[str, Any] = {}  # replaces fields of `meta_info`
         self.refuses = False
         self.fails = False
+        self.error_status = 0  # of an error response to every request; with 200, the error comes in a frame
         self.downloads = 0
         self.refused_downloads = 0  # the first ones
         app = web.Application(client_max_size=2**26)
@@ -88,6 +89,10 @@ class Engine:
             ids = self.tokenizer.encode(WORD).ids * body["sampling_params"]["max_new_tokens"]
             return web.json_response({"output_ids": ids})
         self.generated.append(body)
+        if self.error_status == 200:
+            return web.Response(text='data: {"error":{"message":"No."}}\n\n', content_type="text/event-stream")
+        if self.error_status:
+            return web.json_response({"error": {"message": "No."}}, status=self.error_status)
         response = web.StreamResponse(headers={"content-type": "text/event-stream"})
         await response.prepare(request)
         if self.full:
