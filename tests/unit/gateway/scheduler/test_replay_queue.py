@@ -37,7 +37,7 @@ class Gateway:
         self.recovery = ReplayQueue(context(), table, registry, records)
 
     def stream(self, name: str, *, left: int = 10, priority: Priority = Priority.STANDARD, launch: str = "a-1") -> Any:
-        state = SimpleNamespace(committed=0, excluded=("a-1",), deadline=60.0, epoch=E2, waiting=True,
+        state = SimpleNamespace(committed=0, shed=False, excluded=("a-1",), deadline=60.0, epoch=E2, waiting=True,
                                 no_progress=0.0, deadline_setting="",
                                 searching_since=self.recovery._context.now(), patience=30.0)  # fmt: skip
         job = SimpleNamespace(request=SimpleNamespace(model="m"), sampling=SimpleNamespace(max_new=left))

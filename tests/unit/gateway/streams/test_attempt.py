@@ -35,6 +35,7 @@ def attempt(told):
     gateway.context.spawn = lambda work: None
     gateway.ownership.confirm = lambda stream, event: told.append(event)
     gateway.quarantine.on_failure.return_value = False
+    gateway._may_try_peer.return_value = False
     gateway.attempt_failed = partial(FailureDetector.attempt_failed, gateway)
     stream = Mock(contract=Contract.CONTINUABLE, job=Mock(logprobs=None), shows_meta=False, tokens=[1] * 10)
     stream.job.parsed_differently = False
