@@ -27,7 +27,6 @@ from infctl_daemon.gateway.streams.stream import Stream
 
 MIN_SAVING_SECONDS = 0.1  # for less, no slot is left empty
 MAX_PREFERRED = 8
-SESSION_WAIT_SECONDS = 10.0
 
 
 class Router:
@@ -52,8 +51,9 @@ class Router:
         `about_prompt`: it wants the prompt's logprobs, which pairs cannot give. If only another variant has a worker or
         a slot for a request without tokens, start preparing the request for that one.
         """
-        # a planned move has been given its target, and a takeover frees its own slot
-        may_wait = effect.epoch == FIRST or bool(stream.state.excluded or stream.state.retries)
+        # a planned move has been given its target, and the takeover of a running stream frees its own slot
+        is_unstarted = effect.epoch.attempt == 1 and not stream.tokens
+        may_wait = is_unstarted or bool(stream.state.excluded or stream.state.retries)
         if may_wait and not self._queue.has_turn(stream):
             self._queue.hold(stream)
             return None
@@ -92,7 +92,7 @@ class Router:
             home = prompt.policy([free, *others], load)
             if home is free or preferring[home.launch] >= home.max_queued:
                 return None
-            return Preference(frozenset([home.launch]), SESSION_WAIT_SECONDS)
+            return Preference(frozenset([home.launch]), seconds=None)
         load_at_start = {e.launch: min(load.get(e.launch, 0), e.max_running - 1) for e in (free, *others)}
         free_cost, *costs = estimate_costs(prompt, [free, *others], load_at_start)
         savings = {e.launch: free_cost - cost for e, cost in zip(others, costs, strict=True)}

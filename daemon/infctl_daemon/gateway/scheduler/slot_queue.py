@@ -7,13 +7,17 @@ slot holds up only those that wait for the same workers. Admission bounds the qu
 from __future__ import annotations
 
 import asyncio
+import heapq
 from collections import Counter
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, replace
+from itertools import islice
+from operator import itemgetter
 from typing import NamedTuple
 
 from infctl.domain.model import Role
 from infctl.domain.request import events as ev
+from infctl.domain.request.phases import Phase
 from infctl.domain.request.replay import context_needed
 from infctl.domain.routing.admission import REPLAY_RANK, QueueKey, expected_cost
 from infctl.domain.routing.fair_queue import FairQueue, Tenant, Waiter
@@ -26,10 +30,10 @@ ANNOUNCE_INTERVAL = 1.0
 
 
 class Preference(NamedTuple):
-    """Busy `launches` for which a stream would rather wait up to `seconds` than take a free slot elsewhere."""
+    """Busy `launches` for which a stream would rather wait than take a free slot, up to `seconds` if given."""
 
     launches: frozenset[str]
-    seconds: float
+    seconds: float | None
 
 
 class _Destination(NamedTuple):
@@ -82,16 +86,23 @@ class SlotQueue:
 
         return queue.ahead(tenant, competes)
 
-    def shed_for(self, model: str, newcomer: Waiter) -> bool:
-        """Fail the stream that would start last, unless that would be the newcomer. Return whether one was failed."""
-        heaviest = self._queues[model].heaviest(newcomer) if model in self._queues else None
-        if heaviest is None:
-            return False
-        stream, _ = self._waiting[heaviest]
-        self.release(stream)
+    def choose_to_shed(self, model: str, newcomer: Waiter, count: int) -> list[Waiter]:
+        """Return up to `count` waiters of any model with a lower class or a larger backlog than the newcomer's."""
+        own_backlog = self._queues.get(model, FairQueue()).backlog_with(newcomer)
+        by_tenant = [waiters for queue in self._queues.values() for waiters in queue.list_beyond(own_backlog)]
+        heaviest_first = (waiter for _, waiter in heapq.merge(*by_tenant, key=itemgetter(0), reverse=True))
+        return list(islice(filter(self._may_shed, heaviest_first), count))
+
+    def _may_shed(self, waiter: Waiter) -> bool:
+        """A stream that lost its worker or its gateway keeps its place."""
+        stream, _ = self._waiting[waiter]
+        return stream.state.phase is Phase.ADMITTED or stream.state.shed
+
+    def shed(self, waiters: list[Waiter]) -> None:
         why = "this gateway is at its limit of streams, and gave the place to a higher class or a lighter key"
-        stream.feed(ev.NoWorker(stream.state.epoch, ev.ErrorType.OVERLOADED, why))
-        return stream.error is not None
+        for stream, _ in [self._waiting[waiter] for waiter in waiters]:
+            self.release(stream)
+            stream.feed(ev.NoWorker(stream.state.epoch, ev.ErrorType.OVERLOADED, why))
 
     def has_turn(self, stream: Stream) -> bool:
         """Return whether the stream may look for a slot now, without overtaking others."""
@@ -101,7 +112,7 @@ class SlotQueue:
         return self.slots.busy_check(stream.job.request.model, self._tenant(stream).rank)
 
     def may_prefer(self, stream: Stream) -> bool:
-        """A stream waits for better workers only once."""
+        """A stream waits for better workers only once. A session has no timer, and follows its hash every time."""
         return self._entry(stream).preference_timer is None
 
     def hold(self, stream: Stream, preference: Preference | None = None) -> None:
@@ -112,8 +123,11 @@ class SlotQueue:
         destination = _Destination(self._queue_key(stream), self._tenant(stream).rank, wants_long_context)
         if preference is not None:
             destination = destination._replace(preferred=preference.launches)
-            loop = asyncio.get_running_loop()
-            entry.preference_timer = loop.call_later(preference.seconds, self._end_preference, stream)
+            if preference.seconds is not None:
+                loop = asyncio.get_running_loop()
+                entry.preference_timer = loop.call_later(preference.seconds, self._end_preference, stream)
+            if entry.waiter is not None and entry.waiter.destination == destination:
+                return  # as a new waiter it would be offered the same slot forever
         elif entry.waiter is not None:
             return
         self._join(stream, destination)
@@ -235,7 +249,9 @@ class SlotQueue:
 
     def _tenant(self, stream: Stream) -> Tenant:
         tenant = self._entry(stream).tenant
-        has_lost_worker = bool(stream.placement.launch) and not stream.state.shed
+        # a worker that answers with errors always has a free slot, and would turn the whole queue into replays
+        was_refused = stream.state.shed or stream.state.lost.startswith(ev.Break.ENGINE_FAILED)
+        has_lost_worker = bool(stream.placement.launch) and not was_refused
         return Tenant(REPLAY_RANK) if stream.tokens or has_lost_worker else tenant
 
     def _queue_key(self, stream: Stream) -> QueueKey:
