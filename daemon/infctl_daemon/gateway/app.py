@@ -239,7 +239,7 @@ class Gateway:
             table, slot_queue, self.settings.admission, context.counters, registry.streams.__len__, context.now
         )
         slot_queue.on_shorter = self.admission.wake
-        slot_queue.on_news = table.endpoints_changed.set
+        slot_queue.slots.on_reports_due = slot_queue.wake
         self.replays.on_trial = table.endpoints_changed.set  # publishes our record, so that peers learn of it soon
         router = Router(table, self.replays, self.requests, slot_queue)
         self.migrator = Migrator(table, registry, router, self.admission, self.replays)

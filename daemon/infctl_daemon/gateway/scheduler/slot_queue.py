@@ -22,7 +22,7 @@ from infctl.domain.request.replay import context_needed
 from infctl.domain.routing.admission import REPLAY_RANK, QueueKey, expected_cost
 from infctl.domain.routing.fair_queue import FairQueue, Tenant, Waiter
 from infctl.domain.routing.selection import IsBusy, NoRoute
-from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.scheduler.slots import Slots
 from infctl_daemon.gateway.streams.stream import Stream
 
@@ -57,11 +57,10 @@ class _Entry:
 class SlotQueue:
     """`preferring` counts, by launch, the streams that wait for it in particular."""
 
-    def __init__(self, table: RoutingTable, slots: Slots) -> None:
+    def __init__(self, table: RoutingWatcher, slots: Slots) -> None:
         self.slots = slots
         self.preferring: Counter[str] = Counter()
         self.on_shorter: Callable[[], None] = lambda: None
-        self.on_news: Callable[[], None] = lambda: None  # other gateways should hear from us now
         self._table = table
         self._queues: dict[str, FairQueue] = {}  # by model
         self._entries: dict[Stream, _Entry] = {}
@@ -239,7 +238,7 @@ class SlotQueue:
     def _announce(self, now: float) -> None:
         if self._table.cluster_load.peer_load.gateways > 1 and now - self._announced_at >= ANNOUNCE_INTERVAL:
             self._announced_at = now
-            self.on_news()
+            self._table.endpoints_changed.set()  # publishes our record
 
     def _entry(self, stream: Stream) -> _Entry:
         if (entry := self._entries.get(stream)) is None:

@@ -2,24 +2,33 @@
 
 from __future__ import annotations
 
+import asyncio
+import math
 from collections import Counter, defaultdict
 from collections.abc import Callable
 
 from infctl.domain.model import Endpoint, Role
-from infctl.domain.routing.admission import REPLAY_RANK
+from infctl.domain.routing.admission import RANK, REPLAY_RANK, Priority
 from infctl.domain.routing.fair_queue import Tenant
+from infctl.domain.routing.peer_load import share
 from infctl.domain.routing.selection import IsBusy, NoRoute
 from infctl.domain.routing.slots import Demand, count_slots, share_slots
-from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.routing.watcher import RoutingWatcher
+
+REPORT_SECONDS = 0.3  # for gateways to hear of each other's bursts
+BURST_GAP_SECONDS = 5.0  # within its even share for this long, a gateway's burst is over
 
 
 class Slots:
     """`delayed_replays(model)` counts the replays that wait for their budget; each has a slot reserved."""
 
-    def __init__(self, table: RoutingTable, delayed_replays: Callable[[str], int]) -> None:
+    def __init__(self, table: RoutingWatcher, delayed_replays: Callable[[str], int]) -> None:
         self._table = table
         self._delayed_replays = delayed_replays
         self._streams: dict[str, Counter[Tenant]] = defaultdict(Counter)  # by model
+        self._awaiting_reports: set[str] = set()  # models
+        self._beyond_share_at: dict[str, float] = {}  # by model
+        self.on_reports_due: Callable[[], None] = lambda: None
 
     def count_streams(self, model: str, tenant: Tenant, change: int) -> None:
         """Count running and waiting streams, by which gateways share a pool."""
@@ -45,7 +54,9 @@ class Slots:
         table = self._table
         mean = table.mean_streams[model]
         peers = table.cluster_load.peer_load
-        is_within_share: bool | None = None  # worked out only if needed, since it looks at the whole pool
+        counts: tuple[int, int] | None = None  # worked out only if needed, since it looks at the whole pool
+        own_share: int | None = None
+        may_delay = peers.gateways > 1 and rank > RANK[Priority.INTERACTIVE]
 
         if rank != REPLAY_RANK and (replays := self._delayed_replays(model)):
             slots, in_use = self._count_pool(model)
@@ -53,24 +64,48 @@ class Slots:
                 return lambda endpoint: True
 
         def is_busy(endpoint: Endpoint) -> bool:
-            nonlocal is_within_share
+            nonlocal counts, own_share
             launch = endpoint.launch
-            free = count_slots(endpoint, mean) - table.load.get(launch, 0)
+            own_load = table.load.get(launch, 0)
+            free = count_slots(endpoint, mean) - own_load
             if free <= 0 or table.silent.get(launch, 0) >= endpoint.queue:
                 return True
             if rank == REPLAY_RANK:  # the replay budget paces their prefill
                 return False
             if all(replica.is_backlogged(1 + peers.busy) for replica in table.prefixes[launch]):
                 return True
-            if peers.load.get(launch, 0) < free:
+            looks_free = peers.load.get(launch, 0) < free
+            if looks_free and not (may_delay and own_load >= share(endpoint.max_running, peers.gateways)):
+                return False
+            counts = counts or self._count_pool(model)
+            slots, in_use = counts
+            if may_delay and in_use >= share(slots, peers.gateways) and self._await_reports(model):
+                return True
+            if looks_free:
                 return False
             # Within its share a gateway queues in the engine. Its peers see that, and leave it the slot.
-            if is_within_share is None:
-                slots, in_use = self._count_pool(model)
-                is_within_share = in_use < share_slots(slots, rank, self._demand(model), peers.demands.get(model, ()))
-            return not is_within_share
+            if own_share is None:
+                own_share = share_slots(slots, rank, self._demand(model), peers.demands.get(model, ()))
+            return in_use >= own_share
 
         return is_busy
+
+    def _await_reports(self, model: str) -> bool:
+        """Note that a request would exceed our even share of the pool, and return whether it must wait.
+
+        A burst usually reaches all gateways at once. Without an exchange of reports, each would fill the pool.
+        """
+        loop = asyncio.get_running_loop()
+        if loop.time() - self._beyond_share_at.get(model, -math.inf) > BURST_GAP_SECONDS:
+            self._awaiting_reports.add(model)
+            self._table.endpoints_changed.set()  # publishes our record
+            loop.call_later(REPORT_SECONDS, self._end_wait, model)
+        self._beyond_share_at[model] = loop.time()
+        return model in self._awaiting_reports
+
+    def _end_wait(self, model: str) -> None:
+        self._awaiting_reports.discard(model)
+        self.on_reports_due()
 
     def _count_pool(self, model: str) -> tuple[int, int]:
         """Return the model's slots, and how many of them this gateway uses."""
