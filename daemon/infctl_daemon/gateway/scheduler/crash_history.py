@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from infctl.domain.request.events import Condemned
 from infctl_daemon.gateway.streams.stream import Stream
 
 TTL_SECONDS = 3600.0
 MAX_REQUESTS = 4096
+KNOWN_POISON = Condemned("the same request was found to crash engines within the last hour")
 
 
 class CrashHistory:
@@ -32,6 +34,11 @@ class CrashHistory:
             if expires_at > now and len(self._marks) <= MAX_REQUESTS:
                 return
             del self._marks[oldest]
+
+
+def is_copy(stream: Stream, original: Stream) -> bool:
+    is_same_length = stream.job.prompt_tokens == original.job.prompt_tokens  # spares most of the hashing
+    return is_same_length and _fingerprint(stream) == _fingerprint(original)
 
 
 def _fingerprint(stream: Stream) -> int:

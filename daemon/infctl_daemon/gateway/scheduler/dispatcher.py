@@ -29,7 +29,7 @@ from infctl_daemon.gateway.routing.circuit_breakers import CircuitBreakers
 from infctl_daemon.gateway.routing.engine_client import EngineClient
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.scheduler.admission import Admission
-from infctl_daemon.gateway.scheduler.crash_history import CrashHistory
+from infctl_daemon.gateway.scheduler.crash_history import KNOWN_POISON, CrashHistory, is_copy
 from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
 from infctl_daemon.gateway.scheduler.prefix_lookup import Booking
 from infctl_daemon.gateway.scheduler.prepare import pin
@@ -124,7 +124,7 @@ class Dispatcher(StreamObserver):
         if stream.state.phase is machine.Phase.ADMITTED and not stream.state.dequeued:
             marks = self._crashes.find_marks(stream)
             if marks > ALONE:
-                return ev.Condemned("the same request was found to crash engines within the last hour")
+                return KNOWN_POISON
             if marks:
                 self.replays.take_over(stream, max(marks, TRIED), LONG)
         result = self._dispatch(stream, effect)
@@ -259,6 +259,19 @@ class Dispatcher(StreamObserver):
     def _remember_marks(self, stream: Stream) -> None:
         if (marks := self.replays.marks.get(stream.id)) and self.launches.is_enabled(stream.job.request.model):
             self._crashes.record_end(stream, marks)
+            if marks > ALONE and not stream.finish_reason:
+                self._condemn_copies(stream, marks)
+
+    def _condemn_copies(self, poison: Stream, marks: int) -> None:
+        """Fail the waiting copies of a poison request, because each would cost another restart."""
+        copies = [
+            stream
+            for stream in self.registry.streams.values()
+            if stream.attempt is None and self.replays.marks.get(stream.id, 0) <= ALONE and is_copy(stream, poison)
+        ]
+        self.replays.marks |= {stream.id: marks for stream in copies}  # or their ends would record fewer
+        for stream in copies:
+            stream.feed(KNOWN_POISON)
 
     def closed(self, stream: Stream) -> None:
         self._remember_marks(stream)
