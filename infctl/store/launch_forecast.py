@@ -21,7 +21,7 @@ _STARTING = ALIVE - {Phase.READY}
 
 
 class LaunchTime(Record, frozen=True, kw_only=True):
-    """`pools/<p>/launch-time`: how long the pool's latest launch took from its spawn to its endpoint."""
+    """`pools/<p>/launch-time`: how long the pool's latest launch took to serve, less what a standby saves."""
 
     seconds: float
 

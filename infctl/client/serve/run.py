@@ -217,7 +217,7 @@ async def _forget_last_run(store: Store, keys: Keys, layout: Layout, pool: str) 
     stale = [keys.node_spec(NODE), keys.node_status(NODE), keys.controller_pause]
     for name in pools:
         stale += [key(name) for key in (keys.pool_spec, keys.pool_status, keys.pool_rollout, keys.pool_answer)]
-        stale.append(keys.disruption(name))
+        stale += [keys.disruption(name), keys.pool_launch_time(name)]
     for name, spec in (await read_prefixes(store, keys, ("groups",))).groups.items():
         if spec.pool in pools and spec.template_hash:
             stale += [key(name) for key in (keys.group_status, keys.group_hold, keys.endpoint, keys.group_spec)]

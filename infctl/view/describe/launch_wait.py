@@ -17,7 +17,7 @@ def add_launch_wait(ctx: PageContext, page: Page, pool: PoolSpec | None) -> None
     endpoints = ctx.snapshot.endpoints.values()
     draining = {endpoint.group for endpoint in endpoints if endpoint.state == EndpointState.DRAINING}
     forecast = forecast_launch(ctx.snapshot, pool, draining, ctx.now.timestamp() * 1000.0)
-    last_launch = f"the pool's last launch took {duration(forecast.duration)}" if forecast.duration else ""
+    last_launch = f"a launch takes about {duration(forecast.duration)}" if forecast.duration else ""
     page.fact("Launch wait", f"requests wait up to {duration(pool.launch_wait)}", last_launch)
     if not count_serving(ctx.snapshot, pool.name):
         page.fact("Next launch", str(forecast))

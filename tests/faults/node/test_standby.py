@@ -60,12 +60,14 @@ async def test_changed_spec_replaces_standby(cluster: Cluster) -> None:
     await wait_gone(processes)
 
 
+@pytest.mark.long
 async def test_changed_model_starts_cold(cluster: Cluster) -> None:
     standby = await wait_standby(cluster, "a")
     os.utime(cluster.folder / "model" / "config.json")
     assert await crash(cluster) != standby.launch
 
 
+@pytest.mark.long
 async def test_dead_standby_is_replaced(cluster: Cluster) -> None:
     standby = await wait_standby(cluster, "a")
     launch = (await cluster.status("a")).launch
@@ -96,6 +98,7 @@ async def test_standby_is_adopted(cluster: Cluster) -> None:
     assert endpoint.launch == standby.launch
 
 
+@pytest.mark.long
 async def test_restart_uses_standby(cluster: Cluster) -> None:
     standby = await wait_standby(cluster, "a")
     (endpoint,) = await cluster.ready("a")

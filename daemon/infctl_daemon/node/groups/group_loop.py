@@ -82,6 +82,8 @@ class GroupLoop:
         self._queue: asyncio.Queue[GroupEvent] = asyncio.Queue()
         self._resting_replica = False
         self._spawned_at: float | None = None  # until the launch is ready
+        self._launch_seconds: float | None = None  # while it is ready
+        self._published_seconds: float | None = None
         self.restarts = 0  # since this daemon started
         self._notice: FaultNotice | None = None  # the latest one, if someone else wrote it
         self._remembered = asyncio.Event()
@@ -148,16 +150,31 @@ class GroupLoop:
             self._log.warning("a step was slow", took_ms=round(took * 1000, 1))
 
     def _time_launch(self, event: GroupEvent, now: float) -> None:
-        """Store how long a launch took, for the requests that will wait for the pool's next one."""
+        self._launch_seconds = None
         if isinstance(event, ev.Spawned):
             self._spawned_at = now
-        if self.state.phase is not Phase.READY or self._spawned_at is None or self.executor.launch is None:
+        if self.state.phase is Phase.READY and self._spawned_at is not None:
+            self._launch_seconds = now - self._spawned_at
+            self._spawned_at = None
+
+    def _publish_launch_time(self) -> None:
+        """Store how long the pool's next launch should take: as long as this one, less what a standby saves."""
+        launch = self.executor.launch
+        standby = self.executor.standby
+        seconds = self._launch_seconds
+        if launch is None or seconds is None:
             return
-        pool = self._context.world.pools.get(self.executor.launch.spec.pool)
-        if pool is not None and pool.launch_wait:
-            launch_time = LaunchTime(seconds=round(now - self._spawned_at, 3))
+        if "standby" in launch.start_seconds:
+            seconds -= launch.start_seconds["standby"]
+        elif standby.is_waiting:
+            seconds -= standby.seconds_to_gate
+        elif standby.is_coming:
+            return
+        pool = self._context.world.pools.get(launch.spec.pool)
+        if pool is not None and pool.launch_wait and seconds != self._published_seconds:
+            self._published_seconds = seconds
+            launch_time = LaunchTime(seconds=round(max(0.0, seconds), 3))
             self._context.status.set(self._context.keys.pool_launch_time(pool.name), encode(launch_time))
-        self._spawned_at = None
 
     def _notify(self) -> None:
         for notify in tuple(self.listeners):
@@ -195,6 +212,7 @@ class GroupLoop:
         owner = world.owners.get(self.name, self._context.node)
         if not world.listed or self.name not in world.watched or (owner != self._context.node and owner in world.nodes):
             return
+        self._publish_launch_time()
         state, launch = self.state, self.executor.launch
         launch = launch if launch and launch.name == state.launch else None
         tree = launch.tree if launch else None

@@ -72,12 +72,17 @@ class Standby:
         self._gate_deadline = 0.0
         self._checked_settings: tuple[GroupSpec, PoolSpec | None] | None = None
         self._next_inputs_check = 0.0
+        self.seconds_to_gate = 0.0  # what a waiting standby saves
         self.launch: Launch | None = None
         self.status: StandbyStatus | None = None
 
     @property
     def is_waiting(self) -> bool:
         return self.status is not None and self.status.phase == "waiting" and not self._failure
+
+    @property
+    def is_coming(self) -> bool:
+        return self._spec is not None and (self.status is None or self.status.phase in ("pending", "starting"))
 
     @property
     def _spec(self) -> GroupSpec | None:
@@ -207,6 +212,7 @@ class Standby:
         elif launch.tree is not None and not self.is_waiting and await gate.is_waiting(self._context, launch):
             await launch.tree.scan(deep=True)
             launch.tree.loading = False
+            self.seconds_to_gate = time.time() - launch.started
             self._set_status("waiting")
             self._emit("standby.waiting", launch, "at the launch gate")
 
