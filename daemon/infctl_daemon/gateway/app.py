@@ -355,7 +355,7 @@ class Gateway:
             settings.media_hosts,
             ImageLoader(settings.images, settings.media_hosts or (), self._session(256, 32)),
             ModelNames(table, settings.default_model, settings.accept_any_model),
-            ResponsesRoutes(responses),
+            ResponsesRoutes(responses, launch_queue),
             ToolRoutes(ToolLedger(store, context.keys, space, checks_runs=self._valkey is not None)),
             usage,
             self._shedder,

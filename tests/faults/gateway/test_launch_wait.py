@@ -4,91 +4,32 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import re
 
-import httpx
 import openai
 import pytest
 
-from infctl.store.records import Drain, GroupStatus
-from tests.support.cluster import BIN, running
+from infctl.store.records import Drain
+from tests.support.cluster import running
 from tests.support.gpu_cluster import FAST, SPEC, watching
 from tests.support.gpus import FakeGpus
-from tests.support.lenient_timers import LIMITS
+from tests.support.one_replica import (
+    CHAT,
+    POISON,
+    STEADY,
+    assert_whole,
+    count_waiting,
+    kill_engine,
+    one_group,
+    post,
+    start_streams,
+    stream_chat,
+)
 from tests.support.serve import Home, serving
-from tests.support.stream_client import Seen, body, until, watch
+from tests.support.stream_client import body, until, watch
 from tests.support.templated import templated
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(500)]
-
-POISON = 79
-STEADY = ("--sim-decode-seconds", "0.02")
-CHAT = {"model": "tiny", "messages": [{"role": "user", "content": "Hello"}], "max_tokens": 8, "temperature": 0}
-
-
-@contextlib.asynccontextmanager
-async def one_group(folder, *sim, wait=300, attempts=5, delay=0.2, limits=LIMITS, **spec):
-    config = folder / "gateway.yaml"
-    settings = {"apiVersion": "infctl/v1", "kind": "GatewayConfig", "keepAliveSeconds": 1, "limits": limits}
-    config.write_text(json.dumps(settings))
-    async with running(
-        folder,
-        ["a"],
-        tp=1,
-        sim=(*STEADY, *sim),
-        gateway=(str(BIN / "infctl-gateway"), "--config", str(config)),
-        pool={"launchWaitSeconds": wait},
-        restart={"firstDelaySeconds": delay, "maxDelaySeconds": delay, "attempts": attempts},
-        patience=200,
-        **spec,
-    ) as cluster:
-        yield cluster
-
-
-async def start_streams(cluster, count, tokens):
-    """Return the future of `count` streams, once each has tokens."""
-    streams = [Seen() for _ in range(count)]
-    results = asyncio.gather(*(watch(cluster.url, body(tokens=tokens), seen, timeout=450) for seen in streams))
-    await until(lambda: all(seen.ids for seen in streams), 60, "every stream runs")
-    return results
-
-
-async def kill_engine(cluster):
-    for process in await cluster.tree("a"):
-        if "scheduler" in " ".join(process.cmdline()):
-            process.kill()
-            break
-
-    async def is_down():
-        status = await cluster.one(cluster.keys.group_status("a"), GroupStatus)
-        return status.phase != "ready" and not (await cluster.get(cluster.admin + "/v1/status"))["routable"]
-
-    await until(is_down, 60, "the group is down")
-
-
-async def count_waiting(cluster, count):
-    async def has_count():
-        return (await cluster.get(cluster.admin + "/v1/status"))["admission"]["waiting"] == count
-
-    await until(has_count, 60, f"{count} requests wait")
-
-
-async def stream_chat(url, timeout=300, **fields):
-    async with openai.AsyncOpenAI(base_url=f"{url}/v1", api_key="none", max_retries=0, timeout=timeout) as client:
-        chunks = await client.chat.completions.create(**CHAT | fields, stream=True)
-        return "".join([chunk.choices[0].delta.content or "" async for chunk in chunks if chunk.choices])
-
-
-async def post(url, path, fields, headers=None):
-    async with httpx.AsyncClient(trust_env=False, timeout=300) as http:
-        return await http.post(url + path, json=fields, headers=headers)
-
-
-def assert_whole(streams, expected):
-    for seen in streams:
-        assert (seen.error, seen.broken, seen.done) == (None, [], True)
-        assert seen.ids == expected.ids
 
 
 async def test_requests_outlive_crash(tmp_path):
@@ -102,12 +43,13 @@ async def test_requests_outlive_crash(tmp_path):
         await kill_engine(cluster)
         new_requests = asyncio.gather(
             stream_chat(url, timeout=10),
-            watch(url, body(tokens=150)),
+            watch(url, body(tokens=150), group="a"),
             post(url, "/v1/chat/completions", CHAT),
             post(url, "/v1/messages", CHAT | {"stream": True}),
             post(url, "/v1/messages/count_tokens", CHAT),
             watch(url, body(tokens=10**7)),
         )
+        assert (await watch(url, body(), group="unknown")).status == 503
         hurried = await post(url, "/v1/chat/completions", CHAT, {"x-infctl-deadline": "0.9"})
         assert hurried.status_code == 503 and "deadline is too near" in hurried.text
         assert int(hurried.headers["retry-after"]) >= 2
@@ -187,6 +129,17 @@ async def test_poison_spares_others_and_is_remembered(tmp_path):
         assert_whole(await streams, expected)
         assert len(await cluster.faults()) <= 4
         assert "Traceback" not in cluster.log("gateway"), "the last try ended without an attempt"
+
+
+@pytest.mark.long
+async def test_poison_copies_fail_together(tmp_path):
+    async with one_group(tmp_path, "--sim-poison-token", str(POISON)) as cluster:
+        expected = await watch(cluster.url, body(tokens=80))
+        streams = await start_streams(cluster, 4, 80)
+        for count in (6, 1):
+            copies = await asyncio.gather(*(watch(cluster.url, body(prompt=[5, POISON, 6])) for _ in range(count)))
+            assert {copy.error["type"] for copy in copies} == {"poison"}
+        assert_whole(await streams, expected)
 
 
 @pytest.mark.long

@@ -33,6 +33,7 @@ from infctl.store.stream_records import PromptRecord
 from infctl_daemon.gateway.auth.principal import ANYONE, Principal
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.delivery.respond import Responder, ResumeOptions
+from infctl_daemon.gateway.delivery.sse_response import OPEN_RESPONSE
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.journal.budget import BudgetExceeded
 from infctl_daemon.gateway.journal.prompt_record import UnreadablePromptRecord
@@ -42,6 +43,7 @@ from infctl_daemon.gateway.metrics import TAKEOVERS
 from infctl_daemon.gateway.resume.peers import Peers
 from infctl_daemon.gateway.resume.restore import RestoredRequest, Restorer
 from infctl_daemon.gateway.resume.stored_request import StoredChoice, StoredRequest, read_stored, wanted
+from infctl_daemon.gateway.routing.variants import NoWorkerForTakeover
 from infctl_daemon.gateway.streams.request_registry import RequestRegistry
 from infctl_daemon.gateway.tools.rewind_guard import RewindGuard
 
@@ -90,6 +92,8 @@ class Takeover:
         for _ in range(RELAYS):
             if (owner := await self.owner_of(named, principal)) is None:
                 return await self._responder.reconnect(request, named, principal, options)
+            if OPEN_RESPONSE in request:
+                break  # another gateway took it during our wait for a launch, and a relay sends its own headers
             try:
                 return await self._peers.relay(request, owner, named, principal, options)
             except aiohttp.ClientError as error:
@@ -187,7 +191,11 @@ class Takeover:
         if not (live := self._leases.live.current()) or not (expiring := self._leases.expiring()):
             raise ClientError(ErrorType.UNAVAILABLE, "this gateway has no lease yet")
         ours = [self._ours(one) for one in stored.choices]
-        restored = await self._restore(ours, stored)  # first, so that we take nothing that we cannot continue
+        try:
+            restored = await self._restore(ours, stored)  # first, so that we take nothing that we cannot continue
+        except NoWorkerForTakeover:
+            await self._extend_records(stored, expiring)
+            raise
         await self._guard.check_takeover(restored.client_request)
         assert stored.prompt_record is not None
         records = [Put(stored.prompt_record.key, stored.prompt_record.value, expiring)]
@@ -219,6 +227,17 @@ class Takeover:
         if done.succeeded:
             self._begin(restored, [done.revision_of(keys.stream(record.stream)) for record in ours])
         return done.succeeded
+
+    async def _extend_records(self, stored: StoredRequest, lease: int) -> None:
+        """Keep a lost gateway's records for as long as its tokens, because a launch may outlast the resume window."""
+        unchanged = []
+        puts = []
+        for choice in stored.choices:
+            key = self._keys.stream(choice.record.stream)
+            unchanged.append(Compare.unchanged(key, choice.stored.mod_revision))
+            puts.append(Put(key, choice.stored.encode(choice.record), lease))
+        with contextlib.suppress(StoreError):
+            await self._writes.txn(unchanged, puts)
 
     def _ours(self, one: StoredChoice) -> StreamRecord:
         """Return its record under the next term. An ended choice stays ended."""

@@ -18,6 +18,14 @@ from infctl_daemon.gateway.request.prepared import ServedVariant
 from infctl_daemon.gateway.routing.table import RoutingTable
 
 
+class NoWorkerForTakeover(ClientError):
+    """A stored stream cannot be rebuilt until `model` has a worker again, and its client may wait for that."""
+
+    def __init__(self, model: str) -> None:
+        super().__init__(*why_not(NoRoute.UNKNOWN_MODEL, model, known=True))
+        self.model = model
+
+
 class Variants:
     """Caches what it derives from the routing table until the candidates change."""
 
@@ -67,6 +75,8 @@ class Variants:
         if endpoints:
             message = f"no ready group serves revision {stream.revision[:16]} of {stream.model} now"
             raise ClientError(ErrorType.UNAVAILABLE, message)
+        if any(pool.launch_wait for pool in table.pools_of(stream.model)):
+            raise NoWorkerForTakeover(stream.model)
         raise self.unavailable(stream.model)
 
     def _served(self, endpoints: Sequence[Endpoint]) -> ServedVariant:

@@ -69,6 +69,9 @@ class LaunchWatch:
     def has_worker(self, model: str) -> bool:
         return not isinstance(self._table.candidates().serving(model), NoRoute)
 
+    def has_group(self, model: str, name: str) -> bool:
+        return name in self.groups and any(pool.name == self.groups[name].pool for pool in self._table.pools_of(model))
+
     def has_one_engine(self, model: str) -> bool:
         return self.is_enabled(model) and sum(endpoint.model == model for endpoint in self._table.endpoints()) <= 1
 

@@ -1,4 +1,4 @@
-"""Holds new requests while their model has no worker and a launch is on its way (ADR 23).
+"""Holds new requests and takeovers while their model has no worker and a launch is on its way (ADR 23).
 
 They wait unprepared, because only an engine can render a chat. Invariants: the queue holds no more than the launch will
 admit; a streaming client is never left in silence for longer than the keep-alive interval.
@@ -17,7 +17,7 @@ import structlog
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from infctl.domain.ids import stream_id
+from infctl.domain.ids import request_of, stream_id
 from infctl.domain.request.events import ErrorType
 from infctl.domain.request.launch_wait import Forecast, Prospect, why_not_wait
 from infctl.domain.routing.fair_queue import FairQueue, Waiter
@@ -30,6 +30,7 @@ from infctl_daemon.gateway.delivery.sse_response import OPEN_RESPONSE, SseRespon
 from infctl_daemon.gateway.errors import INTERNAL_ERROR, ClientError
 from infctl_daemon.gateway.protocols.registry import APIS
 from infctl_daemon.gateway.request.context import BODY, DEADLINE_START, REQUEST_ID, context_of
+from infctl_daemon.gateway.routing.variants import NoWorkerForTakeover
 from infctl_daemon.gateway.scheduler.launch_watch import LaunchWatch
 from infctl_daemon.gateway.server.pipeline import Pipeline
 
@@ -72,6 +73,7 @@ class LaunchQueue:
     ) -> web.StreamResponse:
         """Call `respond`, and again after the next launch if it lacked a worker. Raises ClientError."""
         arrived_at = self.context.now()
+        is_new = BODY in request  # otherwise a reconnect
         for _ in range(MAX_WAITS):
             try:
                 return await respond()
@@ -82,21 +84,26 @@ class LaunchQueue:
                 error.retry_after = forecast.seconds_left or error.retry_after
                 caller = context_of(request)
                 was_admitted = bool(error.headers)
-                if was_admitted or caller.pin or self.context.stopping:
+                has_unknown_pin = caller.pin and not self.launches.has_group(model, caller.pin)
+                if was_admitted or has_unknown_pin or self.context.stopping:
                     raise
-            if (repeated := await self.pipeline.idempotency.repeat(request, caller, stream=stream)) is not None:
-                return repeated
+            if is_new:
+                repeated = await self.pipeline.idempotency.repeat(request, caller, stream=stream)
+                if repeated is not None:
+                    return repeated
             timeout, setting = self.context.timeout(caller.options.deadline)
             deadline = math.inf
             if setting != NO_PROGRESS:
                 request[DEADLINE_START] = arrived_at
                 deadline = arrived_at + timeout
-            tokens = len(request[BODY]) // BYTES_PER_TOKEN
+            tokens = len(request.get(BODY, b"")) // BYTES_PER_TOKEN
             waiter = Waiter(caller.tenant, choices, tokens, max(1, tokens), self.context.now())
             # with an idempotency key, the response and its headers may turn out to be another request's
-            sends_keep_alives = stream and not caller.options.key and request.version >= (1, 1)
+            sends_keep_alives = stream and not (is_new and caller.options.key) and request.version >= (1, 1)
             result = self._join(model, waiter, forecast, deadline)
             try:
+                if sends_keep_alives and not is_new:
+                    await _send_keep_alive(request)  # the SDK waits only 10 s for these headers
                 while not (await asyncio.wait([result], timeout=self.pipeline.responder.keep_alive))[0]:
                     if sends_keep_alives:
                         await _send_keep_alive(request)
@@ -105,6 +112,16 @@ class LaunchQueue:
             if (refusal := result.result()) is not None:
                 raise refusal
         return await respond()
+
+    async def serve_reconnect(
+        self, request: web.Request, respond: Callable[[], Awaitable[web.StreamResponse]], *, stream: bool = False
+    ) -> web.StreamResponse:
+        """As `serve`, for a stored request, whose model is not known in advance. Raises ClientError."""
+        try:
+            return await respond()
+        except NoWorkerForTakeover as error:
+            model = error.model
+        return await self.serve(request, model, respond, stream=stream)
 
     def _join(
         self, model: str, waiter: Waiter, forecast: Forecast, deadline: float
@@ -189,11 +206,13 @@ def _unavailable(model: str, why: str, forecast: Forecast) -> ClientError:
 async def _send_keep_alive(request: web.Request) -> None:
     """The first one begins the response. Raises ConnectionError."""
     if OPEN_RESPONSE not in request:
-        request[REQUEST_ID] = stream_id(int(now_ms()), os.urandom(11))
+        stored_id = request.match_info.get("id", "")
+        request[REQUEST_ID] = request_of(stored_id) or stored_id or stream_id(int(now_ms()), os.urandom(11))
         headers = {"x-infctl-request-id": request[REQUEST_ID], "content-type": "text/event-stream", **UNBUFFERED}
         request[OPEN_RESPONSE] = SseResponse(request, headers | cors_headers(request))
         await request[OPEN_RESPONSE].prepare(request)
-    await request[OPEN_RESPONSE].write(_API_BY_PATH[request.path].keep_alive or BLANK)
+    api = _API_BY_PATH.get(request.path)
+    await request[OPEN_RESPONSE].write(api.keep_alive if api and api.keep_alive else BLANK)
 
 
 @web.middleware
@@ -207,6 +226,11 @@ async def errors_as_events(request: web.Request, handler: Handler) -> web.Stream
         response: SseResponse = request[OPEN_RESPONSE]
         if not isinstance(error, ClientError | ConnectionError):
             log.exception("request.failed", path=request.path)
+        if request.path not in _API_BY_PATH:
+            # After a reconnect, an error event would mean that the stream has ended. The next try gets a status.
+            if request.transport is not None:
+                request.transport.abort()
+            return response
         failure = error if isinstance(error, ClientError) else ClientError(ErrorType.INTERNAL, INTERNAL_ERROR)
         with contextlib.suppress(ConnectionError):
             await response.write_eof(_API_BY_PATH[request.path].error_event(failure))

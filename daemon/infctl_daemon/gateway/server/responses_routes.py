@@ -17,6 +17,7 @@ from infctl_daemon.gateway.protocols.responses.request import ResponsesBody, Res
 from infctl_daemon.gateway.request.response_options import Item
 from infctl_daemon.gateway.request.size_limits import MAX_MESSAGES, check_at_most
 from infctl_daemon.gateway.resume.stored_responses import StoredResponses
+from infctl_daemon.gateway.server.launch_queue import LaunchQueue
 
 TRANSLATE_IN_THREAD = 256  # items
 MAX_REFERENCED = 32  # responses; each is a read from etcd
@@ -25,6 +26,7 @@ MAX_REFERENCED = 32  # responses; each is a read from etcd
 @dataclass(eq=False)
 class ResponsesRoutes:
     responses: StoredResponses
+    launch_queue: LaunchQueue
 
     def add_to(self, router: web.UrlDispatcher) -> None:
         router.add_get("/v1/responses/{id}", self.retrieve, allow_head=False)
@@ -33,6 +35,9 @@ class ResponsesRoutes:
 
     async def retrieve(self, request: web.Request) -> web.StreamResponse:
         """Return a response, or stream its events."""
+        return await self.launch_queue.serve_reconnect(request, lambda: self._retrieve(request))
+
+    async def _retrieve(self, request: web.Request) -> web.StreamResponse:
         response, principal = request.match_info["id"], principal_of(request)
         stream, after = bool_param(request, "stream", default=False), starting_after(request)
         record = await self.responses.find(response, principal)

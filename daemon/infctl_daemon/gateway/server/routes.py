@@ -213,9 +213,11 @@ class ClientRoutes:
     async def resume(self, request: web.Request) -> web.StreamResponse:
         """Reconnect a client to a stream, whichever gateway has it."""
         try:
-            return await self.takeover.reconnect(
-                request, request.match_info["id"], principal_of(request), resume_options(request)
-            )
+            options = resume_options(request)
+            principal = principal_of(request)
+            respond = partial(self.takeover.reconnect, request, request.match_info["id"], principal, options)
+            may_begin_early = options.stream and not options.rewind  # only a header shows a rewind
+            return await self.launch_queue.serve_reconnect(request, respond, stream=may_begin_early)
         except ClientError:
             self.context.metrics.count(RETURNS, "refused")
             raise

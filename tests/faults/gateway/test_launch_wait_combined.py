@@ -1,0 +1,91 @@
+"""The wait for a launch, together with takeovers, standby launches, pairs and long prompts."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from infctl.sdk import AsyncClient
+from infctl_daemon.engine.sim.model import write_model
+from tests.support.lenient_timers import LIMITS
+from tests.support.one_replica import (
+    POISON,
+    STEADY,
+    assert_whole,
+    kill_engine,
+    one_group,
+    post,
+    start_streams,
+    stream_chat,
+)
+from tests.support.standby import wait_standby
+from tests.support.stream_client import body, until, watch
+
+pytestmark = [pytest.mark.faults, pytest.mark.timeout(500)]
+
+
+@pytest.mark.parametrize("delay", [5, pytest.param(40, marks=pytest.mark.long)])
+async def test_takeover_waits(tmp_path, delay):
+    """The longer delay outlasts the resume window and the SDK's timeouts."""
+    async with one_group(tmp_path, delay=delay, limits=LIMITS | {"resumeWindowSeconds": 25}) as cluster:
+        other_url, _ = await cluster.spawn_gateway("other", "gw2")
+        expected = await watch(cluster.url, body(tokens=120))
+        token_ids = []
+
+        async def read():
+            async with AsyncClient([cluster.url, other_url], retries=3) as client:
+                async for chunk in client.completion(**body(tokens=120), headers={"x-infctl-journal": "sync"}):
+                    token_ids.extend(chunk.token_ids)
+
+        reading = asyncio.create_task(read())
+        await until(lambda: token_ids, 60, "the stream runs")
+        await kill_engine(cluster)
+        cluster.processes["gateway"].kill()
+        await reading
+    assert token_ids == expected.ids
+
+
+@pytest.mark.long
+async def test_standby_with_deadline_and_poison(tmp_path):
+    flags = ("--sim-import-seconds", "16", "--sim-poison-token", str(POISON))
+    async with one_group(tmp_path, *flags, standby=True) as cluster:
+        expected = await watch(cluster.url, body(tokens=400))
+        await wait_standby(cluster, "a")
+        streams = await start_streams(cluster, 8, 400)
+        await kill_engine(cluster)
+        hurried = await post(cluster.url, "/v1/completions", body(tokens=5), {"x-infctl-deadline": "7"})
+        assert "too near" not in hurried.text
+        guilty = await watch(cluster.url, body(prompt=[5, POISON, 6]), timeout=450)
+        assert guilty.error["type"] == "poison"
+        assert_whole(await streams, expected)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("lost_role", "other_role"), [("prefill", "decode"), ("decode", "prefill")])
+async def test_only_pair(tmp_path, lost_role, other_role):
+    async with one_group(tmp_path, groups=()) as cluster:
+        spec = {"tp": 1, "sim": STEADY, "pool": {"launchWaitSeconds": 300}, "restart": {"firstDelaySeconds": 35}}
+        await cluster.apply_groups(["a"], role=lost_role, **spec)
+        await cluster.apply_groups(["b"], role=other_role, **spec)
+        await cluster.ready("a", "b")
+        expected = await watch(cluster.url, body(tokens=200))
+        streams = await start_streams(cluster, 4, 200)
+        (await cluster.rank("a", 0)).kill()
+        await until(cluster.faults, 60, "a fault notice")
+        chat, completion = await asyncio.gather(stream_chat(cluster.url), watch(cluster.url, body(tokens=200)))
+        assert chat == await stream_chat(cluster.url)
+        assert_whole([*await streams, completion], expected)
+
+
+@pytest.mark.long
+async def test_long_prompts(tmp_path):
+    write_model(tmp_path / "model", context=131072)
+    flags = ("--max-total-tokens", "1000000", "--sim-prefill-rate", "40000")
+    async with one_group(tmp_path, *flags, delay=10) as cluster:
+        prompt = [100 + position % 97 for position in range(120_000)]
+        expected = await watch(cluster.url, body(prompt, 250))
+        streams = await start_streams(cluster, 4, 250, prompt=prompt)
+        await kill_engine(cluster)
+        new_streams = await asyncio.gather(*(watch(cluster.url, body(prompt, 250)) for _ in range(20)))
+        assert_whole([*await streams, *new_streams], expected)
