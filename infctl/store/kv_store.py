@@ -15,6 +15,7 @@ class KvUse(StrEnum):
 
     UNSUPPORTED = "unsupported"  # its KV layout cannot be stored
     UNSHARED = "unshared"  # no other launch can have its identity
+    UNAVAILABLE = "unavailable"  # the last sweep could not use the folder
     NOT_REUSED_YET = "not-reused-yet"
     NEVER_REUSED = "never-reused"  # although it wrote MANY_TOKENS
     REUSED = "reused"

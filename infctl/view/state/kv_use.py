@@ -17,6 +17,10 @@ _WARNINGS = {
         "no other launch can reuse the blocks of {groups}: the weights, an adapter or the KV scales have no digest",
         "name local files by absolute paths, and restart the group",
     ),
+    KvUse.UNAVAILABLE: (
+        "{groups} cannot use the store's folder",
+        "create or mount spec.kvStore.path; the event kvstore.unavailable has the reason",
+    ),
     KvUse.NEVER_REUSED: (
         "nothing was ever reused, although {groups} wrote over {tokens:,} tokens",
         "if a stream has migrated, check that the groups share the folder and an identity (docs/operate/kv-store.md)",
@@ -39,7 +43,7 @@ def judge_kv_use(snapshot: Snapshot, pool: str) -> PoolKvUse:
         if endpoint.pool == pool and endpoint.kv_identity and name in snapshot.group_status:
             groups_by_use.setdefault(snapshot.group_status[name].kv_use, []).append(f"group/{name}")
     reused: bool | None = KvUse.REUSED in groups_by_use
-    is_unknown = not groups_by_use or "" in groups_by_use or KvUse.UNSHARED in groups_by_use
+    is_unknown = not groups_by_use or any(use in groups_by_use for use in ("", KvUse.UNSHARED, KvUse.UNAVAILABLE))
     if is_unknown and not reused:
         reused = None
     if reused is not False:

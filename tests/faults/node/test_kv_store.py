@@ -161,6 +161,7 @@ async def test_every_host_of_a_launch_uses_the_store_as_its_plan_says(tmp_path):
             assert identity and identity in " ".join(psutil.Process(daemon.part("g")[0].pid).cmdline())
 
 
+@pytest.mark.long
 async def test_serve_kv_store_and_its_warnings(tmp_path):
     home = Home(tmp_path)
     for folder in ("", "missing/kv", __file__):
@@ -181,3 +182,18 @@ async def test_serve_kv_store_and_its_warnings(tmp_path):
             (counts / "another-rank.json").write_text(json.dumps({count: MANY_TOKENS}))
             await expect(warning)
             assert warning in home.run("doctor", "-o", "json").stdout
+
+
+@pytest.mark.long
+async def test_doctor_reports_lost_folder(tmp_path):
+    home = Home(tmp_path)
+
+    def has_warning():
+        return "cannot use the store's folder" in home.run("doctor", "-o", "json").stdout
+
+    with serving(home, "--engine", "sim", "--kv-store", "kv"):
+        (tmp_path / "kv").rename(tmp_path / "elsewhere")
+        assert (await watch(home.url, body(prompt_of("lost"), 4, model=home.model))).done
+        await until(has_warning, 60, "doctor warns", every=3)
+        (tmp_path / "kv").mkdir()
+        await until(lambda: not has_warning(), 60, "the warning ends", every=3)

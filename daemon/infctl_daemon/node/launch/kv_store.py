@@ -114,16 +114,16 @@ async def _clean(context: NodeContext, launch: Launch, **order: Any) -> FolderRe
 
 async def keep_swept(context: NodeContext, launch: Launch) -> None:
     """Create the pool's folder and sweep it for as long as the launch runs. Report when it fails and recovers."""
-    group, usable = launch.spec.name, True
+    group = launch.spec.name
     while True:
         try:
             report = await _clean(context, launch, launches={group: launch.name}, fresh=SWEEP_EVERY / 2)
             launch.kv_bytes, problem = report.bytes, ""
         except KvFolderUnusable as error:
             launch.kv_bytes, problem = None, f"{error.message}; prompts are computed meanwhile"
-        if usable == bool(problem):
-            usable = not usable
-            kind = "kvstore.available" if usable else "kvstore.unavailable"
+        if launch.is_kv_usable == bool(problem):
+            launch.is_kv_usable = not problem
+            kind = "kvstore.available" if launch.is_kv_usable else "kvstore.unavailable"
             context.events.emit(kind, f"group/{group}", message=problem, launch=launch.name)
         await asyncio.sleep(SWEEP_EVERY)
 
@@ -137,7 +137,7 @@ async def keep_counting(context: NodeContext, launch: Launch, publish_status: Ca
             for word in words:
                 context.tally.book.count(metric, launch.spec.pool, word, by=now[word] - seen[word])
         seen = now
-        use = _judge_use(now)
+        use = _judge_use(now) if launch.is_kv_usable else KvUse.UNAVAILABLE
         if launch.kv_use not in (use, KvUse.UNSHARED):
             launch.kv_use = use
             publish_status()

@@ -64,6 +64,7 @@ class Launch:
     kv_feed: KvFeed | None = None  # if the engine publishes KV events to this daemon
     kv_identity: str = ""  # if it uses the pool's KV store,
     kv_bytes: int | None = None  # and that store's size at the last sweep; None: it cannot be used
+    is_kv_usable: bool = True  # until a sweep fails
     kv_use: str = ""  # a `KvUse`
     capabilities: list[str] = field(default_factory=list)  # once they are proved
     plugin_problem: str = ""  # why the plugin is off, or why capabilities are missing
