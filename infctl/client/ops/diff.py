@@ -35,13 +35,13 @@ class TakesEffect(StrEnum):
 # by top-level key; all other fields need a new launch
 _IMMEDIATE = frozenset(
     {"aliases", "minReady", "routing", "budgets", "restart", "drain", "standby", "xids", "gpuReset", "slo", "drills"}
-    | {"replicas", "spares", "placement", "autoscale", "rollout"}
+    | {"replicas", "spares", "placement", "autoscale", "rollout", "launchWaitSeconds"}
 )
 _MOVES = frozenset({"node", "hosts"})
 # what `template_hash` covers
 _ROLLS_OUT = re.compile(
     r"model|kvStore.*|prefill|decode"
-    r"|((prefill|decode)\.)?(template(\.(?!restart\.|drain\.).*)?|placement\.hostsPerGroup)"
+    r"|((prefill|decode)\.)?(template(\.(?!restart\.|drain\.|standby).*)?|placement\.hostsPerGroup)"
 )
 
 

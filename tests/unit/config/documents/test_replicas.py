@@ -150,6 +150,8 @@ def test_a_surprising_spec_gets_a_note(spec: dict[str, Any], note: str) -> None:
         (ROLE, {"autoscale": {"minReplicas": 1, "maxReplicas": 2}}, "autoscale", "now"),
         (ROLE, {"placement": {"nodeSelector": {"a": "b"}}}, "placement.nodeSelector.a", "now"),
         (ROLE, role(restart={"attempts": 1}), "template.restart.attempts", "now"),
+        (ROLE, role(standby=True), "template.standby", "now"),
+        (ROLE, {"launchWaitSeconds": 60}, "launchWaitSeconds", "now"),
         (ROLE, role(env={"A": "b"}), "template.env.A", "rollout"),
         (ROLE, {"model": "other"}, "model", "rollout"),
         (role(tensorParallel=2), {"placement": {"hostsPerGroup": 2}}, "placement.hostsPerGroup", "rollout"),
