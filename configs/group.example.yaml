@@ -41,3 +41,4 @@ spec:
   health:
     hangSeconds: 300                # a stall with no other evidence ends the launch after this long
     warmup: true                    # run what compiles on first use before the endpoint is published
+    warmupServed: false             # with warmup: false, still run what the pool has been serving

@@ -166,8 +166,8 @@ class Drain(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Health(msgspec.Struct, frozen=True, kw_only=True):
-    """`hang`: how long a stall alone may last before the launch is ended. `warmup`: whether all code paths that
-    compile on first use run before the endpoint is published, or only those that the pool has been serving."""
+    """`hang`: how long a stall alone may last before the launch is ended. `warmup`: whether the code paths that
+    compile on first use run before the endpoint is published."""
 
     hang: float = 300.0
     warmup: bool = True
@@ -206,6 +206,7 @@ class GroupSpec(Record, frozen=True, kw_only=True):
     deterministic: bool = False
     engine_plugin: bool = True
     standby: bool = False
+    warmup_served: bool = False  # not in `health`, where a new field would change the hash of stored specs
     port: int = 0
     engine_args: list[str] = msgspec.field(default_factory=list)
     env: dict[str, str] = msgspec.field(default_factory=dict)

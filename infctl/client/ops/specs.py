@@ -198,4 +198,5 @@ def _template(spec: WorkerPart, role: str) -> GroupSpec:
             kill_grace=drain.kill_grace_seconds,
         ),
         health=Health(hang=spec.health.hang_seconds, warmup=spec.health.warmup),
+        warmup_served=spec.health.warmup_served,
     )

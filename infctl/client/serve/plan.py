@@ -23,6 +23,7 @@ from infctl.domain.engine.hub import repo_of
 from infctl.domain.errors import ConfigError, UsageError
 
 PORT = 30000  # SGLang's default, where its clients expect it
+ONLY_REPLICA_ATTEMPTS = 10  # one poison request may use four
 LOAD_DEADLINE = 3600  # plain SGLang has none, and a load may advance in ways that nobody can see
 _QUEUED = 1024
 _CPU_TOKENS = "32768"
@@ -96,7 +97,11 @@ def make_plan(
         placement = {}
     cpu = {"SGLANG_USE_CPU_ENGINE": "1", cores.BIND: cores.AUTO} if device == "cpu" else {}
     template = {"engine": engine.value, "python": python, "modelPath": path, **spec, "env": cpu | env}
-    template |= {"restart": {"loadDeadlineSeconds": LOAD_DEADLINE}, "health": {"warmup": warm_up}}
+    health = {"warmup": warm_up, "warmupServed": not warm_up}
+    restart = {"loadDeadlineSeconds": LOAD_DEADLINE}
+    if replicas == 1:
+        restart["attempts"] = ONLY_REPLICA_ATTEMPTS
+    template |= {"restart": restart, "health": health}
     if standby:
         template["standby"] = True
     pool = {"model": model, "replicas": replicas, "template": template, "placement": placement}

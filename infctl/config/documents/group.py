@@ -54,6 +54,7 @@ class HealthPart(Part):
 
     hang_seconds: SomeSeconds = 300.0
     warmup: bool = True
+    warmup_served: bool = False
 
 
 class WorkerPart(Part):

@@ -63,6 +63,7 @@ class HealthView(View, frozen=True, kw_only=True):
 
     hang_seconds: float
     warmup: bool
+    warmup_served: bool
 
 
 class HostView(View, frozen=True, kw_only=True):
@@ -362,7 +363,7 @@ def group_spec(spec: GroupSpec) -> GroupSpecView:
             deadline_seconds=drain.deadline,
             kill_grace_seconds=drain.kill_grace,
         ),
-        health=HealthView(hang_seconds=spec.health.hang, warmup=spec.health.warmup),
+        health=HealthView(hang_seconds=spec.health.hang, warmup=spec.health.warmup, warmup_served=spec.warmup_served),
     )
 
 

@@ -103,7 +103,8 @@ async def test_relaunch_warms_up_for_what_the_pool_served(tmp_path: Path) -> Non
         return set(re.findall(r"first use of (\w+)", Path(tmp_path, "node", "logs", f"{launch}.log").read_text()))
 
     pauses = ["--sim-first-use-seconds", "0.01"]
-    async with running(tmp_path, ["a"], tp=1, sim=pauses, restart={"firstDelaySeconds": 0.1}) as cluster:
+    health = {"warmup": False, "warmupServed": True}
+    async with running(tmp_path, ["a"], tp=1, sim=pauses, health=health, restart={"firstDelaySeconds": 0.1}) as cluster:
         (first,) = await cluster.ready("a")
         probed = list_first_uses(first.launch)
         chat = {"model": "tiny", "messages": [{"role": "user", "content": "hi"}], "max_tokens": 2, "seed": 7}
@@ -111,7 +112,9 @@ async def test_relaunch_warms_up_for_what_the_pool_served(tmp_path: Path) -> Non
             assert response.status == 200
         (await cluster.rank("a", 0)).kill()
         (relaunched,) = await cluster.ready("a", above=first.generation)
-        await cluster.apply_groups(["b"], tp=1, sim=pauses)
-        (peer,) = await cluster.ready("b")
+        await cluster.apply_groups(["b"], tp=1, sim=pauses, health=health)
+        await cluster.apply_groups(["off"], tp=1, sim=pauses, health={"warmup": False})
+        peer, without_warmup = await cluster.ready("b", "off")
+        assert list_first_uses(without_warmup.launch) == probed
         for endpoint in (relaunched, peer):
             assert list_first_uses(endpoint.launch) - probed == {"sampled", "seeded"}

@@ -311,7 +311,9 @@ class GroupExecutor:
 
     async def _warm_up(self, launch: Launch) -> list[str]:
         """Warm the engine up, and return the names of the steps that it skips as unsafe."""
-        wanted = FEATURES if launch.spec.health.warmup else await features.read_recent(self._context, launch.spec.pool)
+        wanted = FEATURES if launch.spec.health.warmup else frozenset()
+        if not wanted and launch.spec.warmup_served:
+            wanted = await features.read_recent(self._context, launch.spec.pool)
         if not wanted or launch.ending:
             return []
         assert launch.engine is not None and launch.canary is not None
