@@ -63,7 +63,7 @@ class HealthView(View, frozen=True, kw_only=True):
 
     hang_seconds: float
     warmup: bool
-    warmup_served: bool
+    warmup_served: bool = False
 
 
 class HostView(View, frozen=True, kw_only=True):

@@ -48,6 +48,7 @@ items:
     health:
       hangSeconds: 300.0
       warmup: true
+      warmupServed: false
   status:
     phase: Ready
     reason: null
@@ -130,6 +131,7 @@ items:
     health:
       hangSeconds: 300.0
       warmup: true
+      warmupServed: false
   status:
     phase: null
     reason: null
