@@ -74,7 +74,7 @@ class Valkey:
         self.servers: list[Server] = []
         self._tls: dict[str, str] = {}
         if tls:
-            authority = Authority(folder / "tls")
+            authority = self.authority = Authority(folder / "tls")
             authority.issue("valkey")
             self._tls = dict(zip(("ca", "cert", "key"), map(str, authority.files("valkey").paths), strict=True))
         self.settings = {"passwordFile": str(folder / "password"), **self._tls}

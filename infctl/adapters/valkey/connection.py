@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import re
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from functools import cache
@@ -19,12 +20,15 @@ from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 from redis.credentials import CredentialProvider
 
+from infctl.adapters.etcd.tls import stamp
 from infctl.domain.errors import RequestStoreUnavailable, StoreFull
 from infctl.ports.request_store import RequestStoreAddress, RequestStoreCredentials
+from infctl.ports.tls import TlsFiles
 
 Command = tuple[str | bytes | int, ...]
 MAX_CALLS = 32  # at a time; each takes a connection to every server that it needs
 TIMEOUT = 2.5  # below the journal's timeout, so that the client itself notices a silent primary and looks again
+SENTINEL_TIMEOUT = 1.0  # they are asked in turn, so a call must outlast the silent ones
 CREDENTIALS_HINT = (
     "gateways take the password and certificates from requestStore in gateway.yaml; "
     "infctl and node daemons from INFCTL_REQUEST_STORE_PASSWORD_FILE, _USER, _CA, _CERT and _KEY"
@@ -49,17 +53,26 @@ class Connection:
 
     def __init__(self, address: RequestStoreAddress, credentials: RequestStoreCredentials) -> None:
         self._url = address.url
+        self._address = address
+        self._credentials = credentials
+        self._tls = credentials.tls or TlsFiles()
         self._calls = asyncio.Semaphore(MAX_CALLS)
         self._sentinels: list[Redis] = []
         self.client: Any
-        options = _build_options(address, credentials)
+        self._build_client()
+
+    def _build_client(self) -> None:
+        self._tls_stamp = stamp(self._tls)
+        address = self._address
+        options = _build_options(address, self._credentials)
         if address.mode == "cluster":
             nodes = [ClusterNode(host, port) for host, port in address.hosts]
             self.client = RedisCluster(
                 startup_nodes=nodes, require_full_coverage=False, dynamic_startup_nodes=False, **options
             )
         elif address.mode == "sentinel":
-            sentinel = Sentinel(address.hosts, sentinel_kwargs=options, **options)
+            timeouts = {"socket_timeout": SENTINEL_TIMEOUT, "socket_connect_timeout": SENTINEL_TIMEOUT}
+            sentinel = Sentinel(address.hosts, sentinel_kwargs=options | timeouts, **options)
             self._sentinels = sentinel.sentinels
             self.client = sentinel.master_for(address.primary)
         else:
@@ -79,10 +92,20 @@ class Connection:
         except (exceptions.RedisError, exceptions.RedisClusterException, OSError, UnicodeError) as error:
             if isinstance(error, exceptions.ReadOnlyError) and isinstance(self.client, Redis):
                 await self.client.connection_pool.disconnect()  # after a failover, its name points to another server
+            await self._reload_certificates()
+            reason = re.sub(r"<redis\..*?> - \S+ ", "", str(error))  # Sentinel's lists every option of its clients
             # Sentinel and Cluster report a refusal only in the text of their own errors
-            is_refusal = any(word in str(error).lower() for word in ("auth", "password", "permission", "certificate"))
+            is_refusal = any(word in reason.lower() for word in ("auth", "password", "permission", "certificate"))
             hint = CREDENTIALS_HINT if is_refusal else RequestStoreUnavailable.hint
-            raise RequestStoreUnavailable(f"{self._url}: {str(error)[:300]}", hint=hint) from None
+            raise RequestStoreUnavailable(f"{self._url}: {reason[:300]}", hint=hint) from None
+
+    async def _reload_certificates(self) -> None:
+        """Replace the client if the files have changed, because it reconnects with those that it read first."""
+        if stamp(self._tls) == self._tls_stamp:
+            return
+        old_clients = (self.client, *self._sentinels)
+        self._build_client()
+        await asyncio.gather(*(client.aclose() for client in old_clients), return_exceptions=True)
 
     async def execute(self, commands: Sequence[Command]) -> list[Any]:
         """Send independent commands in one round trip. A script's text is sent only if its server lacks it."""

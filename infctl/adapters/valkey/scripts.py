@@ -5,7 +5,11 @@ partition; a key's name is the name of its index followed by its member. Revisio
 microseconds, so one that a failover has lost is not given out again.
 """
 
-_EXPIRE = """
+_PRELUDE = """
+-- While a Cluster moves this slot, a key on the other server would look absent. A command with several keys, of which
+-- one is missing, fails during that time, and so ends the script before it has read or written anything.
+redis.call('EXISTS', KEYS[1], KEYS[1] .. ' ')
+
 local function expire(index, member, ttl)
   redis.call('PEXPIRE', index .. member, ttl)
   if redis.call('PTTL', index) < tonumber(ttl) then redis.call('PEXPIRE', index, ttl) end
@@ -15,7 +19,7 @@ end
 # ARGV[1] is JSON: the comparisons, and the operations of both branches. They refer to KEYS and ARGV by position.
 # Returns whether the comparisons held, and each operation's result.
 TRANSACTION = (
-    _EXPIRE
+    _PRELUDE
     + """
 local function list(index, op)
   if not op.prefix then return redis.call('EXISTS', index .. op.member) == 1 and {op.member} or {} end
@@ -98,7 +102,7 @@ return {succeeded and 1 or 0, results}
 
 # KEYS: an index. ARGV: a member, a lease and milliseconds. Sets the key's expiry, if it is still on that lease.
 RENEW = (
-    _EXPIRE
+    _PRELUDE
     + """
 if redis.call('HGET', KEYS[1] .. ARGV[1], 'lease') ~= ARGV[2] then return 0 end
 expire(KEYS[1], ARGV[1], ARGV[3])
