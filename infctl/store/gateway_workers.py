@@ -53,6 +53,8 @@ def merge_stats(documents: Iterable[Mapping[str, Any] | None], *, is_summed: boo
                     merged[key] = sorted(set(before) & set(value))
                 case list(before), list():
                     merged[key] = before + [entry for entry in value if entry not in before]
+                case bool(before), bool() if key == "request_store_available":
+                    merged[key] = before and value
                 case bool(before), bool():
                     merged[key] = before or value
                 case int(before) | float(before), int() | float():

@@ -6,11 +6,12 @@ from collections.abc import Iterator, Sequence
 
 from infctl.ports.request_store import PrimaryStatus
 from infctl.view.doctor.cluster_report import Check
+from infctl.view.doctor.store_checks import FULL, NO_JOURNAL
 from infctl.view.state.snapshot import Snapshot
 
 NAME = "request-store"
 MIN_VERSION = 7
-NEARLY_FULL = 0.8
+NEARLY_FULL = 0.9 * NO_JOURNAL  # gateways keep a full store just below their limit
 
 
 def check_primaries(url: str, primaries: Sequence[PrimaryStatus]) -> list[Check]:
@@ -33,7 +34,8 @@ def _find_problems(url: str, primary: PrimaryStatus) -> Iterator[Check]:
     if not primary.max_bytes:
         yield Check(NAME, "warn", f"{url} has no memory limit", "set maxmemory")
     elif (used := primary.used_bytes / primary.max_bytes) > NEARLY_FULL:
-        yield Check(NAME, "bad" if used >= 1 else "warn", f"{url} uses {used:.0%} of maxmemory", "raise maxmemory")
+        message = f"{url} uses {used:.0%} of maxmemory; at {NO_JOURNAL:.0%}, new streams are not journalled"
+        yield Check(NAME, "bad" if used >= FULL else "warn", message, "raise maxmemory")
 
 
 def check_gateways(snapshot: Snapshot) -> Iterator[Check]:

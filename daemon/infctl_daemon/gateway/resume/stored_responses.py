@@ -141,4 +141,4 @@ class StoredResponses(StreamObserver):
 
 
 def _unavailable(error: StoreError) -> ClientError:
-    return ClientError(ErrorType.UNAVAILABLE, f"stored responses need etcd, which is unavailable: {error.message}")
+    return ClientError(ErrorType.UNAVAILABLE, f"the store of responses is unavailable: {error.message}")

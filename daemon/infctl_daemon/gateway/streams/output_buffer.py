@@ -68,4 +68,4 @@ class OutputBuffer:
     @staticmethod
     def refuse(subscriber: Subscriber) -> None:
         """Fail a subscriber because the journal is late."""
-        subscriber.fail(ErrorType.UNAVAILABLE, "timed out writing the last tokens to etcd")
+        subscriber.fail(ErrorType.UNAVAILABLE, "timed out writing the last tokens to the journal")
