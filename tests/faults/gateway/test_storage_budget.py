@@ -131,6 +131,7 @@ async def test_large_conversation_evicts_no_other_key(cluster):
     await respond(cluster, cluster.url, "cal", "Go on", previous_response_id=turn)
 
 
+@pytest.mark.long
 async def test_key_loses_its_own_oldest_responses(cluster):
     oldest = {name: await respond(cluster, cluster.spare, name, "Hello") for name in ("bob", "dee")}
     await wait_until_stored(cluster, oldest["dee"])
@@ -147,11 +148,20 @@ async def test_key_loses_its_own_oldest_responses(cluster):
     await respond(cluster, cluster.url, "dee", "Go on", previous_response_id=newest)
 
 
-@pytest.mark.parametrize(
-    ("tokens", "mode"), [(150_000, "interval"), pytest.param(1_000_000, "sync", marks=pytest.mark.long)]
-)
-async def test_takeover_of_long_prompt(cluster, tokens, mode):
-    prompt = random.Random(1).choices(range(20, 200), k=tokens)
+async def test_takeover_of_long_prompt(cluster):
+    await assert_takeover(cluster, 150_000, "interval")
+
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+async def test_takeover_of_million_tokens_on_default_etcd(tmp_path):
+    async with two_gateways(tmp_path) as cluster:
+        await assert_takeover(cluster, 1_000_000, "interval")
+        await assert_takeover(cluster, 1_000_000, "sync")
+
+
+async def assert_takeover(cluster, tokens, mode):
+    prompt = random.Random(mode).choices(range(20, 200), k=tokens)
     body = {"model": "tiny", "prompt": prompt, "max_tokens": 100, "temperature": 0, "ignore_eos": True}
     url = f"{cluster.url}/v1/completions"
     expected = (await cluster.http.post(url, json=body)).json()["choices"][0]["text"]
@@ -184,6 +194,7 @@ async def test_deleted_running_response_leaves_etcd(cluster):
     assert [kv.key for kv in stored if b"my secret" in kv.value or "@blocks.eve" in kv.key] == []
 
 
+@pytest.mark.long
 async def test_agent_session_is_stored_once(tmp_path):
     """Steps alternate between the gateways. A token counts as four bytes, as an id and as text."""
     ids = random.Random(1).choices(range(20, 200), k=120_000 + 19 * 870)

@@ -11,7 +11,7 @@ from tests.support.etcd import BINARIES, live_etcd, store_on
 from tests.support.storage import make_blocks
 from tests.support.valkey import running_valkey
 
-pytestmark = [pytest.mark.faults, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.faults, pytest.mark.long, pytest.mark.timeout(600)]
 STEPS = [120_000, *[870] * 19]  # new tokens, of four bytes each
 
 
@@ -27,7 +27,7 @@ async def store(request, tmp_path):
             await store.close()
 
 
-@pytest.mark.parametrize("sessions", [1, pytest.param(50, marks=pytest.mark.long)])
+@pytest.mark.parametrize("sessions", [1, 50])
 async def test_sessions_store_at_most_twice_their_content(store, sessions):
     blocks = make_blocks(store)
     values = {}

@@ -89,6 +89,7 @@ def configure(cluster, name, value):
         server.client.config_set(name, value)
 
 
+@pytest.mark.long
 async def test_requests_write_nothing_to_etcd(cluster):
     before = (await cluster.store.status()).revision
     assert (await watch(cluster.url, body(tokens=5), headers=SYNC | {"idempotency-key": "quiet"})).finish
@@ -104,6 +105,7 @@ async def test_requests_write_nothing_to_etcd(cluster):
     assert not [kv.key for kv in written if kv.key.startswith(cluster.keys.request_data) or b"stream/" in kv.value]
 
 
+@pytest.mark.long
 async def test_commands_find_streams(cluster):
     cluster.spawn("watch", [str(BIN / "infctl"), "get", "streams", "--watch"])
     seen, task = await start_stream(cluster.url, body(tokens=ENDLESS), group="a")
@@ -132,12 +134,31 @@ async def test_drain_counts_moved_streams(cluster):
     assert "1 moved" in out
 
 
+@pytest.mark.long
 async def test_doctor_checks_eviction(cluster):
     assert "noeviction, " in (await cluster.cli("doctor"))[1]
     configure(cluster, "maxmemory-policy", "allkeys-lru")
     code, out, _ = await cluster.cli("doctor")
     configure(cluster, "maxmemory-policy", "noeviction")
     assert code and "allkeys-lru" in out
+
+
+@pytest.mark.long
+async def test_doctor_reports_a_spent_budget(cluster):
+    for server in cluster.servers:
+        server.client.config_set("maxmemory", int(server.client.info()["used_memory"] / 0.7))
+    _, out, _ = await cluster.cli("doctor")
+    configure(cluster, "maxmemory", "1gb")
+    assert "raise maxmemory" in out
+
+
+@pytest.mark.long
+async def test_commands_name_a_missing_variable(cluster, monkeypatch):
+    monkeypatch.delitem(cluster.env, "INFCTL_REQUEST_STORE_PASSWORD_FILE")
+    for command in (("streams", "ls"), ("doctor",)):
+        code, out, err = await cluster.cli(*command)
+        assert code and "INFCTL_REQUEST_STORE_PASSWORD_FILE" in out + err
+    await run_cli(cluster, "get", "groups")
 
 
 async def test_takeover_with_lost_tokens(cluster):
@@ -167,6 +188,7 @@ async def test_takeover_with_lost_tokens(cluster):
             await client.responses.cancel(response)
 
 
+@pytest.mark.long
 async def test_lost_idempotency_key_runs_no_tool_twice(cluster):
     output = '[TOOL_CALLS] [{"name": "pay", "arguments": {}}, {"name": "pay", "arguments": {}}]'
     chat = {
@@ -187,6 +209,7 @@ async def test_lost_idempotency_key_runs_no_tool_twice(cluster):
     assert await claim_calls("water") == ["run", "run"]
 
 
+@pytest.mark.long
 async def test_data_in_etcd_is_still_read(cluster):
     url = await start_gateway(cluster, "on-etcd", [str(BIN / "infctl-gateway")])
     turn = (await post(f"{url}/v1/responses", TURN)).json()
@@ -209,7 +232,8 @@ async def test_data_in_etcd_is_still_read(cluster):
     assert last.status_code == 200, last.text
 
 
-@pytest.mark.parametrize("fault", [pytest.param("frozen", marks=pytest.mark.long), "full", "down"])
+@pytest.mark.long
+@pytest.mark.parametrize("fault", ["frozen", "full", "down"])
 async def test_requests_survive_without_the_store(cluster, fault):
     for server in cluster.servers:
         if fault == "frozen":
