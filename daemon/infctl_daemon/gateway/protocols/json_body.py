@@ -48,7 +48,7 @@ def split_ids(body: bytes, fields: dict[str, msgspec.Raw], name: str) -> tuple[l
     after every SLICE_BYTES. A body of that size must be parsed in a thread.
     """
     text = memoryview(fields.get(name, b""))
-    if text[:1] != b"[":
+    if bytes(text[:1]) != b"[":
         return None, body
     ids: list[int] = []
     start = 1
