@@ -332,6 +332,7 @@ class Gateway:
             context, requests, self.response_store, self.takeover, peers, self.token_log
         )
         peers.on_response_deleted = responses.forget
+        peers.find_in_memory = responses.find_in_memory
         registry.observers.insert(registry.observers.index(requests), responses)
         self._access_log = AccessLog(settings.access_log) if settings.access_log else None
         usage = UsageMeter(

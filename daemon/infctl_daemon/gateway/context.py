@@ -45,6 +45,7 @@ class GatewayContext:
         self.url = self.peer = self.admin = ""  # where clients, gateways and operators reach us, once we listen
         self.valkey_url = ""  # of the request store, unless that is etcd
         self.old_peer_seen_at = float("-inf")  # of a gateway that cannot read split records
+        self.sibling_peers: dict[str, str] = {}  # the peer addresses of this gateway's other workers, by name
         self.loopback = loopback_id()
         self.incarnation = int.from_bytes(os.urandom(2), "big")
         self.counters: dict[str, int] = defaultdict(int)

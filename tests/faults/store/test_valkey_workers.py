@@ -3,6 +3,7 @@
 import asyncio
 import json
 import random
+import signal
 
 import httpx
 import psutil
@@ -102,10 +103,18 @@ async def test_deleted_running_response_leaves_valkey(cluster):
         assert b"@blocks.eve" not in name and b"my secret" not in (server.hget(name, "value") or b"")
 
 
-async def test_conversation_continues_on_either_worker(cluster):
-    turn = None
-    for _ in range(10):
-        turn = await respond(cluster, cluster.url, "bob", "Go on", previous_response_id=turn)
+async def test_conversation_on_either_worker_needs_no_store(cluster):
+    turn = await respond(cluster, cluster.url, "bob", "Hello")
+    cluster.server.process.send_signal(signal.SIGSTOP)
+    try:
+        for _ in range(10):
+            turn = await respond(cluster, cluster.url, "bob", "Go on", previous_response_id=turn)
+    finally:
+        cluster.server.process.send_signal(signal.SIGCONT)
+    request = {"model": "tiny", "input": "Go on", "previous_response_id": turn}
+    for _ in range(4):
+        answer = await cluster.http.post(f"{cluster.url}/v1/responses", json=request, headers={"x-api-key": "eve"})
+        assert answer.status_code == 404
 
 
 async def test_streams_outlive_their_worker(cluster):

@@ -109,12 +109,14 @@ class Peers:
         self._key = key
         self._http = http
         self.on_response_deleted: Callable[[str], Awaitable[None]] | None = None
+        self.find_in_memory: Callable[[str], Awaitable[ResponseRecord | None]] | None = None
         self._probes: dict[tuple[str, int], asyncio.Task[OwnerProbe]] = {}
 
     def app(self) -> web.Application:
         app = web.Application(middlewares=[typed_errors, self._check])
         app.router.add_get("/v1/has/{id}", self._has)
         app.router.add_get("/v1/streams/{id}", self._show, allow_head=False)
+        app.router.add_get("/v1/responses/{id}", self._response_in_memory)
         app.router.add_post("/v1/responses/{id}", self._response)
         app.router.add_delete("/v1/responses/{id}", self._forget_response)
         return app
@@ -152,6 +154,27 @@ class Peers:
         """Return the record of a local request of the Responses API."""
         found, cancel = self._requests.find(request.match_info["id"]), bool_param(request, "cancel", default=False)
         return json_response(await local_record(found, principal_of(request), cancel=cancel))
+
+    async def _response_in_memory(self, request: web.Request) -> web.Response:
+        if self.find_in_memory is not None and (record := await self.find_in_memory(request.match_info["id"])):
+            return json_response(record)
+        return web.Response(status=404)
+
+    async def find_at_siblings(self, named: str) -> ResponseRecord | None:
+        """Return a finished response from the memory of this gateway's other workers."""
+        limit = aiohttp.ClientTimeout(total=PROBE_TIMEOUT)
+
+        async def fetch(peer: str) -> ResponseRecord | None:
+            url = f"{peer}/v1/responses/{named}"
+            tls = self._tls.towards(peer)
+            with contextlib.suppress(aiohttp.ClientError, TimeoutError):
+                async with self._http.get(url, headers=self._headers(), timeout=limit, **tls) as reply:
+                    if reply.status == 200:
+                        return decode(ResponseRecord, await reply.read())
+            return None
+
+        records = await asyncio.gather(*map(fetch, self._context.sibling_peers.values()))
+        return next(filter(None, records), None)
 
     async def _forget_response(self, request: web.Request) -> web.Response:
         if self.on_response_deleted is not None:

@@ -68,14 +68,19 @@ class StoredResponses(StreamObserver):
         await self.store.drain(until - self.context.now())
 
     async def find_history(self, response: str, principal: Principal) -> ResponseRecord:
-        """As `find`, but a response in memory does not wait for the store."""
-        request = request_of_response(response)
+        """As `find`, but a response in the memory of any of the gateway's workers does not wait for the store."""
+        if request := request_of_response(response):
+            record = await self.find_in_memory(request) or await self.peers.find_at_siblings(request)
+            if record is not None and principal.may_access(record.principal):
+                return record
+        return await self.find(response, principal)
+
+    async def find_in_memory(self, request: str) -> ResponseRecord | None:
         if saving := self._saving.get(request):
             await asyncio.wait([saving])
         record = await self.store.get_cached(request)
-        if record is None or not principal.may_access(record.principal):
-            return await self.find(response, principal)
-        self.context.spawn(self.store.check_deleted(request))  # by a gateway that could not tell us
+        if record is not None:
+            self.context.spawn(self.store.check_deleted(request))  # by a gateway that could not tell us
         return record
 
     async def find(self, response: str, principal: Principal, *, cancel: bool = False) -> ResponseRecord:

@@ -52,6 +52,7 @@ class PeerState:
 
     def _replace(self, kvs: tuple[KeyValue, ...]) -> None:
         self._reports.clear()
+        self._context.sibling_peers.clear()
         for kv in kvs:
             self._changed(kv.key, kv.value)
         self.refresh()
@@ -60,6 +61,7 @@ class PeerState:
         name = key.removeprefix(self._context.keys.gateways)
         if value is None:
             self._reports.pop(name, None)
+            self._context.sibling_peers.pop(name, None)
         elif name in self._reports or len(self._reports) < MAX_PEERS:
             try:
                 record = decode(GatewayRecord, value)
@@ -68,6 +70,8 @@ class PeerState:
             except BadRecord as error:
                 log.warning("store.bad_record", key=key, why=error.message)
                 return
+            if record.worker_of and record.worker_of == self._context.worker_of and name != self._context.name:
+                self._context.sibling_peers[name] = record.peer
             load = {launch: one.streams for launch, one in record.launches.items()}
             demands = {model: [Demand(*row) for row in rows] for model, rows in record.demands.items()}
             self._reports[name] = PeerReport(self._context.now(), load, record.trials, demands, record.queued_by_model)
