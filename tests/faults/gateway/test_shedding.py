@@ -1,33 +1,54 @@
 """A gateway that lacks CPU refuses new requests, keeps its streams, and holds nothing against the engines."""
 
 import asyncio
+import sys
 
 import psutil
 import pytest
 
-from tests.support.cluster import running
+from tests.support.cluster import BIN, running
 from tests.support.cpu_flood import count_blame, flood
 from tests.support.scrape import scrape
 from tests.support.stream_client import Seen, body, until, watch
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(400)]
 
+SIM = ("--sim-decode-seconds", "0.1", "--max-total-tokens", "1000000")
+# On a busy host, the default of ten CPU seconds takes minutes to use up.
+SHED_EARLY = f"""
+import runpy
+from infctl_daemon.gateway.server import shedding
+shedding.TOLERATED_CPU_SECONDS = 1.0
+runpy.run_path({str(BIN / "infctl-gateway")!r}, run_name="__main__")
+"""
+GATEWAYS = [
+    pytest.param((sys.executable, "-c", SHED_EARLY), id="early"),
+    pytest.param((), id="default", marks=pytest.mark.long),
+]
 
-async def test_gateway_out_of_cpu_sheds_and_blames_no_worker(tmp_path):
-    async with running(tmp_path, tp=1, sim=("--sim-decode-seconds", "0.1", "--max-total-tokens", "1000000")) as cluster:
+
+async def test_busy_host_sheds_nothing(tmp_path):
+    async with running(tmp_path, ["a"], tp=1) as cluster:
+        gateway = psutil.Process(cluster.processes["gateway"].pid)
+        requests = []
+        for _ in range(12):
+            gateway.suspend()
+            requests.append(asyncio.create_task(watch(cluster.url, body(tokens=1))))
+            await asyncio.sleep(0.6)
+            gateway.resume()
+            await asyncio.sleep(0.03)
+        assert {seen.status for seen in await asyncio.gather(*requests)} == {200}
+
+
+@pytest.mark.parametrize("gateway", GATEWAYS)
+async def test_gateway_out_of_cpu_sheds_and_blames_no_worker(tmp_path, gateway):
+    async with running(tmp_path, tp=1, sim=SIM, gateway=gateway) as cluster:
         streams = [Seen() for _ in range(40)]
         tasks = [asyncio.create_task(watch(cluster.url, body(tokens=4000), seen, timeout=400)) for seen in streams]
         await until(lambda: all(seen.ids for seen in streams), 60, "a burst is served")
 
         async def is_served():
             return (await watch(cluster.url, body(tokens=1))).status == 200
-
-        gateway = psutil.Process(cluster.processes["gateway"].pid)
-        gateway.suspend()
-        during_pause = asyncio.create_task(is_served())
-        await asyncio.sleep(1.0)
-        gateway.resume()
-        assert await during_pause
 
         async with flood(cluster.url) as codes:
             await until(lambda: codes["gateway_overloaded"], 180, "requests are shed")

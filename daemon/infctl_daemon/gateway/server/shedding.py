@@ -2,6 +2,7 @@
 
 A probe waits in line with the engines' frames, so its delay is that of a token. CPU use would not do: frames are read
 in larger batches under load, so a process at 100 % may be well on time, and one under a CPU quota never gets there.
+Lateness is counted in the process's own CPU time, because refusing requests cannot cure a paused or busy host.
 """
 
 from __future__ import annotations
@@ -22,29 +23,31 @@ from infctl_daemon.gateway.upstream.poller import FastPath, Poller
 
 PROBE_SECONDS = 0.25
 LATE_SECONDS = 0.2
-TOLERATED_SECONDS = 5.0
-MAX_STEP_SECONDS = 1.0  # what a pause of the process counts for, however long it was
+IDLE_CPU_SECONDS = 0.05  # with less work than this between two probes, the delay is the host's
+TOLERATED_CPU_SECONDS = 10.0  # enough for a burst of a thousand chats
+MARGIN_CPU_SECONDS = 1.0  # so that a lasting overload is not tolerated anew after each probe that is on time
+STUCK_SECONDS = 10.0  # half the time after which the supervisor or systemd kills a silent process
+STUCK_CPU_SECONDS = 1.0
 LOG_SECONDS = 60.0
 log = structlog.get_logger()
 
 
 @dataclass(frozen=True, slots=True)
 class Lag:
-    """`behind` is the time spent late less the time spent on time, in seconds; `delay` is the latest probe's."""
+    """`behind` is the CPU time used while late less the time spent on time; `delay` is the latest probe's."""
 
     behind: float = 0.0
     delay: float = 0.0
+    is_overloaded: bool = False
 
     def add_probe(self, delay: float, cpu_seconds: float) -> Lag:
         """`cpu_seconds` is what the process has used since the probe before."""
-        step = min(PROBE_SECONDS + delay, MAX_STEP_SECONDS + cpu_seconds)
-        if delay < LATE_SECONDS:
-            return Lag(max(0.0, self.behind - step), delay)
-        return Lag(min(self.behind + step, TOLERATED_SECONDS + MAX_STEP_SECONDS), delay)
-
-    @property
-    def is_overloaded(self) -> bool:
-        return self.behind >= TOLERATED_SECONDS and self.delay >= LATE_SECONDS
+        if delay < LATE_SECONDS or cpu_seconds < IDLE_CPU_SECONDS:
+            return Lag(max(0.0, self.behind - PROBE_SECONDS - delay), delay)
+        limit = TOLERATED_CPU_SECONDS + MARGIN_CPU_SECONDS
+        is_stuck = delay >= STUCK_SECONDS and cpu_seconds >= STUCK_CPU_SECONDS
+        behind = limit if is_stuck else min(self.behind + cpu_seconds, limit)
+        return Lag(behind, delay, is_overloaded=behind >= TOLERATED_CPU_SECONDS)
 
 
 class LoadShedder:
