@@ -439,6 +439,7 @@ class Gateway:
                 deadline.reschedule(self.context.now() + ROUTES_WAIT)
                 while len(self.table.endpoints()) < routable or not all(lease.current() for lease in leases):  # noqa: ASYNC110
                     await asyncio.sleep(0.05)
+                await self._launches.wait_until_listed()
         if routable and not self.table.ready.is_set():
             message = f"no routing table after {TABLE_WAIT:g} s, so the running gateway keeps its ports"
             raise NotReady(message, hint="check the etcd endpoints and certificates")

@@ -7,10 +7,11 @@ import contextlib
 import re
 
 import openai
+import psutil
 import pytest
 
 from infctl.store.records import Drain
-from tests.support.cluster import running
+from tests.support.cluster import BIN, running
 from tests.support.gpu_cluster import FAST, SPEC, watching
 from tests.support.gpus import FakeGpus
 from tests.support.one_replica import (
@@ -72,6 +73,17 @@ async def test_streams_outlive_two_crashes(tmp_path):
             assert await stream_chat(cluster.url)
         assert_whole(await streams, expected)
         assert all(any("attempt=3" in comment for comment in seen.comments) for seen in await streams)
+
+
+@pytest.mark.long
+async def test_requests_wait_in_a_replaced_gateway_worker(tmp_path):
+    async with one_group(tmp_path, wait=3, delay=300) as cluster:
+        url, _ = await cluster.spawn_gateway("edge", "edge", [str(BIN / "infctl-gateway"), "--workers", "2"])
+        await kill_engine(cluster)
+        for worker in psutil.Process(cluster.processes["edge"].pid).children():
+            worker.kill()
+        await until(lambda: cluster.log("edge").count("gateway.worker_lost") == 2, 60, "both workers are gone")
+        assert "launchWaitSeconds" in (await watch(url, body())).error["message"]
 
 
 async def test_wait_and_queue_are_bounded(tmp_path):

@@ -25,10 +25,11 @@ from infctl.store.records import Generation, GroupSpec, GroupStatus, NodeLease
 from infctl.store.stamp import now_ms
 from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.journal.watch import follow
-from infctl_daemon.gateway.routing.table import RoutingTable
+from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.streams.stream import Stream
 
 SETTING_POLL_SECONDS = 1.0
+LISTED_POLL_SECONDS = 0.05
 FORECAST_TTL_SECONDS = 0.1
 _FOLDERS = ("groups", "pools", "nodes")
 
@@ -36,7 +37,7 @@ _FOLDERS = ("groups", "pools", "nodes")
 class LaunchWatch:
     """Implements `LaunchRecords`."""
 
-    def __init__(self, *, context: GatewayContext, table: RoutingTable, store: Store) -> None:
+    def __init__(self, *, context: GatewayContext, table: RoutingWatcher, store: Store) -> None:
         self._context = context
         self._table = table
         self._store = store
@@ -114,7 +115,13 @@ class LaunchWatch:
             return ev.LaunchAwaited(state.epoch)
         return ev.NoWorker(state.epoch, no_worker.error, f"{no_worker.message}: {forecast}")
 
+    async def wait_until_listed(self) -> None:
+        """The caller sets the deadline."""
+        while self._unlisted and self._table.longest_launch_wait():  # noqa: ASYNC110
+            await asyncio.sleep(LISTED_POLL_SECONDS)
+
     async def run(self) -> None:
+        await self._table.ready.wait()
         while not self._table.longest_launch_wait():  # noqa: ASYNC110
             await asyncio.sleep(SETTING_POLL_SECONDS)
         async with asyncio.TaskGroup() as tasks:
