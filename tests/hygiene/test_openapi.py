@@ -88,7 +88,7 @@ def test_body_schemas_are_current() -> None:
 
 def test_paths_match_the_routes() -> None:
     routes = ClientRoutes(*(Mock() for _ in dataclass_fields(ClientRoutes)))
-    routes.responses, routes.tools = ResponsesRoutes(Mock()), ToolRoutes(Mock())
+    routes.responses, routes.tools = ResponsesRoutes(Mock(), Mock()), ToolRoutes(Mock())
     app = routes.app()
     served = {
         (route.resource.canonical, route.method.lower())
