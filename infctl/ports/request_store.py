@@ -95,7 +95,7 @@ class RequestStoreCredentials(Struct, frozen=True, kw_only=True):
 
     def read_password(self) -> str:
         """Return the first line of the password file. Raises OSError and UnicodeError."""
-        return self.password_file.read_text("utf-8-sig").partition("\n")[0] if self.password_file else ""
+        return self.password_file.read_text("utf-8-sig").partition("\n")[0].strip() if self.password_file else ""
 
 
 class PrimaryStatus(Struct, frozen=True, kw_only=True):

@@ -37,7 +37,7 @@ def test_certificate_needs_tls(tmp_path):
         load(tmp_path, url="valkey://a", ca="ca.pem")
 
 
-@pytest.mark.parametrize("content", [b"a b", b"a b\r\n", b"\xef\xbb\xbfa b\nmore"])
+@pytest.mark.parametrize("content", [b"a b", b"a b \n", b"a b\r\n", b"\xef\xbb\xbfa b\nmore"])
 def test_password_is_the_first_line(tmp_path, content):
     (tmp_path / "password").write_bytes(content)
     _, credentials = load(tmp_path, url="valkey://a", passwordFile=str(tmp_path / "password"))
