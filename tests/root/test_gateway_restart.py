@@ -23,7 +23,7 @@ UNIT, CONFIG = "infctl-gateway.service", "/etc/infctl/gateway.yaml"
 
 def install(systemd: RealSystemd, config: str) -> Path:
     """Install the unit, to run from a copy of the code. Return the file that holds its version."""
-    shutil.copytree(PROJECT / "infctl", systemd.shared / "infctl")
+    shutil.copytree(PROJECT / "infctl", systemd.shared / "infctl", dirs_exist_ok=True)
     systemd.write(CONFIG, config)
     systemd.run("infctl-noded", "install", "--gateway", "--force")
     own = f"[Service]\nEnvironment=PYTHONPATH=/srv/shared:{PROJECT}/daemon\n"
