@@ -199,7 +199,8 @@ async def _measure_sglang(rounds: int) -> dict[str, list[float]]:
                 env=engine.env | fast_start(),
                 health={"warmup": False},
             ) as cluster,
-            aiohttp.ClientSession() as http,
+            # SGLang closes idle connections after about the length of a round
+            aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True)) as http,
         ):
             (endpoint,) = await cluster.ready("a")
             secret = await cluster.one(cluster.keys.secret("a"), Secret)
