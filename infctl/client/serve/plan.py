@@ -79,7 +79,7 @@ def make_plan(
     env, skipped = _environment(os.environ)
     notes = [*arguments.notes, *skipped]
     device = value_of(arguments.rest, "--device") or ("cpu" if env.get("SGLANG_USE_CPU_ENGINE") == "1" else "")
-    spec = _sizes(arguments, replicas, cpu=device == "cpu")
+    spec = _sizes(arguments, cpu=device == "cpu", shares_memory=replicas > 1 or standby)
     ranks = spec["tensorParallel"] * spec["pipelineParallel"] * spec["dataParallel"]
     try:
         python = host.find_python(python) if engine is Engine.SGLANG else sys.executable
@@ -159,7 +159,7 @@ def _model(arguments: SglangArguments, engine: Engine, layout: Layout, dry_run: 
     )
 
 
-def _sizes(arguments: SglangArguments, replicas: int, *, cpu: bool) -> dict[str, Any]:
+def _sizes(arguments: SglangArguments, *, cpu: bool, shares_memory: bool) -> dict[str, Any]:
     """Return the keys of a group that come from SGLang's flags. Raises UsageError."""
     number, rest = arguments.number, list(arguments.rest)
     dp = number("--dp-size", 1)
@@ -168,7 +168,7 @@ def _sizes(arguments: SglangArguments, replicas: int, *, cpu: bool) -> dict[str,
         rest, attention, dp = [*rest, "--attn-dp-size", str(dp)], dp, 1
     if cpu:
         defaults = {"--device": ["cpu"], "--sleep-on-idle": []}  # an idle engine would spin on its cores
-        if replicas > 1:  # each would claim most of the free memory
+        if shares_memory:  # one engine would claim most of the free memory
             defaults["--max-total-tokens"] = [_CPU_TOKENS]
         rest += [word for flag, value in defaults.items() if value_of(rest, flag) is None for word in (flag, *value)]
     # SGLang's own default for speculative decoding is 48, because drafts need memory for each request
