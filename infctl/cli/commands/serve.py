@@ -62,10 +62,12 @@ def serve(
 ) -> None:
     from infctl.cli import io
     from infctl.cli.runner import run_async
-    from infctl.client.serve import run
+    from infctl.client.serve import process, run
     from infctl.client.serve.arguments import read_arguments
     from infctl.client.serve.plan import add_kv_store, make_plan, port_of
 
+    process.restart_in_utf8()
+    process.fork_if_init()
     kind = parse_engine(engine)
     check_output(output or "yaml", "yaml")
     if output and not dry_run:

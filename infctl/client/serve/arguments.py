@@ -47,6 +47,9 @@ _TAKEN = {
     *("--max-running-requests", "--max-running-requests-cap", "--max-queued-requests"),
     *(*_SWITCHES, *_NEEDLESS, *_ONLY_DEFAULT),
 }
+_KEYS = ("--api-key", "--admin-api-key")
+# flags whose value is text even if it looks like a number or a boolean
+_TEXT = re.compile(r".*-(key|name|path|dir|folder|version|revision|certfile|keyfile)")
 _NUMBER = re.compile(r"(\d{1,12}(?:\.\d{1,6})?)([kMG]i?|Ki)?", re.ASCII)
 _UNITS = {None: 1, "k": 10**3, "M": 10**6, "G": 10**9, "Ki": 2**10, "Mi": 2**20, "Gi": 2**30}
 
@@ -146,7 +149,14 @@ def _from_file(path: Path) -> Iterator[str]:
             fail([document.problem((), "expected a mapping of SGLang's flags to their values")])
         for key, value in document.data.items():
             flag = f"--{key.replace('_', '-')}"
-            if value is True:
+            full_name = _taken_over(flag) or flag
+            spelling = document.spellings.get((key,))
+            if full_name in _KEYS and not (spelling or (isinstance(value, str) and value.strip())):
+                fail([document.problem((key,), "expected a key", "to serve without one, remove the line")])
+            is_switch = isinstance(value, bool) and full_name not in _TAKEN
+            if spelling and _TEXT.fullmatch(full_name) and not is_switch:
+                yield f"{flag}={spelling}"
+            elif value is True:
                 yield flag
             elif isinstance(value, list):
                 yield from (flag, *map(_argument_text, value)) if value else ()

@@ -30,6 +30,8 @@ _CPU_TOKENS = "32768"
 _FOR_ENGINE = re.compile(
     r"(SGL(ANG)?|(PY)?TORCH[A-Z]*|CU(DA|BLAS|DNN)|[NR]CCL|GLOO|TRITON|FLASHINFER|DG|NVSHMEM|UCX|NIXL|MC|MOONCAKE|LMCACHE"
     r"|OMP|MKL|KMP|HIP|ROCR|HSA|HF|TRANSFORMERS|TOKENIZERS)_.*|PYTHONPATH|LD_PRELOAD"
+    r"|(FI|OFI|EFA|IBV|RDMAV|MLX5|TILELANG|TVM|NVCC)_.*|CC|CXX|(C|CXX|CPP|LD)FLAGS|CPATH|C(PLUS)?_INCLUDE_PATH"
+    r"|LIBRARY_PATH|MAX_JOBS"
 )
 _READ_BY_INFCTL = ("CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER", "HF_TOKEN")
 
@@ -134,6 +136,11 @@ def _model(arguments: SglangArguments, engine: Engine, layout: Layout, dry_run: 
     given = arguments.text("--model-path")
     folder = os.path.expanduser(given)
     name = arguments.text("--served-model-name") or given
+    if ("://" in given and not repo_of(given)) or (given.endswith(".gguf") and not os.path.isdir(folder)):
+        raise UsageError(
+            "GGUF files and object-store paths are not supported: infctl reads config.json and the tokenizer itself",
+            hint="name a folder or the ID of a Hugging Face model",
+        )
     if ":" in name:
         raise UsageError(
             f"the model name {name!r} contains ':', which selects an adapter", hint="set --served-model-name"
@@ -222,6 +229,8 @@ def _environment(variables: Mapping[str, str]) -> tuple[dict[str, str], list[str
     """Return the variables that the engine would have read if started from this shell, and notes on those left out."""
     env, notes = {}, []
     for name, value in sorted(variables.items()):
+        if value and name.lower() in ("http_proxy", "https_proxy", "all_proxy"):
+            notes.append(f"{name} is not passed to the engine: download a draft model or an adapter first")
         if not _FOR_ENGINE.fullmatch(name) or name in _READ_BY_INFCTL:
             continue
         if why := engine_env.refusal(name) or ("it contains a password" if re.search(r"://[^/]*@", value) else ""):

@@ -193,3 +193,26 @@ def test_too_few_gpus_are_refused(serve, gpus, count, message):
     gpus.say(count=count)
     code, _, err = serve("org/model --replicas 2 --tp 2 --python true")
     assert code == 2 and message in err
+
+
+@pytest.mark.parametrize("name", ["3.10", "00123456", "1e3", "no"])
+def test_config_text_stays_as_typed(plan, tmp_path, name):
+    (tmp_path / "c.yaml").write_text(f"served-model-name: {name}\nrandom-seed: 1e3\n", encoding="utf-16")
+    pool, group, _ = plan(f"{SIM} --config c.yaml")
+    assert (pool["model"], group["engineArgs"]) == (name, ["--random-seed=1000"])
+
+
+@pytest.mark.parametrize("line", ["api-key:", "admin_api_key: ''", "api-key: []"])
+def test_config_refuses_an_empty_key(serve, tmp_path, line):
+    (tmp_path / "c.yaml").write_text(line)
+    code, _, err = serve(f"{SIM} --dry-run --config c.yaml")
+    assert code == 2 and "c.yaml:1" in err
+
+
+def test_proxy_fabric_and_compiler_variables(plan, monkeypatch):
+    names = {"FI_PROVIDER", "CPATH", "TILELANG_CACHE_DIR"}
+    for name in (*names, "https_proxy"):
+        monkeypatch.setenv(name, "value")
+    _, group, notes = plan(SIM)
+    assert names <= set(group["env"])
+    assert "https_proxy is not passed" in notes
