@@ -66,7 +66,7 @@ test-long: $(STAMP) sglang mooncake podman agents clients ## Run the tests that 
 	INFCTL_HYPOTHESIS=long $(BIN)/pytest tests/property
 
 .PHONY: test-root
-test-root: $(STAMP) root-tools promtool ## Run the tests that need root: a real systemd, and several hosts in network namespaces
+test-root: $(STAMP) root-tools promtool podman ## Run the tests that need root: a real systemd, and several hosts in network namespaces
 	$(BIN)/pytest -o testpaths=tests/root -m root $(ARGS)
 
 .PHONY: test-install

@@ -13,6 +13,8 @@ spec:
   role: unified                     # or prefill, decode
   engine: sglang                    # or sim
   python: /opt/sglang/bin/python    # SGLang's own environment, never infctl's
+  # image: docker.io/lmsysorg/sglang:latest   # in place of python; docs/operate/containers.md
+  # mounts: [/data/adapters]
   modelPath: /models/llama-3.1-8b   # or a Hugging Face id, owner/name[@ref]; then leave `tokenizer` out
   tokenizer: /models/llama-3.1-8b/tokenizer.json
   revision: ""                      # a prefix of the model's digest, or a label; empty: computed from the files

@@ -27,6 +27,11 @@ logLevel: info                      # debug, info, warning or error; reloaded on
 #   cacheDir: /data/huggingface     # under the systemd unit the default is /var/cache/infctl/huggingface/hub
 #   tokenFile: /etc/infctl/hf.token # for gated and private models; mode 0600
 
+# For groups with an image.
+# images:
+#   runtime: auto                   # podman, docker, or auto: the first of them that is installed
+#   allowedMounts: [/data/adapters, "/scratch:rw"]   # default: a spec may mount nothing
+
 # The read-only API: infctl logs reads engine output from it, and gateways check launches. On a non-loopback address it
 # requires a token or client certificates.
 readApi:

@@ -58,6 +58,8 @@ class Cause(StrEnum):
     ARGUMENTS_REFUSED = "arguments-refused"
     ENGINE_TOO_OLD = "engine-too-old"
     MODEL_REFUSED = "model-refused"
+    IMAGE_UNAVAILABLE = "image-unavailable"
+    RANKS_UNSEEN = "ranks-unseen"
     LOAD_TIMEOUT = "load-timeout"
     HOST_LOST = "host-lost"
     HOST_REBOOTED = "host-rebooted"
@@ -143,6 +145,14 @@ _TABLE: dict[Cause, Traits] = {
         Kind.START, Recovery.NEVER, Routing.STOP,
         hint="check the id in spec.modelPath; a gated or private model needs a token (hub.tokenFile in node.yaml)",
     ),
+    Cause.IMAGE_UNAVAILABLE: Traits(
+        Kind.START, Recovery.RESTART, Routing.STOP,
+        hint="check the image's name, and that the daemon's user can pull it with podman or Docker",
+    ),
+    Cause.RANKS_UNSEEN: Traits(
+        Kind.START, Recovery.NEVER, Routing.STOP,
+        hint="spec.python must run the engine as its own child; for a container, set spec.image instead",
+    ),
     Cause.LOAD_TIMEOUT: Traits(
         Kind.START, Recovery.RESTART, Routing.STOP, hint="is spec.restart.loadDeadlineSeconds long enough?"
     ),
@@ -166,6 +176,8 @@ _START = {
     "WrongRevision": Cause.WEIGHTS_WRONG,
     "InvalidConfig": Cause.ARGUMENTS_REFUSED,
     "EngineTooOld": Cause.ENGINE_TOO_OLD,
+    "ImageUnavailable": Cause.IMAGE_UNAVAILABLE,
+    "RanksUnseen": Cause.RANKS_UNSEEN,
     "HubRefused": Cause.MODEL_REFUSED,
 }
 # what torch and SGLang print when a device is out of memory

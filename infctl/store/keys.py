@@ -73,6 +73,12 @@ class Keys:
     def pool_features(self, pool: str) -> str:
         return f"{self.pools}{pool}/features/"
 
+    def pool_images(self, pool: str) -> str:
+        return f"{self.pools}{pool}/images/"
+
+    def pool_image(self, pool: str, template_hash: str, image: str) -> str:
+        return f"{self.pool_images(pool)}{template_hash}@{image.replace('/', '%2F')}"
+
     def pool_commit(self, pool: str, model: str) -> str:
         """`model` is a Hugging Face id with its ref."""
         return f"{self.pools}{pool}/commits/{model.replace('/', '%2F')}"

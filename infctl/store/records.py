@@ -13,6 +13,7 @@ import msgspec
 from infctl.domain.group.restart import LONGEST_LOAD
 from infctl.store.codec import Record
 from infctl.store.gpu_records import FindingRecord, GpuRecord
+from infctl.store.image_records import ImageSpec, PullStatus
 from infctl.store.kv_store import KvStore
 from infctl.store.replica_records import Autoscale, Placement, RolloutPolicy
 from infctl.store.routing_choice import RoutingChoice
@@ -34,6 +35,7 @@ class NodeLease(Record, frozen=True, kw_only=True):
     kv_events: bool = False  # it follows `LaunchPlan.kv_events`
     engine_plugin: bool = False  # it follows `LaunchPlan.engine_plugin`
     kv_store: bool = False  # it follows `LaunchPlan.kv_store`
+    images: bool = False  # it follows `GroupSpec.image`
 
 
 class NodeStatus(Record, frozen=True, kw_only=True):
@@ -48,6 +50,7 @@ class NodeStatus(Record, frozen=True, kw_only=True):
     gpus: list[GpuRecord] = msgspec.field(default_factory=list)
     gpu_findings: list[FindingRecord] = msgspec.field(default_factory=list)
     gpu_driver: str = ""
+    pulls: dict[str, PullStatus] = msgspec.field(default_factory=dict)  # by pool
     updated_at: str = ""
 
 
@@ -192,7 +195,8 @@ class GroupSpec(Record, frozen=True, kw_only=True):
     hosts: list[Host] = msgspec.field(default_factory=list)
     role: str = "unified"
     engine: str = "sglang"
-    python: str = ""
+    python: str | None = ""  # None with an image, so that 0.2.0 cannot read the spec and run it without one
+    image: ImageSpec | None = None
     model_path: str
     tokenizer: str = ""
     revision: str = ""

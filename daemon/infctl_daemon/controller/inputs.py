@@ -20,6 +20,7 @@ from infctl.domain.operations.planner.cluster import Cluster, DrainedBy, Gpu, Gr
 from infctl.domain.request.poison import PoisonCounts
 from infctl.store.controller_records import CONTROLLER
 from infctl.store.gateway_records import LaunchLoad
+from infctl.store.image_records import PullStatus
 from infctl.store.intent_records import Intent
 from infctl.store.records import GroupSpec, NodeSpec, NodeStatus, PoolSpec
 from infctl.store.spec_hash import template_hash
@@ -83,6 +84,7 @@ def _node(s: Snapshot, name: str, draining: bool) -> Node:
         gpus=convert(status.gpus, list[Gpu]),
         cordoned=spec.cordoned or draining or (s.is_alive(name) and unknown) or is_too_old(s, name),
         drained=bool(spec.drain) or draining,
+        knows_images=name not in s.node_leases or s.node_leases[name].images,
     )
 
 
@@ -149,6 +151,7 @@ def _pool(s: Snapshot, spec: PoolSpec) -> Pool:
     gateways = s.gateways.values()
     queued = sum(gateway.queued_by_model.get(model, 0) for gateway in gateways for model in models)
     poison = [counts for gateway in gateways for model, counts in gateway.poison.items() if model in models]
+    pulls = _find_open_pulls(s, spec)
     return Pool(
         spec=convert(spec, domain.PoolSpec),
         template_hash=template_hash(spec),
@@ -158,7 +161,24 @@ def _pool(s: Snapshot, spec: PoolSpec) -> Pool:
         refused_per_s=sum(gateway.refused_per_s.get(model, 0.0) for gateway in gateways for model in models),
         poison=PoisonCounts(sum(counts.suspects for counts in poison), sum(counts.finished for counts in poison)),
         is_probed=any(gateway.sends_probes for gateway in gateways),
+        missing_images={node: pull.message for node, pull in pulls.items()},
+        is_pulling=any(not pull.has_failed and s.is_alive(node) for node, pull in pulls.items()),
     )
+
+
+def _find_open_pulls(s: Snapshot, spec: PoolSpec) -> dict[str, PullStatus]:
+    """Return the hosts of the pool's groups that cannot run the images of its spec yet."""
+    if not any(role.template.image for role in spec.roles.values()):
+        return {}
+    revision = template_hash(spec)
+    pulls = {}
+    for node in {host.node for group in s.groups.values() if group.pool == spec.name for host in group.placement}:
+        pull = s.node_status[node].pulls.get(spec.name) if node in s.node_status else None
+        if pull is None or pull.template_hash != revision:
+            pull = PullStatus(template_hash=revision, message="its daemon has not begun the pull", has_failed=True)
+        if pull.message:
+            pulls[node] = pull
+    return pulls
 
 
 def _unreadable_pools(s: Snapshot) -> Iterator[str]:

@@ -164,8 +164,17 @@ def uses_gpus(spec: GroupSpec, host: int = 0) -> bool:
     return spec.engine != "sim" and device == "cuda"
 
 
+def python_of(spec: GroupSpec) -> str:
+    """Return the group's interpreter, on the host or in its image."""
+    if spec.image:
+        return spec.image.python or "python3"
+    return spec.python or sys.executable
+
+
 def group_env(spec: GroupSpec) -> dict[str, str]:
     """Return the group's own variables, for its engine and its GPU checks."""
+    if spec.image:
+        return dict(spec.env)
     path = spec.env.get("PATH") or os.environ.get("PATH") or os.defpath
     # SGLang compiles kernels with a bare `ninja`, which pip installs beside the interpreter
     return {**spec.env, "PATH": f"{Path(spec.python or sys.executable).absolute().parent}{os.pathsep}{path}"}
@@ -201,8 +210,7 @@ def build(
         problems.append("a multi-host launch needs the first host's address")
     if problems:
         raise ConfigError("; ".join(problems))
-    python = spec.python or sys.executable
-    argv = [python, "-m", _MODULE[spec.engine]]
+    argv = [python_of(spec), "-m", _MODULE[spec.engine]]
     argv += ["--model-path", spec.model_path, "--served-model-name", served_model, "--weight-version", revision]
     argv += ["--host", address, "--port", str(port), *tls]
     argv += _parallel(spec, rendezvous, host, leader)

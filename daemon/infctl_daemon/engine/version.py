@@ -8,7 +8,7 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -24,16 +24,17 @@ SUPPORTED = "infctl supports SGLang " + " to ".join(".".join(map(str, version)) 
 
 _TOKENIZER_WORKERS_SINCE = (1, 0, 1)
 _DEADLINE = 20.0
-_MISSING = 44
+NOT_INSTALLED = 44
 _QUERY = f"""
 import importlib.metadata, importlib.util, sys
 if importlib.util.find_spec("sglang") is None:
-    sys.exit({_MISSING})
+    sys.exit({NOT_INSTALLED})
 found = importlib.metadata.distribution("sglang")
 print(found.version, found.locate_file("sglang-" + found.version + ".dist-info"))
 """
 # by interpreter and PYTHONPATH: the version, and its dist-info folder, which any upgrade removes
 _cache: dict[tuple[str, str], tuple[str, Path]] = {}
+_image_cache: dict[str, str] = {}
 
 
 async def check(spec: GroupSpec, env: Mapping[str, str], warn: Callable[[str], None], **popen: Any) -> Version:
@@ -44,7 +45,28 @@ async def check(spec: GroupSpec, env: Mapping[str, str], warn: Callable[[str], N
     if spec.engine != "sglang":
         return ()
     python = spec.python or sys.executable
-    text = await asyncio.to_thread(_installed, python, env, popen)
+    return _judge(spec, python, await asyncio.to_thread(_installed, python, env, popen), warn)
+
+
+async def check_image(
+    spec: GroupSpec,
+    image_id: str,
+    run_code: Callable[[str], Awaitable[tuple[int | None, bytes]]],
+    warn: Callable[[str], None],
+) -> Version:
+    """As `check`. `run_code` returns the exit code and output of Python code in the group's image."""
+    assert spec.image is not None
+    key = repr((image_id, spec.image, spec.env.get("PATH"), spec.env.get("PYTHONPATH")))
+    if key not in _image_cache:
+        code, out = await run_code(_QUERY)
+        if code == NOT_INSTALLED:
+            raise StartFailed(f"SGLang is not installed in {spec.image.name}; check spec.image and spec.python")
+        if code == 0 and out.strip():
+            _image_cache[key] = os.fsdecode(out.strip().splitlines()[-1]).partition(" ")[0]
+    return _judge(spec, spec.image.name, _image_cache.get(key, ""), warn)
+
+
+def _judge(spec: GroupSpec, python: str, text: str, warn: Callable[[str], None]) -> Version:
     number = re.match(r"\d+(\.\d+){1,2}", text)
     version = tuple(map(int, number[0].split("."))) if number else ()
     # also if the version is unknown, because the engine might be open to anyone
@@ -73,7 +95,7 @@ def _installed(python: str, env: Mapping[str, str], popen: Mapping[str, Any]) ->
         done = subprocess.run(
             [python, "-c", _QUERY], env=env, stdin=subprocess.DEVNULL, capture_output=True, timeout=_DEADLINE, **popen
         )
-        if done.returncode == _MISSING:
+        if done.returncode == NOT_INSTALLED:
             raise StartFailed(f"SGLang is not installed in {python}; set spec.python to an interpreter that has it")
         if done.returncode == 0 and done.stdout.strip():
             text, _, folder = os.fsdecode(done.stdout.strip().splitlines()[-1]).partition(" ")

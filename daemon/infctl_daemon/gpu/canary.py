@@ -14,7 +14,7 @@ import math
 import os
 import re
 import time
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -37,6 +37,8 @@ _DEVICE_ERROR = re.compile(
     re.IGNORECASE,
 )
 _WEIGHT = {CheckResult.OK: 0, CheckResult.UNKNOWN: 1, CheckResult.BAD: 2}
+# takes the arguments, variables, deadline, `setup` and `begun` of `subprocess_runner.run`
+ImageRunner = Callable[[list[str], dict[str, str], float, float, Callable[[bytes], bool]], Awaitable[RunResult]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +72,7 @@ async def run_level2(
     user: EngineUser | None = None,
     setup: float = IMPORT_S,
     script: Path = CHECKS / "gemm.py",
+    run_in_image: ImageRunner | None = None,
 ) -> CanaryResult:
     """Run a matrix product on each of `gpus` (UUIDs or indexes; default: all) within `deadline` seconds.
 
@@ -83,7 +86,8 @@ async def run_level2(
 
     async def one(part: tuple[str, ...]) -> CanaryResult:
         async with turn:
-            return await _check(2, [python, str(script), "--device", device], part, deadline, setup, env, user)
+            argv = [python, str(script), "--device", device]
+            return await _check(2, argv, part, deadline, setup, env, user, run_in_image)
 
     found = await asyncio.gather(*(one((gpu,)) for gpu in gpus)) if gpus else [await one(())]
     worst = max(found, key=lambda result: _WEIGHT[result.answer])
@@ -115,6 +119,7 @@ async def run_level3(
     user: EngineUser | None = None,
     setup: float = IMPORT_S,
     script: Path = CHECKS / "allreduce.py",
+    run_in_image: ImageRunner | None = None,
 ) -> CanaryResult:
     """Run an all-reduce over `gpus` (default: all), one rank each, within `deadline` seconds.
 
@@ -123,7 +128,7 @@ async def run_level3(
     if busy:
         return _refused(3, gpus, busy)
     argv = [python, str(script), "--device", device, "--ranks", str(ranks or len(gpus))]
-    return await _check(3, argv, gpus, deadline, setup, env, user)
+    return await _check(3, argv, gpus, deadline, setup, env, user, run_in_image)
 
 
 def _refused(level: int, gpus: tuple[str, ...], busy: str) -> CanaryResult:
@@ -138,13 +143,18 @@ async def _check(
     setup: float,
     extra: Mapping[str, str] | None,
     user: EngineUser | None,
+    run_in_image: ImageRunner | None,
 ) -> CanaryResult:
     began = time.monotonic()
     own = {"CUDA_DEVICE_ORDER": "PCI_BUS_ID", "CUDA_VISIBLE_DEVICES": ",".join(gpus)} if gpus else {}
-    env = scrubbed_env(os.environ, {**(user.env() if user else {}), **(extra or {}), **own, "PYTHONUNBUFFERED": "1"})
+    env = {**(extra or {}), **own, "PYTHONUNBUFFERED": "1"}
     argv = [*argv, "--deadline", str(math.ceil(setup + deadline) + _SPARE)]
     try:
-        ended = await subprocess_runner.run(argv, env, deadline, setup=setup, begun=_imported, user=user)
+        if run_in_image is not None:
+            ended = await run_in_image(argv, env, deadline, setup, _imported)
+        else:
+            env = scrubbed_env(os.environ, {**(user.env() if user else {}), **env})
+            ended = await subprocess_runner.run(argv, env, deadline, setup=setup, begun=_imported, user=user)
     except OSError as error:
         why = f"{argv[0]} cannot be run: {error.strerror or error}"
         return CanaryResult(level, CheckResult.UNKNOWN, why, gpus=gpus)

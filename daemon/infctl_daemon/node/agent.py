@@ -57,7 +57,9 @@ from infctl_daemon.node.gpu.setup import GpuSettings
 from infctl_daemon.node.groups.cleanup import Cleanup
 from infctl_daemon.node.groups.group_loop import GroupLoop, policy, recorded_policy
 from infctl_daemon.node.groups.members import MemberRegistry
+from infctl_daemon.node.images import Images, ImageSettings
 from infctl_daemon.node.launch import hosts
+from infctl_daemon.node.launch.image_pulls import ImagePulls
 from infctl_daemon.node.launch.prepare import unsupported
 from infctl_daemon.node.launch.state import digest
 from infctl_daemon.node.watch_handler import WatchHandler
@@ -94,6 +96,7 @@ class NodeSettings:
     read_api: ReadApi = ReadApi()
     gpu: GpuSettings = GpuSettings()
     hub: HubSettings = HubSettings()
+    images: ImageSettings = ImageSettings()
     labels: dict[str, str] = field(default_factory=dict)
 
 
@@ -132,6 +135,12 @@ class Agent:
             earlier=state.node.lease, keep=state.save_lease, engines_at=s.address,
         )  # fmt: skip
         spare = SpareLease(store)
+        events = EventWriter(store, keys, s.node)
+        containers = replace(containers, user=s.engine_user)
+        images = Images(s.images, s.state_dir, containers, store, keys, events)
+        standbys = StateFile(s.state_dir / "standby")
+        recorded = [*states, *map(standbys.read, standbys.groups())]
+        images.runtime.abandon_all_but([group.launch for group in recorded if group.unfinished])
         engine_tls = EngineTls(s.engine_tls, s.address, s.run_dir / "tls", self._log) if s.engine_tls else None
         async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0, force_close=True)) as http:
             self._context = NodeContext(
@@ -144,7 +153,7 @@ class Agent:
                 keys=keys,
                 limits=self._limits,
                 claims=GroupTransactions(store, keys, s.node, spare),
-                events=EventWriter(store, keys, s.node),
+                events=events,
                 status=StatusWriter(store),
                 rank_keys=RankKeys(store, keys, lambda: self._membership.lease),
                 state=state,
@@ -155,7 +164,8 @@ class Agent:
                 engine_tls=engine_tls,
                 recorder=Recorder(f"noded-{s.node}"),
                 log=self._log,
-                containers=replace(containers, user=s.engine_user),
+                containers=containers,
+                images=images,
                 advertise=s.advertise,
                 hub=s.hub,
                 lease=lambda: self._membership.lease,
@@ -164,6 +174,7 @@ class Agent:
             for left in states:
                 if left.unfinished:
                     self._context.turns.found(left.group, left.launch)
+            self._pulls = ImagePulls(self._context, s.labels, self._publish_node_status)
             self._members = MemberRegistry(replace(self._context, state=parts))
             self._gpus = setup.make(s.gpu, self._context, self._loops, self._members, self._publish_node_status)
             self._api = self._read_api()
@@ -203,7 +214,7 @@ class Agent:
             self._start(context.engine_tls.run())
         if self._gpus is not None:
             self._start(self._gpus.run())
-        self._start(self._observe(observer), self._api.run())
+        self._start(self._observe(observer), self._api.run(), self._pulls.run())
         self._start(self._controller.run())
         controlling = self._tasks[-1]
         stopping = asyncio.ensure_future(self.stop.wait())
@@ -342,6 +353,7 @@ class Agent:
             cpus=os.cpu_count() or 0,
             memory_bytes=psutil.virtual_memory().total,
             groups=sorted(self._context.world.specs),
+            pulls=self._pulls.statuses,
             conditions=setup.conditions(self._settings.gpu, self._gpus),
         )
         if self._gpus is not None:

@@ -26,6 +26,7 @@ from infctl_daemon.node.cluster.status import StatusWriter
 from infctl_daemon.node.cluster.transactions import GroupTransactions
 from infctl_daemon.node.counters import NodeCounters
 from infctl_daemon.node.gpu_port import GpuPort, NoGpus
+from infctl_daemon.node.images import Images
 from infctl_daemon.node.launch_lock import LaunchLock
 from infctl_daemon.proc.drivers import DriverChoice
 from infctl_daemon.proc.ports import PortReservations
@@ -72,6 +73,7 @@ class NodeContext:
     http: aiohttp.ClientSession  # opens a new connection for each request
     kept: HttpPool
     engine_tls: EngineTls | None  # for new launches
+    images: Images
     recorder: Recorder
     log: Logger
     lease: Callable[[], int]

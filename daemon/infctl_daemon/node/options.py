@@ -18,6 +18,7 @@ from infctl_daemon.node.api.options import read_api
 from infctl_daemon.node.context import HubSettings
 from infctl_daemon.node.gpu.setup import GpuSettings
 from infctl_daemon.node.groups.cleanup import Cleanup
+from infctl_daemon.node.images import ImageSettings
 from infctl_daemon.proc.engine_user import EngineUser
 from infctl_daemon.runtime.etcd_options import add_etcd_options, find_etcd
 
@@ -105,6 +106,7 @@ def find_settings(args: argparse.Namespace) -> NodeSettings:
         found,
         labels=config.labels,
         hub=HubSettings(config.hub.cache_dir, Path(config.hub.token_file) if config.hub.token_file else None),
+        images=ImageSettings(config.images.runtime, tuple(config.images.allowed_mounts)),
         engine_tls=check_files(config.engine_tls.files(), "engineTls", "TLS of engines"),
         engine_user=EngineUser.named(config.engine_user),
         cleanup=Cleanup(config.cleanup.after_seconds, config.cleanup.logs),

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import re
 import struct
 import threading
 import time
@@ -157,13 +158,31 @@ def members(processes: list[Stat], main: ProcessId, known: frozenset[ProcessId] 
 
 def marked(variable: str, value: str) -> list[ProcessId]:
     """Find processes that still have `variable=value` in their initial environment."""
-    wanted = f"{variable}={value}".encode()
+    return _search("environ", f"{variable}={value}")
+
+
+def started_with(flag: str, value: str) -> list[ProcessId]:
+    """Find processes that have these two arguments, and their descendants."""
+    processes = frozenset(_search("cmdline", f"{flag}\0{value}"))
+    return [member.ident for member in members(snapshot(), ProcessId(-1, 0), processes)] if processes else []
+
+
+def is_init(pid: int) -> bool:
+    """Check whether the process is pid 1 of a pid namespace below ours."""
+    try:
+        return re.search(rb"\nNSpid:(\t\d+)+\t1\n", _read(f"/proc/{pid}/status")) is not None
+    except OSError:
+        return False
+
+
+def _search(file: str, text: str) -> list[ProcessId]:
+    wanted = os.fsencode(f"\0{text}\0")
     found = []
     for name in os.listdir(_PROC):
         if not name.isdigit():
             continue
         try:
-            words = (_PROC / name / "environ").read_bytes().split(b"\0")
+            words = b"\0" + (_PROC / name / file).read_bytes() + b"\0"
         except OSError:
             continue
         if wanted in words and (seen := stat(int(name))) is not None:

@@ -43,6 +43,10 @@ def serve(
     port: Annotated[str, typer.Option("--port", metavar="PORT", help="Port for clients. Default: 30000.")] = "",
     engine: Engine = "sglang",
     python: Annotated[str, typer.Option("--python", metavar="PATH", help="Interpreter that has SGLang.")] = "",
+    image: Annotated[str, typer.Option("--image", metavar="NAME", help="Run SGLang from this container image.")] = "",
+    mounts: Annotated[
+        list[str] | None, typer.Option("--mount", metavar="SRC[:DST][:rw]", help="Show a path to the image.")
+    ] = None,
     kv_store: Annotated[
         str | None, typer.Option("--kv-store", metavar="DIR", help="Keep KV in this folder, for faster replays.")
     ] = None,
@@ -64,12 +68,15 @@ def serve(
     from infctl.cli.runner import run_async
     from infctl.client.serve import run
     from infctl.client.serve.arguments import read_arguments
+    from infctl.client.serve.image import add_image
     from infctl.client.serve.plan import add_kv_store, make_plan, port_of
 
     kind = parse_engine(engine)
     check_output(output or "yaml", "yaml")
     if output and not dry_run:
         raise UsageError("--output needs --dry-run")
+    if mounts and not image:
+        raise UsageError("--mount needs --image")
     if stop and dry_run:
         raise UsageError("--stop cannot be combined with --dry-run")
     if not 1 <= replicas <= MOST_REPLICAS:
@@ -81,7 +88,11 @@ def serve(
         io.err(io.printable(line))
 
     def plan() -> ServePlan:
-        made = make_plan(arguments, kind, python, replicas, warm_up=warm_up, standby=standby, dry_run=dry_run)
+        made = make_plan(
+            arguments, kind, python, replicas, warm_up=warm_up, standby=standby, dry_run=dry_run, has_image=bool(image)
+        )
+        if image:
+            add_image(made, image, mounts or ())
         if kv_store is not None:
             add_kv_store(made, kv_store, dry_run=dry_run)
         for note in made.notes:

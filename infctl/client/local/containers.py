@@ -17,7 +17,7 @@ _SYSTEMCTL_S = 10.0
 
 async def remove_containers(state_dir: Path) -> None:
     """Remove containers after all their processes have exited. Best effort."""
-    for path in state_dir.rglob("*.json"):
+    for path in state_dir.rglob("groups/*.json"):
         name = ""
         with contextlib.suppress(OSError, ValueError, TypeError, AttributeError):
             name = str(json.loads(path.read_bytes()).get("container") or "")

@@ -66,7 +66,7 @@ class GroupWatch:
                 await self._find_replicas(self._pool)
             for group, before in self._shown.items():
                 state, now = await self._read(group), time.monotonic()
-                downloading = all("downloading" in text for text in (before, state))
+                downloading = all("downloading" in text or "pulling" in text for text in (before, state))
                 if state != before and not (downloading and now - self._reported < _DOWNLOAD_EVERY):
                     self._shown[group], self._reported = state, now
                     self._on_progress(f"group/{group} {state} ({now - self._began:.1f} s)")

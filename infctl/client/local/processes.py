@@ -145,7 +145,7 @@ async def wait_gone(records: Sequence[ProcessRecord], timeout: float) -> bool:
 def launched(state_dir: Path) -> list[ProcessRecord]:
     """Return the engine processes listed in a daemon's state files, which outlive a killed daemon."""
     found: list[ProcessRecord] = []
-    for path in state_dir.rglob("*.json"):
+    for path in state_dir.rglob("groups/*.json"):
         with contextlib.suppress(OSError, ValueError, TypeError, KeyError, AttributeError):
             state = json.loads(path.read_bytes())
             for process in state.get("processes", ()):

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from infctl.store.gpu_records import DrillPolicy, GpuResetPolicy, Policy, XidRule
+from infctl.store.image_records import ImageSpec
 from infctl.store.keys import Keys
 from infctl.store.kv_store import KvStore
 from infctl.store.records import Drain, GroupSpec, Health, Host, PoolSpec, Restart, RoleSpec
@@ -167,7 +168,8 @@ def _template(spec: WorkerPart, role: str) -> GroupSpec:
         node="",
         role=role,
         engine=spec.engine,
-        python=spec.python,
+        python=None if spec.image else spec.python,
+        image=ImageSpec(name=spec.image, python=spec.python, mounts=list(spec.mounts)) if spec.image else None,
         model_path=spec.model_path,
         tokenizer=spec.tokenizer,
         revision=spec.revision,

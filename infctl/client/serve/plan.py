@@ -67,6 +67,7 @@ def make_plan(
     warm_up: bool,
     standby: bool,
     dry_run: bool,
+    has_image: bool = False,
 ) -> ServePlan:
     """Look at this machine and plan `replicas` groups. Raises UsageError or ConfigError.
 
@@ -81,7 +82,8 @@ def make_plan(
     spec = _sizes(arguments, replicas, cpu=device == "cpu")
     ranks = spec["tensorParallel"] * spec["pipelineParallel"] * spec["dataParallel"]
     try:
-        python = host.find_python(python) if engine is Engine.SGLANG else sys.executable
+        if not has_image:
+            python = host.find_python(python) if engine is Engine.SGLANG else sys.executable
     except ConfigError as error:
         if not dry_run:
             raise

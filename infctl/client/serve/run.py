@@ -202,9 +202,10 @@ def _options(plan: ServePlan, layout: Layout, cors_origins: str, *, gpus: bool) 
         check_files(from_words(["", *plan.tls, ""]), "--ssl-certfile and --ssl-keyfile", "TLS for clients")
         gateway += ["--tls-cert", plan.tls[0], "--tls-key", plan.tls[1]]
     node: tuple[str, ...] = ()
-    if plan.hub_cache or gpus:  # a daemon without a file starts sooner
+    mounts = plan.document["spec"]["template"].get("mounts", [])
+    if plan.hub_cache or gpus or mounts:  # a daemon without a file starts sooner
         settings = {"gpu": {"canary": "auto" if plan.warm_up else "off"}, "hub": {"cacheDir": plan.hub_cache}}
-        write_json(layout.root / "node.json", settings)
+        write_json(layout.root / "node.json", settings | {"images": {"allowedMounts": mounts}})
         node = ("--config", str(layout.root / "node.json"))
     # in this directory, relative paths in the engine's flags mean what they would to plain SGLang
     return DaemonOptions(tuple(gateway), node, plan.directory, any_port=False, has_drill_key=False)
@@ -224,6 +225,7 @@ async def _forget_last_run(store: Store, keys: Keys, layout: Layout, pool: str) 
     for first in range(0, len(stale), _OPS_PER_TXN):
         await store.txn([], [Delete(key) for key in stale[first : first + _OPS_PER_TXN]])
     await store.txn([], [Delete(keys.pool_features(name), prefix=True) for name in pools])
+    await store.txn([], [Delete(keys.pool_images(name), prefix=True) for name in pools])
     _note(layout, pool=pool)
 
 

@@ -13,7 +13,7 @@ from infctl.config.sections.limits import LimitsPart
 from infctl.config.sections.read_api import ReadApiPart
 from infctl.config.sections.tls import EngineTlsPart, EtcdTlsPart
 from infctl.config.validation.check import Name, Part
-from infctl.config.validation.values import AbsolutePath, LogLevel
+from infctl.config.validation.values import AbsolutePath, LogLevel, MountText
 from infctl.domain.model import Limits
 
 HostAddress = Annotated[str, AfterValidator(host_address)]
@@ -24,6 +24,13 @@ class HubPart(Part):
 
     cache_dir: AbsolutePath = ""
     token_file: AbsolutePath = ""
+
+
+class ImagesPart(Part):
+    """For groups with an image. They may mount `allowed_mounts` and what is below, read-only unless it has `:rw`."""
+
+    runtime: Literal["auto", "podman", "docker"] = "auto"
+    allowed_mounts: list[MountText] = Field(default_factory=list)
 
 
 class CleanupPart(Part):
@@ -56,6 +63,7 @@ class NodeConfig(Part):
     log_level: LogLevel = "info"
     read_api: ReadApiPart = Field(default_factory=ReadApiPart)
     hub: HubPart = Field(default_factory=HubPart)
+    images: ImagesPart = Field(default_factory=ImagesPart)
     container: Literal["auto", "systemd", "cgroup", "session"] = "auto"
     engine_user: str = ""
     cleanup: CleanupPart = Field(default_factory=CleanupPart)

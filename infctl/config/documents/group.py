@@ -15,8 +15,10 @@ from infctl.config.validation.values import (
     AbsolutePath,
     EngineArg,
     Gpu,
+    ImageName,
     Metadata,
     ModelPath,
+    MountText,
     PlainText,
     Port,
     Seconds,
@@ -61,6 +63,8 @@ class WorkerPart(Part):
 
     engine: Literal["sglang", "sim"] = "sglang"
     python: AbsolutePath = ""
+    image: ImageName = ""
+    mounts: list[MountText] = Field(default_factory=list)
     model_path: ModelPath
     tokenizer: AbsolutePath = ""
     revision: PlainText = ""

@@ -108,8 +108,10 @@ def _where(given: RawGroup) -> Iterator[Violation]:
 
 def _engine(given: RawGroup) -> Iterator[Violation]:
     engine = given("engine")
-    if engine == "sglang" and not given("python"):
-        yield ("python",), "required with engine sglang", "the interpreter of SGLang's own environment"
+    if given("mounts") and not given("image"):
+        yield ("mounts",), "needs image", "an engine without an image sees all of the host's files"
+    if engine == "sglang" and not given("python") and not given("image"):
+        yield ("python",), "required with engine sglang", "the interpreter of SGLang's own environment, or set image"
     if given("role") in ("prefill", "decode"):
         if (given.size("dataParallel") or 1) > 1:
             yield (

@@ -10,10 +10,12 @@ from pydantic import AfterValidator, BeforeValidator, Field
 from infctl.config.validation.check import Name, Part
 from infctl.domain.engine.flags import refusal
 from infctl.domain.engine.hub import repo_of
+from infctl.domain.engine.mounts import parse_mount
 
 PORT_STEP = 300  # an engine's derived ports lie within this range
 
 _INDEX = re.compile(r"0|[1-9][0-9]{0,2}")
+_IMAGE = re.compile(r"(\w[\w.-]*(:\d+)?/)?[a-z0-9][a-z0-9._/-]*(:\w[\w.-]*)?(@sha256:[0-9a-f]{64})?", re.ASCII)
 _UUID = re.compile(r"(GPU|MIG)-[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
@@ -33,6 +35,17 @@ def _model_path(text: str) -> str:
     if not text.startswith("/") and repo_of(text) is None:
         raise ValueError(f"must be an absolute path on the node or a Hugging Face id (owner/name[@ref]), not {text!r}")
     return _plain(text)
+
+
+def _image_name(text: str) -> str:
+    if text and not _IMAGE.fullmatch(text):
+        raise ValueError(f"must be [REGISTRY/]NAME[:TAG][@sha256:DIGEST], not {text!r}")
+    return text
+
+
+def _mount(text: str) -> str:
+    parse_mount(text)
+    return text
 
 
 def _engine_arg(text: str) -> str:
@@ -71,6 +84,8 @@ def is_index(gpu: str) -> bool:
 
 AbsolutePath = Annotated[str, AfterValidator(_absolute)]
 ModelPath = Annotated[str, Field(min_length=1), AfterValidator(_model_path)]
+ImageName = Annotated[str, Field(max_length=512), AfterValidator(_image_name)]
+MountText = Annotated[str, AfterValidator(_mount)]
 LogLevel = Literal["debug", "info", "warning", "error"]
 EngineArg = Annotated[str, AfterValidator(_engine_arg)]
 PlainText = Annotated[str, AfterValidator(_plain)]

@@ -69,6 +69,8 @@ def describe(ctx: PageContext, name: str) -> Page:
     if spec:
         page.fact("Engine", spec.engine, _sizes(spec), f"model {spec.model_path}",
                   f"revision {spec.revision}" if spec.revision else "")  # fmt: skip
+    if spec and spec.image:
+        page.fact("Image", spec.image.name, *spec.image.mounts)
     if created := group_created(s, name):
         page.fact("Created", ctx.ago(created))
     if generation:

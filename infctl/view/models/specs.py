@@ -81,6 +81,8 @@ class GroupSpecView(View, frozen=True, kw_only=True):
     role: str
     engine: str
     python: str
+    image: str | UnsetType = UNSET
+    mounts: list[str] | UnsetType = UNSET
     model_path: str
     tokenizer: str
     revision: str
@@ -105,11 +107,12 @@ class GroupSpecView(View, frozen=True, kw_only=True):
 TemplateView: Any = msgspec.defstruct(
     "TemplateView",
     [
-        (f.name, f.type)
+        (f.name, f.type, f.default)
         for f in msgspec.structs.fields(GroupSpecView)
         if f.name not in ("pool", "node", "hosts", "role")
     ],
     bases=(View,),
+    kw_only=True,
     namespace={"__doc__": "The spec of each replica: that of a group, without its pool, hosts and role."},
 )
 
@@ -332,7 +335,9 @@ def group_spec(spec: GroupSpec) -> GroupSpecView:
         hosts=[HostView(node=h.node, gpus=list(h.gpus)) for h in spec.placement],
         role=spec.role,
         engine=spec.engine,
-        python=spec.python,
+        python=(spec.image or spec).python or "",
+        image=spec.image.name if spec.image else UNSET,
+        mounts=list(spec.image.mounts) if spec.image else UNSET,
         model_path=spec.model_path,
         tokenizer=spec.tokenizer,
         revision=spec.revision,

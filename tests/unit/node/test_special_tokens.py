@@ -29,7 +29,7 @@ def ask(tmp_path):
     module.parent.mkdir(parents=True)
     module.write_text(FAKE_SGLANG)
     (tmp_path / "pids").touch()
-    spec = SimpleNamespace(python="", model_path=str(tmp_path), engine_args=[])
+    spec = SimpleNamespace(python="", image=None, model_path=str(tmp_path), engine_args=[])
 
     def ask(version=(1, 0, 1), **env):
         env |= {"PYTHONPATH": str(tmp_path), "PIDS": str(tmp_path / "pids")}

@@ -69,6 +69,7 @@ class Membership:
             kv_events=True,
             engine_plugin=True,
             kv_store=True,
+            images=True,
             started_at=now_text(),
         )
 

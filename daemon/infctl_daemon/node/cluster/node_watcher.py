@@ -94,7 +94,9 @@ class NodeWatcher(StoreWatcher):
         if (spec := spec_in(self._keys.parts(key), value)) is None:
             return set()
         if spec.node != self._node:
-            return {self._keys.node(spec.node)}
+            # a member pulls the image of the pool's next revision
+            pools = [self._keys.pool_spec(spec.pool)] if spec.template_hash else []
+            return {self._keys.node(spec.node), *pools}
         return {self._keys.pool_spec(spec.pool), *(self._keys.node(host.node) for host in spec.placement)}
 
     def _wanted(self, groups: dict[str, set[str]], intents: set[str]) -> set[str]:

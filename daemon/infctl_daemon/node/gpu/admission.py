@@ -83,12 +83,14 @@ class GpuAdmission:
             if any(use.pci in pcis and use.started for use in uses):
                 return ""  # never run a check beside a worker
             owed = {pci: level for pci, level in state.needs_canary.items() if pci in pcis}
-            if owed and not spec.python:  # no interpreter to run the check with
+            if owed and not (spec.python or spec.image):  # no interpreter to run the check with
                 self._notify(ev.CanaryEnded(max(owed.values()), tuple(owed), tried=False))
             level = self._canaries.due(spec, pcis, owed)
             if not level:
                 return ""
             self._canaries.begin(spec, gpus, level, incident=bool(owed))
+        if spec.image and (progress := self._context.images.describe_pull(spec)):
+            return progress
         indexes = ", ".join(str(gpu.index) for gpu in sample.gpus if gpu.pci in pcis)
         return lifted_by(f"waiting for a check of GPU {indexes}", CANARY)
 
@@ -138,6 +140,7 @@ class GpuAdmission:
         """Return a group whose interpreter can check this GPU, preferably one that is assigned to it."""
         specs = [spec for spec, _ in self._context.world.specs.values()]
         specs += [part.work.launch.spec for part in self._parts.values() if part.work.launch is not None]
-        here = [spec for spec in specs if spec.python and any(h.node == self._context.node for h in spec.placement)]
+        specs = [spec for spec in specs if spec.python or spec.image]
+        here = [spec for spec in specs if any(h.node == self._context.node for h in spec.placement)]
         assigned = [spec for spec in here if pci in self._gpus(spec)]
         return next(iter(assigned + [spec for spec in here if not self._named(spec)]), None)

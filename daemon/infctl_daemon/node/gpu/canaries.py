@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
+from functools import partial
 
+from infctl.domain.engine.mounts import Mount
+from infctl.domain.errors import StartFailed
 from infctl.domain.gpu.events import CanaryEnded
 from infctl.domain.gpu.sample import CheckResult
 from infctl.store.records import GroupSpec
-from infctl_daemon.engine.argv import group_env
+from infctl_daemon.engine.argv import group_env, python_of
 from infctl_daemon.gpu import canary
 from infctl_daemon.node.context import NodeContext
 
@@ -34,7 +37,7 @@ class GpuCanaries:
 
     def due(self, spec: GroupSpec, pcis: tuple[str, ...], owed: dict[str, int]) -> int:
         """Return the level these GPUs must pass before a launch of this group, or 0."""
-        if not spec.python or not pcis:
+        if not (spec.python or spec.image) or not pcis:
             return 0
         wanted = max(2 if len(pcis) == 1 else 3, *(owed.get(pci, 0) for pci in pcis))
         new = [pci for pci in pcis if self._untried.get(pci, {}).get(spec.name) != _setup(spec, pcis)]
@@ -55,10 +58,13 @@ class GpuCanaries:
         names, pcis = tuple(gpus.values()), tuple(gpus)
         try:
             env, user = group_env(spec), self._context.containers.user
-            result = await canary.run_level2(spec.python, names, self._seconds, env=env, user=user)
+            python = python_of(spec)
+            scripts = Mount(str(canary.CHECKS), str(canary.CHECKS))
+            run = partial(self._context.images.run, spec, [scripts]) if spec.image else None
+            result = await canary.run_level2(python, names, self._seconds, env=env, user=user, run_in_image=run)
             partitioned = any(name.startswith("MIG-") for name in names)
             if level >= 3 and len(names) > 1 and not partitioned and result.answer is CheckResult.OK:
-                result = await canary.run_level3(spec.python, names, 2 * self._seconds, env=env, user=user)
+                result = await canary.run_level3(python, names, 2 * self._seconds, env=env, user=user, run_in_image=run)
             if result.answer is CheckResult.OK:
                 self.passed.update(dict.fromkeys(pcis, level))
                 self._notify(CanaryEnded(level, pcis))
@@ -67,6 +73,8 @@ class GpuCanaries:
                 self._notify(CanaryEnded(result.level, bad, result.why or "no reason given"))
             else:
                 self._skip(spec, pcis, level, f"level {result.level}: {result.why}")
+        except StartFailed as error:
+            self._skip(spec, pcis, level, error.message)
         except Exception as error:  # a bug in the daemon is no evidence against the GPU
             self._context.log.exception("the GPU canary failed to run", group=spec.name)
             self._skip(spec, pcis, level, repr(error))
@@ -95,4 +103,4 @@ class GpuCanaries:
 
 
 def _setup(spec: GroupSpec, pcis: tuple[str, ...]) -> object:
-    return spec.python, spec.env, pcis
+    return spec.python, spec.image, spec.env, pcis

@@ -17,7 +17,6 @@ from infctl.domain.group.events import GroupEffect, GroupEvent
 from infctl.domain.group.health import HealthCondition
 from infctl.store.codec import BadRecord
 from infctl.store.records import FaultNotice
-from infctl_daemon.engine import roles
 from infctl_daemon.engine.capabilities import CapabilityCheck
 from infctl_daemon.engine.warmup import FEATURES, Warmup
 from infctl_daemon.node.context import NodeContext
@@ -31,6 +30,7 @@ from infctl_daemon.node.launch.prepare import learn_special_tokens
 from infctl_daemon.node.launch.registrar import Registrar, fault_fields
 from infctl_daemon.node.launch.standby import Standby
 from infctl_daemon.node.launch.state import Launch, digest
+from infctl_daemon.node.launch.unseen_ranks import has_all_ranks
 from infctl_daemon.proc.tree import WatchedProcess
 from infctl_daemon.runtime import crash
 from infctl_daemon.runtime.log import Logger
@@ -135,7 +135,7 @@ class GroupExecutor:
         try:
             await work
             return
-        except (StoreError, BadRecord, TimeoutError) as error:
+        except (StoreError, BadRecord, TimeoutError, StartFailed) as error:
             failure = error
         except Exception as error:
             self._log(launch).exception("an effect failed", effect=name)
@@ -274,8 +274,7 @@ class GroupExecutor:
                     self._post(ev.SpawnFailed(name, why, Cause.WEIGHTS_WRONG))
                     return
                 await launch.tree.scan(deep=True)
-                seen = roles.ranks(launch.titles)
-                if version and seen >= launch.spec.ranks_per_host:
+                if version and has_all_ranks(launch):
                     hosts.publish_state(self._context, launch, hosts.LOADED)
                     if not hosts.waiting(self._context, launch) and await learn_settings(launch, SETTINGS_TIMEOUT):
                         if not launch.token_limit:

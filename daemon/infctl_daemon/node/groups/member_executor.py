@@ -27,6 +27,7 @@ from infctl_daemon.node.launch.load_deadline import extend_on_progress
 from infctl_daemon.node.launch.registrar import STORE_DEADLINE
 from infctl_daemon.node.launch.state import Launch
 from infctl_daemon.node.launch.stopped_ranks import wait_for_stopped_rank
+from infctl_daemon.node.launch.unseen_ranks import has_all_ranks
 from infctl_daemon.proc.tree import WatchedProcess
 from infctl_daemon.runtime import crash
 
@@ -112,7 +113,7 @@ class MemberExecutor:
         try:
             await work
             return
-        except (StoreError, BadRecord, TimeoutError) as error:
+        except (StoreError, BadRecord, TimeoutError, StartFailed) as error:
             failure = error
         except Exception as error:
             self._context.log_of(self._group, launch).exception("an effect failed", effect=type(effect).__name__)
@@ -121,7 +122,9 @@ class MemberExecutor:
             case ev.WriteFault():
                 self._post(ev.StoreFailed(launch))
             case ev.SpawnPart() | ev.AwaitPart():
-                self._post(ev.PartRefused(launch, str(failure)))
+                reason = failure.reason if isinstance(failure, InfctlError) else ""
+                cause = classify(Evidence(start_failed=True, start_reason=reason))
+                self._post(ev.PartRefused(launch, str(failure), cause))
             case ev.ProbeLeader():
                 self._post(ev.LeaderProbed(launch, True))  # a failure on our side is no evidence against the owner
             case ev.KillPart(_, reason):
@@ -206,7 +209,7 @@ class MemberExecutor:
             if await launch.engine.part_loaded(PROBE_TIMEOUT):
                 await launch.tree.scan(deep=True)
                 seen = roles.ranks(launch.titles)
-                if seen >= launch.spec.ranks_per_host:
+                if has_all_ranks(launch):
                     launch.tree.loading = False
                     launch.checked = True
                     await lifecycle.record(self._context, launch)

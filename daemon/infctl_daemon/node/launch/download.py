@@ -1,4 +1,4 @@
-"""Starts a launch, downloading its model first where `modelPath` is a Hugging Face id.
+"""Starts a launch, after pulling its image, and downloading its model where `modelPath` is a Hugging Face id.
 
 A download counts against the load deadline only while it makes no progress. The hosts of a group start their engines
 when all of them have the model, so that no rank times out waiting for a host that is still downloading.
@@ -34,7 +34,7 @@ async def start(
     """Start the launch and return its main pid. `extend_deadline` restarts the load timer; `show` sets the status
     message. Raises StartFailed, also when the launch was ended meanwhile."""
     repo = repo_of(launch.spec.model_path, launch.spec.engine_args)
-    if repo is None:
+    if repo is None and launch.spec.image is None:
         return await lifecycle.start(context, launch, on_exit)
     final_deadline = time.monotonic() + LONGEST_DOWNLOAD
 
@@ -59,20 +59,28 @@ class _Download:
     show: Callable[[str], None]
     _most: int = 0  # bytes
 
-    async def run(self, repo: Repo) -> None:
-        """Fetch the model, or stop as soon as the launch is ended."""
+    async def run(self, repo: Repo | None) -> None:
+        """Fetch the image and the model, or stop as soon as the launch is ended."""
         task = asyncio.ensure_future(self._fetch(repo))
         try:
             while not (await asyncio.wait([task], timeout=POLL))[0]:
                 if self.launch.ending:
                     raise StartFailed(lifecycle.TOO_LATE)
+                if self.launch.spec.image and (progress := self.context.images.describe_pull(self.launch.spec)):
+                    self.extend_deadline()  # a pull has its own
+                    self._report(progress)
             task.result()
         finally:
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
 
-    async def _fetch(self, repo: Repo) -> None:
+    async def _fetch(self, repo: Repo | None) -> None:
         context, launch = self.context, self.launch
+        if launch.spec.image:
+            await context.images.fetch(launch.spec)
+            self._report("")
+        if repo is None:
+            return
         await check_engine(context, launch.spec, lambda _: None)  # before a long download; `prepare` warns
         self._report(f"resolving {repo}")
         launch.commit = launch.plan.commit if launch.plan else await hub.commit_of(context, launch.spec.pool, repo)

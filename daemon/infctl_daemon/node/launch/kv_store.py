@@ -34,6 +34,7 @@ from infctl_engine.kv_tier import COUNTS, PUBLISHED, Settings
 T = TypeVar("T")
 SWEEP_EVERY = 10.0
 SWEEP_DEADLINE = 300.0
+CREATE_DEADLINE = 60.0
 COUNT_EVERY = 1.0
 REPORT_BYTES = 64 * 1024
 FAILURES = 2  # failed starts with the store before one is tried without it
@@ -46,7 +47,8 @@ async def arguments(
     store, spec = launch.pool.kv_store, launch.spec
     if store is None or spec.role == Role.DECODE:  # a decode worker gets its KV from a prefill worker
         return ()
-    if not launch.node_rank and (why := _why_not(context, launch, version)):
+    mount_problem = await _create_folder(context, launch) if spec.image else ""
+    if not launch.node_rank and (why := _why_not(context, launch, version) or mount_problem):
         warn(f"starting without the pool's KV store: {why}")
         return ()
     assert launch.model is not None
@@ -57,6 +59,15 @@ async def arguments(
         launch.kv_use = KvUse.UNSHARED
     folder = str(folder_of(store.path, context.keys.cluster, spec.pool))
     return kv_store.arguments(spec, Settings(folder, launch.kv_identity, launch.name, store.size, store.timeout))
+
+
+async def _create_folder(context: NodeContext, launch: Launch) -> str:
+    """Create the pool's folder, so that a container can mount it. Return why that failed, or ""."""
+    try:
+        await asyncio.wait_for(_clean(context, launch, fresh=SWEEP_DEADLINE), CREATE_DEADLINE)
+    except (KvFolderUnusable, TimeoutError) as error:
+        return str(error) or f"its folder was not read within {CREATE_DEADLINE:g} s"
+    return ""
 
 
 def _why_not(context: NodeContext, launch: Launch, version: Version) -> str:

@@ -11,6 +11,7 @@ import asyncio
 import signal
 import time
 from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -21,11 +22,12 @@ from infctl_daemon.engine import kv_events, roles
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch import features, kv_store
 from infctl_daemon.node.launch.prepare import key_path, prepare
-from infctl_daemon.node.launch.spawn_request import remove_temporary, spawn_request
+from infctl_daemon.node.launch.spawn_request import container_request, remove_temporary, spawn_request
 from infctl_daemon.node.launch.state import ExitInfo, Launch
 from infctl_daemon.proc import drivers, kill, log_limit, log_tail, procfs
 from infctl_daemon.proc.container import Container
 from infctl_daemon.proc.exit_records import log_path
+from infctl_daemon.proc.oci import OciContainer
 from infctl_daemon.proc.procfs import ProcessId
 from infctl_daemon.proc.state_file import GroupState, RecordedProcess
 from infctl_daemon.proc.tree import ProcessTree, WatchedProcess
@@ -54,14 +56,14 @@ async def start(
         if not await context.turns.enter(launch.spec.name, launch.name, lambda: launch.ending):
             raise StartFailed(TOO_LATE)
         command = await prepare(context, launch)
-        order = await asyncio.to_thread(spawn_request, context, launch, command)
+        spawn = await _prepare_spawn(context, launch, command)
         if before_spawn is not None:
             await before_spawn()
         if launch.ending:
             raise StartFailed(TOO_LATE)
         launch.started = time.time()
         crash.point("spawn")
-        launch.container = await context.containers.driver.start(order)
+        launch.container = await spawn()
         crash.point("spawned")
         main = launch.container.main
         launch.tree = tree_of(context, launch, main, on_exit)
@@ -75,6 +77,18 @@ async def start(
         raise StartFailed(f"cannot be started: {error}") from None
     finally:
         launch.starting.set()
+
+
+async def _prepare_spawn(
+    context: NodeContext, launch: Launch, command: command_line.EngineCommand
+) -> Callable[[], Awaitable[Container]]:
+    if launch.spec.image is None:
+        return partial(
+            context.containers.driver.start, await asyncio.to_thread(spawn_request, context, launch, command)
+        )
+    image = await context.images.get(launch.spec)
+    request = await asyncio.to_thread(container_request, context, launch, command, image)
+    return partial(context.images.runtime.start, launch.name, request, log_path(context.state_dir, launch.name))
 
 
 async def record(context: NodeContext, launch: Launch) -> None:
@@ -170,6 +184,8 @@ async def end(context: NodeContext, launch: Launch, on_stuck: Callable[[str], No
         if graceful:
             await _terminate(launch, tree, graceful)
         await kill.kill_until_gone(tree, on_stuck)
+        if not launch.checked and not launch.spec.image and (escaped := await _find_escaped(context, launch.name)):
+            await kill.end_recorded(ProcessId(-1, 0), frozenset(escaped), None, on_stuck)
         if launch.container is not None:
             launch.remains = await _forget(context, launch.container)
         crash.point("killed")
@@ -189,6 +205,11 @@ async def end(context: NodeContext, launch: Launch, on_stuck: Callable[[str], No
         crash.point("swept")
         tree.close()
     context.turns.leave(launch.spec.name, launch.name)
+
+
+async def _find_escaped(context: NodeContext, launch: str) -> list[ProcessId]:
+    """Find an engine that a wrapper has started outside the launch, by the key file in its arguments."""
+    return await asyncio.to_thread(procfs.started_with, "--config", str(key_path(context, launch)))
 
 
 def _end_of_log(context: NodeContext, launch: Launch) -> bytes:
@@ -235,6 +256,8 @@ async def found(context: NodeContext, state: GroupState) -> Container | None:
     name = state.container or (context.containers.driver.name_of(state.launch) if state.launch else "")
     # without a recorded process, only the container knows its members
     main = state.processes[0].ident if state.processes else ProcessId(-1, 0)
+    if container := context.images.runtime.find(state.launch, main):
+        return container
     try:
         return await drivers.find(name, main, context.state_dir, context.run_dir)
     except StartFailed as error:
@@ -256,6 +279,8 @@ async def end_recorded(context: NodeContext, group: str, on_stuck: Callable[[str
         # that daemon may have died between starting a process and recording it
         recorded += await asyncio.to_thread(procfs.marked, command_line.MARK, state.launch)
     container = await found(context, state)
+    if state.launch and not isinstance(container, OciContainer):
+        recorded += await _find_escaped(context, state.launch)
     main = recorded[0] if recorded else ProcessId(-1, 0)
     mapped = await asyncio.to_thread(_mapped, state, recorded)
     pids = await kill.end_recorded(main, frozenset(recorded), container, on_stuck)

@@ -26,7 +26,7 @@ from infctl_daemon.engine import identity, kv_events, plugin
 from infctl_daemon.engine.canary import Canary, arithmetic
 from infctl_daemon.engine.client import EngineClient
 from infctl_daemon.engine.identity import ModelIdentity
-from infctl_daemon.engine.version import Version
+from infctl_daemon.engine.version import NOT_INSTALLED, Version, check_image
 from infctl_daemon.engine.version import check as check_version
 from infctl_daemon.node.context import NodeContext
 from infctl_daemon.node.launch import gate, kv_store
@@ -34,7 +34,7 @@ from infctl_daemon.node.launch.cores import core_binding
 from infctl_daemon.node.launch.kv_feed import KvFeed
 from infctl_daemon.node.launch.state import Launch
 from infctl_daemon.node.launch.tokenizer import special_tokens, tokenizer_for
-from infctl_daemon.proc import ports, procfs, spawn
+from infctl_daemon.proc import oci, ports, procfs, spawn
 from infctl_daemon.proc.engine_user import popen_as
 from infctl_daemon.proc.state_file import write_durably
 
@@ -47,12 +47,26 @@ def key_path(context: NodeContext, launch: str) -> Path:
 
 async def check_engine(context: NodeContext, spec: GroupSpec, warn: Callable[[str], None]) -> Version:
     """Return the version of the engine that `spec` starts. Raises StartFailed if it is missing or too old."""
+    if spec.image and spec.engine == "sglang":
+        image = await context.images.get(spec)
+        return await check_image(spec, image.id, partial(_run_in_image, context, spec), warn)
     if spec.python and not os.access(spec.python, os.X_OK):
         raise StartFailed(f"interpreter {spec.python} does not exist or cannot be run")
     return await check_version(spec, _env(context, spec), warn, **popen_as(context.containers.user))
 
 
+async def _run_in_image(context: NodeContext, spec: GroupSpec, code: str) -> tuple[int | None, bytes]:
+    argv = [command_line.python_of(spec), "-c", code]
+    result = await context.images.run(spec, (), argv, spec.env, oci.START_DEADLINE)
+    if result.code not in (0, NOT_INSTALLED) and b"PackageNotFoundError" not in result.err:
+        why = result.err.decode() or "it did not answer"
+        raise StartFailed(f"cannot run {argv[0]} in the image: {why}", reason="ImageUnavailable")
+    return result.code, result.out
+
+
 def _env(context: NodeContext, spec: GroupSpec) -> dict[str, str]:
+    if spec.image:
+        return dict(spec.env)
     user = context.containers.user
     return spawn.scrubbed_env(os.environ, {**(user.env() if user else {}), **spec.env})
 
@@ -142,7 +156,7 @@ async def _identify(context: NodeContext, launch: Launch, spec: GroupSpec) -> Mo
     plan = launch.plan
     older = {name for name, lease in context.world.nodes.items() if not lease.content_revisions}
     folder, user = context.state_dir / "tokenizers", context.containers.user
-    tokenizer = await tokenizer_for(spec, folder, _env(context, spec), user)
+    tokenizer = await tokenizer_for(spec, folder, _env(context, spec), user, context.images if spec.image else None)
     model = await asyncio.to_thread(
         identity.identify,
         spec.model_path,
@@ -173,7 +187,8 @@ async def learn_special_tokens(context: NodeContext, launch: Launch) -> str:
     folder = context.state_dir / "special-tokens"
     try:
         version = await check_engine(context, spec, lambda message: None)  # `prepare` has warned already
-        tokens = await special_tokens(spec, version, folder, _env(context, spec), context.containers.user)
+        images = context.images if spec.image else None
+        tokens = await special_tokens(spec, version, folder, _env(context, spec), context.containers.user, images)
     except StartFailed as error:
         return error.message
     eos_ids = tuple(sorted({*launch.model.eos_ids, *tokens.eos_ids}))

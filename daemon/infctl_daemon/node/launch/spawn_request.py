@@ -10,13 +10,17 @@ from dataclasses import replace
 from pathlib import Path
 
 from infctl.domain.engine.flags import value_of
-from infctl_daemon.engine import plugin
+from infctl.domain.engine.mounts import Mount
+from infctl.store.kv_store import folder_of
+from infctl_daemon.engine import kv_events, plugin
 from infctl_daemon.engine.argv import EngineCommand
 from infctl_daemon.node.context import NodeContext
+from infctl_daemon.node.images import LocalImage, mount_model
 from infctl_daemon.node.launch.state import Launch
 from infctl_daemon.proc import spawn
 from infctl_daemon.proc.container import SpawnRequest
 from infctl_daemon.proc.exit_records import log_path
+from infctl_daemon.proc.oci_arguments import ContainerRequest
 
 
 def temporary_of(context: NodeContext, launch: str) -> Path:
@@ -29,11 +33,46 @@ def remove_temporary(context: NodeContext, launch: str) -> None:
     shutil.rmtree(temporary_of(context, launch), ignore_errors=True)
 
 
+def _create_temporary(context: NodeContext, launch: str) -> Path:
+    remove_temporary(context, launch)  # a member may start its part of a launch again
+    temporary = temporary_of(context, launch)
+    temporary.mkdir(mode=0o700)
+    return temporary
+
+
+def container_request(
+    context: NodeContext, launch: Launch, command: EngineCommand, image: LocalImage
+) -> ContainerRequest:
+    """As `spawn_request`, for a group with an image. The launch's files have the same paths inside as outside."""
+    assert launch.key_path is not None
+    spec = launch.spec
+    model_path = launch.snapshot or spec.model_path
+    temporary = _create_temporary(context, launch.name)
+    env = {"TMPDIR": str(temporary), **command.env}
+    if spec.engine == "sglang" and not launch.plugin_problem:
+        env = plugin.provide(temporary / "plugin", {"PYTHONPATH": image.env.get("PYTHONPATH", ""), **env})
+    readable = [launch.key_path]
+    if launch.encrypted and context.engine_tls is not None:
+        readable += [Path(word) for word in context.engine_tls.flags if os.path.isabs(word)]
+    if (user := context.containers.user) is not None:
+        os.chown(temporary, user.uid, user.gid)
+        for path in readable:
+            user.share(path, context.run_dir)
+    if launch.kv_feed is not None:  # the folder, because each daemon creates the sockets anew
+        sockets = kv_events.sockets(context.run_dir, launch.name, 1)[0].parent
+        sockets.mkdir(mode=0o700, exist_ok=True)
+        readable.append(sockets)
+    writable = [temporary]
+    if launch.kv_identity and launch.pool.kv_store is not None:
+        writable.append(folder_of(launch.pool.kv_store.path, context.keys.cluster, spec.pool))
+    mounts = [Mount(str(path), str(path), path in writable) for path in readable + writable]
+    return context.images.build_request(spec, image, command.argv, env, mount_model(model_path) + mounts)
+
+
 def spawn_request(context: NodeContext, launch: Launch, command: EngineCommand) -> SpawnRequest:
     """Blocking. Raises OSError or StartFailed."""
-    user, temporary = context.containers.user, temporary_of(context, launch.name)
-    remove_temporary(context, launch.name)  # a member may start its part of a launch again
-    temporary.mkdir(mode=0o700)
+    user = context.containers.user
+    temporary = _create_temporary(context, launch.name)
     env = spawn.scrubbed_env(os.environ, {"TMPDIR": str(temporary), **(user.env() if user else {}), **command.env})
     if launch.spec.engine == "sglang" and not launch.plugin_problem:
         env = plugin.provide(temporary / "plugin", env)

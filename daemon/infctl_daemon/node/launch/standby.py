@@ -347,7 +347,8 @@ def _hash_settings(launch: Launch) -> str:
 async def digest_inputs(context: NodeContext, spec: GroupSpec, pool: PoolSpec) -> str:
     """Digest what a launch's command and model revision are made from. A standby reads its weights long after that."""
     try:
-        engine_version = await check_engine(context, spec, lambda _: None)
+        # an image is fixed by its digest, and asking it could mean a pull
+        engine_version = () if spec.image else await check_engine(context, spec, lambda _: None)
     except StartFailed:
         engine_version = ()  # the start itself reports why
     settings = launch_hash(spec, pool.model, pool.kv_store)

@@ -83,6 +83,7 @@ class Launch:
     running_limit: int = 0  # how many requests the engine runs at once; 0: unknown
     content_tried: bool = False  # we have tried to find the content revision of an adopted launch
     rank_stopped: bool = False  # by a signal; the health watch sets it
+    ranks_unseen_since: float = 0.0  # monotonic
     ending: bool = False
     first_end: WatchedProcess | None = None  # the process whose exit ended the launch
     precedence: Precedence = Precedence.UNKNOWN  # of that exit

@@ -10,9 +10,9 @@ import asyncio
 import contextlib
 import hashlib
 import subprocess
-import sys
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from pathlib import Path
 from weakref import WeakValueDictionary
 
@@ -23,8 +23,10 @@ from infctl.domain.engine.hub import needed_files, weight_files
 from infctl.domain.errors import StartFailed
 from infctl.store.records import GroupSpec, PromptAffixes
 from infctl_daemon.engine import tokenizer_child
+from infctl_daemon.engine.argv import python_of
 from infctl_daemon.engine.digests import file_digest
 from infctl_daemon.engine.version import Version
+from infctl_daemon.node.images import Images, mount_model
 from infctl_daemon.proc.engine_user import EngineUser, popen_as
 from infctl_daemon.proc.state_file import write_durably
 
@@ -40,13 +42,15 @@ class SpecialTokens(msgspec.Struct, frozen=True):
     eos_ids: tuple[int, ...]
 
 
-async def tokenizer_for(spec: GroupSpec, folder: Path, env: Mapping[str, str], user: EngineUser | None) -> str:
+async def tokenizer_for(
+    spec: GroupSpec, folder: Path, env: Mapping[str, str], user: EngineUser | None, images: Images | None = None
+) -> str:
     """Return `spec.tokenizer`, or a converted file in `folder` if one is needed. Raises StartFailed."""
     if spec.tokenizer or spec.engine != "sglang" or not await asyncio.to_thread(_lacks_file, Path(spec.model_path)):
         return spec.tokenizer
     path = folder / await asyncio.to_thread(_cache_name, spec)
     try:
-        await _fill_cache(path, _command(spec), env, user)
+        await _fill_cache(path, partial(_ask, spec, env, user, images))
     except StartFailed as error:
         message = f"{spec.model_path} has no tokenizer.json, and converting its tokenizer failed: {error.message}"
         raise StartFailed(f"{message}; set spec.tokenizer to a tokenizer.json") from None
@@ -54,13 +58,19 @@ async def tokenizer_for(spec: GroupSpec, folder: Path, env: Mapping[str, str], u
 
 
 async def special_tokens(
-    spec: GroupSpec, version: Version, folder: Path, env: Mapping[str, str], user: EngineUser | None
+    spec: GroupSpec,
+    version: Version,
+    folder: Path,
+    env: Mapping[str, str],
+    user: EngineUser | None,
+    images: Images | None = None,
 ) -> SpecialTokens:
     """Return the answer of this version of SGLang, cached in `folder`. Raises StartFailed."""
     env = {**env, "CUDA_VISIBLE_DEVICES": ""}  # meanwhile, the engine measures the GPUs' free memory
     try:
-        path = folder / await asyncio.to_thread(_cache_name, spec, spec.python, version)
-        await _fill_cache(path, _command(spec, "--special-tokens"), env, user)
+        engine = (await images.get(spec)).id if images else spec.python
+        path = folder / await asyncio.to_thread(_cache_name, spec, engine, version)
+        await _fill_cache(path, partial(_ask, spec, env, user, images, "--special-tokens"))
         return msgspec.json.decode(await asyncio.to_thread(path.read_bytes), type=SpecialTokens)
     except (OSError, msgspec.MsgspecError) as error:
         raise StartFailed(str(error)) from None
@@ -77,8 +87,19 @@ def _options(spec: GroupSpec) -> list[str]:
     return options
 
 
-def _command(spec: GroupSpec, *flags: str) -> list[str]:
-    return [spec.python or sys.executable, "-c", _SOURCE, spec.model_path, *_options(spec), *flags]
+async def _ask(
+    spec: GroupSpec, env: Mapping[str, str], user: EngineUser | None, images: Images | None, *flags: str
+) -> bytes:
+    """Return the output of `tokenizer_child`; with `images`, from the group's image. Raises StartFailed."""
+    argv = [python_of(spec), "-c", _SOURCE, spec.model_path, *_options(spec), *flags]
+    if images is None:
+        return await _run_child(argv, env, user)
+    result = await images.run(spec, await asyncio.to_thread(mount_model, spec.model_path), argv, env, DEADLINE)
+    if result.late:
+        raise StartFailed(f"it took more than {DEADLINE:g} s")
+    if result.code != 0:
+        raise StartFailed(result.err.decode() or f"exit status {result.code}")
+    return result.out
 
 
 def _cache_name(spec: GroupSpec, *other_inputs: object) -> str:
@@ -91,11 +112,11 @@ def _cache_name(spec: GroupSpec, *other_inputs: object) -> str:
     return f"{hashlib.sha256(repr((_options(spec), sources, *other_inputs)).encode()).hexdigest()}.json"
 
 
-async def _fill_cache(path: Path, argv: list[str], env: Mapping[str, str], user: EngineUser | None) -> None:
-    """Write the command's output to `path`, unless it is there. Launches of the same model share one run."""
+async def _fill_cache(path: Path, ask: Callable[[], Awaitable[bytes]]) -> None:
+    """Write the answer to `path`, unless it is there. Launches of the same model share one run."""
     async with _locks.setdefault(path, asyncio.Lock()):
         if not path.exists():
-            await asyncio.to_thread(write_durably, path, await _run_child(argv, env, user))
+            await asyncio.to_thread(write_durably, path, await ask())
         path.touch()
         for old in sorted(path.parent.glob("*.json"), key=lambda file: file.stat().st_mtime)[:-MAX_CACHED_FILES]:
             old.unlink()

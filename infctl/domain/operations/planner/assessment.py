@@ -108,7 +108,7 @@ class Assessment:
         """Check whether nothing has happened within the progress deadline. Drains and loads have their own."""
         roles = self.roles.values()
         draining = any(not group.stopped for replicas in roles for group in replicas.leaving)
-        loading = any(group.is_starting for group in self.new)
+        loading = self.pool.is_pulling or any(group.is_starting for group in self.new)
         making_room = self.status.pool in self.context.inventory.moves.pools
         awaits_operator = self.is_waiting or self.has_failed or (self.in_canary and self.has_healthy_canaries)
         is_in_doubt = bool(self.awaited or self.regressions)

@@ -38,6 +38,7 @@ class Node:
     gpus: Sequence[Gpu] = ()
     cordoned: bool = False
     drained: bool = False
+    knows_images: bool = True
 
 
 class DrainedBy(StrEnum):
@@ -119,6 +120,8 @@ class Pool:
     refused_per_s: float = 0.0
     poison: PoisonCounts = field(default_factory=PoisonCounts)
     is_probed: bool = False  # a gateway runs that gathers evidence during a rollout
+    missing_images: Mapping[str, str] = field(default_factory=dict)  # why a node cannot run the spec's images yet
+    is_pulling: bool = False
 
 
 @dataclass(frozen=True, slots=True)

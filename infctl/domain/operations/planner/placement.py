@@ -247,8 +247,11 @@ class Placer:
         return by_model.values()
 
     def _is_open(self, node: Node) -> bool:
-        takes_groups = node.alive and not node.cordoned and not node.drained
+        takes_groups = node.alive and not node.cordoned and not node.drained and not self._is_too_old(node)
         return takes_groups and node.name not in self._backing_off and matches(node, self._spec)
+
+    def _is_too_old(self, node: Node) -> bool:
+        return not node.knows_images and bool(self._spec.template.image)
 
     def _slots(self, node: Node, gone: Set[str] = _NOBODY, model: str | None = None) -> int:
         """Count how many more groups could have ranks on this node."""
@@ -287,6 +290,8 @@ class Placer:
             return "its daemon is down"
         if node.drained or node.cordoned:
             return "drained" if node.drained else "cordoned"
+        if self._is_too_old(node):
+            return "its daemon is too old for images: upgrade it"
         if node.name in self._backing_off:
             return f"backing off, because {self._backing_off[node.name]}"
         if self._slots(node):

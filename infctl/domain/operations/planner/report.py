@@ -49,6 +49,8 @@ def describe(
     """Return what the pool most waits for, or "" if its groups are as wanted, and a hint."""
     for role, one in roles.items():
         outcome = outcomes[role]
+        if outcome.missing_image:
+            return f"waiting for the image on {outcome.missing_image}", ""
         if outcome.refusal and one.shortfall:
             return (
                 f"no room for {_groups(one, one.shortfall)}, so no old one may stop: {outcome.refusal}",

@@ -42,7 +42,8 @@ def _decisions(status: PoolStatus) -> object:
 
 
 def _take_steps(rollout: Assessment) -> tuple[list[Action], PoolStatus]:
-    steps = Steps(rollout.pool.spec, rollout.status, rollout.roles, rollout.available, rollout.context)
+    missing_images = rollout.pool.missing_images if rollout.status.target == rollout.pool.template_hash else {}
+    steps = Steps(rollout.pool.spec, rollout.status, rollout.roles, rollout.available, rollout.context, missing_images)
     if rollout.is_retrying:
         for group in rollout.find_broken():
             steps.retire(group, "the rollout is retried")

@@ -1,7 +1,7 @@
 """Creates, drains and removes the groups of one pool, to bring them one step closer to the target template.
 
 Invariants: a group is removed only once it has stopped or its owner is lost; a serving group is drained only within
-`Availability`; old groups make room only if all new ones would then fit.
+`Availability`; old groups make room only if all new ones would then fit, and once their hosts have the new image.
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ class Outcome:
     unplaced: int = 0
     reasons: dict[str, str] = field(default_factory=dict)
     refusal: str = ""
+    missing_image: str = ""
 
 
 def canaries(replicas: Replicas, canary: int) -> int:
@@ -57,7 +58,9 @@ class Steps:
         roles: Mapping[str, Replicas],
         available: Availability,
         context: Context,
+        missing_images: Mapping[str, str] | None = None,
     ) -> None:
+        self._missing_images = missing_images or {}
         self._spec, self._status, self._roles = spec, status, roles
         self._available, self._context = available, context
         self._retired: set[str] = set()
@@ -88,7 +91,8 @@ class Steps:
         for replicas in roles:
             if replicas.spec and PARTNER.get(replicas.role) not in stuck:
                 self._make_room(replicas, replicas.spec, goals[replicas.role], stage)
-                if self.outcomes[replicas.role].unplaced and not replicas.new:
+                outcome = self.outcomes[replicas.role]
+                if (outcome.unplaced or outcome.missing_image) and not replicas.new:
                     stuck.add(replicas.role)
 
     def retire(self, group: Group, reason: str) -> None:
@@ -311,6 +315,7 @@ class Steps:
             max_unavailable += replicas.shortfall if max_unavailable else 0
         candidates = self._candidates(replicas, going, stage)
         if missing > 0 and candidates and self._fits_in_the_end(replicas, spec):
+            candidates.sort(key=lambda group: bool(self._find_missing_image([group])))
             candidates.sort(key=lambda group: bool(self._available.refusal([group], max_unavailable)))
             # with maxSurge 0 there may be room already, and then any old group will do
             sets = ([group] for group in candidates) if room > coming else placer.make_room(candidates, going)
@@ -319,12 +324,20 @@ class Steps:
                     outcome.refusal = refusal
                     break
                 coming += 1
+                if why := self._find_missing_image(groups):
+                    outcome.missing_image = why
+                    break
                 for group in groups:
                     self.retire(group, replicas.trouble.get(group.name, "makes room for a new group"))
                 if any(group.name not in self._retired for group in groups):
                     break
         if coming > 0 or (outcome.refusal and any(group not in self._available for group in replicas.new)):
             outcome.unplaced, outcome.reasons, outcome.refusal = 0, {}, ""
+
+    def _find_missing_image(self, groups: Sequence[Group]) -> str:
+        """Return why a host of these groups could not start their successor yet, or "". Only serving groups wait."""
+        nodes = (node for group in groups if group.ready for node in group.nodes if node in self._missing_images)
+        return next((f"node/{node}: {self._missing_images[node]}" for node in nodes), "")
 
     def _candidates(self, replicas: Replicas, going: set[str], stage: Stage) -> list[Group]:
         """List the groups that may make room, in the order in which they should."""
