@@ -36,6 +36,7 @@ class Template:
     restart: object = None
     drain: object = None
     standby: bool = False
+    image: object = None
 
 
 def role(

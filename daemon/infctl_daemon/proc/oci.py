@@ -185,13 +185,22 @@ class OciRuntime:
         except StartFailed as error:
             if "no such container" not in error.message.lower():
                 return False
-        launch = folder.stem.removeprefix("infctl-")
-        with contextlib.suppress(StartFailed):
-            if unit := await self._driver.find(self._driver.name_of(launch), _NOBODY):
-                await unit.remove()
+        if not await self._remove_unit(folder.stem.removeprefix("infctl-")):
+            return False
         shutil.rmtree(folder, ignore_errors=True)
         self._abandoned.discard(folder)
         return True
+
+    async def _remove_unit(self, launch: str) -> bool:
+        """Remove the systemd unit of a `run` command, if it has one. podman's helpers outlive the command a little."""
+        deadline = time.monotonic() + EXIT_DEADLINE
+        with contextlib.suppress(StartFailed):
+            unit = await self._driver.find(self._driver.name_of(launch), _NOBODY)
+            while time.monotonic() < deadline:
+                if unit is None or await unit.remove():
+                    return True
+                await asyncio.sleep(POLL_SECONDS)
+        return False
 
     def abandon_all_but(self, launches: Collection[str]) -> None:
         """Leave to `sweep` what earlier daemons started for other launches, or for checks."""

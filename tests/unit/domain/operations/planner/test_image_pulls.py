@@ -1,0 +1,27 @@
+"""A rollout waits for its image, and avoids daemons that cannot run one."""
+
+from dataclasses import replace
+
+import pytest
+
+from infctl.domain.operations.planner.actions import Drain
+from tests.support.model_cluster import ModelCluster, Template, node, role
+
+
+@pytest.mark.parametrize(("is_pulling", "state"), [(True, "progressing"), (False, "reverted")])
+def test_missing_image_drains_nothing(is_pulling, state):
+    cluster = ModelCluster(node("a", 2))
+    cluster.apply("v1", role(2))
+    cluster.run(20)
+    cluster.apply("v2", role(2), progress_deadline=100)
+    cluster.pools["chat"] = replace(cluster.pools["chat"], missing_images={"a": "why"}, is_pulling=is_pulling)
+    cluster.run(300)
+    assert not cluster.did(Drain)
+    assert cluster.status.state == state and "waiting for the image on node/a: why" in cluster.status.message
+
+
+def test_old_daemon_gets_no_image_group():
+    cluster = ModelCluster(replace(node("a"), knows_images=False))
+    cluster.apply("v1", replace(role(1), template=Template(image="engine")))
+    assert not cluster.run(20).groups
+    assert "too old for images" in cluster.status.message
