@@ -146,7 +146,7 @@ def test_a_wrong_group_is_told_where(line: str, words: str) -> None:
 def test_sglang_needs_its_interpreter() -> None:
     text = GROUP.replace("engine: sim", "engine: sglang") + "  maxRunning: 1\n  maxQueued: 1\n"
     assert problems(text) == [
-        "g.yaml:4: spec.python: required with engine sglang (the interpreter of SGLang's own environment)"
+        "g.yaml:4: spec.python: required with engine sglang (the interpreter of SGLang's own environment, or set image)"
     ]
 
 

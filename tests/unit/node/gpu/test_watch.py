@@ -81,6 +81,7 @@ class Host:
             placement=[host],
             ranks_per_host=len(gpus) or 1,
             python=python,
+            image=None,
             env={},
             engine="sglang",
             engine_args=[],
