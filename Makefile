@@ -61,12 +61,12 @@ test-all: $(STAMP) ## Run the remaining tests that need no SGLang or root: fault
 	$(BIN)/pytest -o testpaths='$(SLOW_TESTS) $(OTHER_TESTS)' -m 'not sglang and not root and not long' $(BY_FILE) $(ARGS)
 
 .PHONY: test-long
-test-long: $(STAMP) sglang mooncake agents clients ## Run the tests that wait in real time or start many real engines, and the property tests with more examples
+test-long: $(STAMP) sglang mooncake podman agents clients ## Run the tests that wait in real time or start many real engines, and the property tests with more examples
 	$(BIN)/pytest -m 'long and not root' $(ARGS)
 	INFCTL_HYPOTHESIS=long $(BIN)/pytest tests/property
 
 .PHONY: test-root
-test-root: $(STAMP) root-tools promtool ## Run the tests that need root: a real systemd, and several hosts in network namespaces
+test-root: $(STAMP) root-tools promtool podman ## Run the tests that need root: a real systemd, and several hosts in network namespaces
 	$(BIN)/pytest -o testpaths=tests/root -m root $(ARGS)
 
 .PHONY: test-install
@@ -118,6 +118,10 @@ nginx: ## Fetch nginx, which a test puts in front of the gateway (needs apt)
 .PHONY: valkey
 valkey: ## Install Valkey or Redis into the cache, for the tests of the request store (needs micromamba or apt)
 	@.ci/valkey.sh
+
+.PHONY: podman
+podman: ## Install podman, for the tests of container images (needs root and apt)
+	@.ci/podman.sh
 
 .PHONY: promtool
 promtool: ## Unpack Prometheus into the cache, for the tests of alerts, dashboards and the production guide (needs apt)

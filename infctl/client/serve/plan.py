@@ -70,6 +70,7 @@ def make_plan(
     warm_up: bool,
     standby: bool,
     dry_run: bool,
+    has_image: bool = False,
 ) -> ServePlan:
     """Look at this machine and plan `replicas` groups. Raises UsageError or ConfigError.
 
@@ -84,7 +85,8 @@ def make_plan(
     spec = _sizes(arguments, cpu=device == "cpu", shares_memory=replicas > 1 or standby)
     ranks = spec["tensorParallel"] * spec["pipelineParallel"] * spec["dataParallel"]
     try:
-        python = host.find_python(python) if engine is Engine.SGLANG else sys.executable
+        if not has_image:
+            python = host.find_python(python) if engine is Engine.SGLANG else sys.executable
     except ConfigError as error:
         if not dry_run:
             raise
