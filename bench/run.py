@@ -26,6 +26,7 @@ NAMES = (
     "bursts",
     "chat_layer",
     "cli",
+    "embeddings",
     "frames",
     "gateway",
     "gpu",

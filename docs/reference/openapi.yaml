@@ -189,6 +189,54 @@ paths:
         4XX: {$ref: "#/components/responses/Error"}
         5XX: {$ref: "#/components/responses/Error"}
   /v1/detokenize: *detokenize
+  /v1/embeddings:
+    post:
+      summary: Embed texts or token ids
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              required: [input]
+              properties:
+                model: {type: [string, "null"]}
+                input: {type: [string, array]}
+                encoding_format: {enum: [float, base64, null]}
+                dimensions: {type: [integer, "null"]}
+      responses:
+        "200":
+          description: SGLang's response.
+          content:
+            application/json:
+              schema: {type: object, required: [data, model, usage]}
+        4XX: {$ref: "#/components/responses/Error"}
+        5XX: {$ref: "#/components/responses/Error"}
+  /v1/rerank:
+    post: &rerank
+      summary: Score documents against a query
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              required: [query, documents]
+              properties:
+                model: {type: [string, "null"]}
+                query: {type: [string, array]}
+                documents: {type: array}
+                top_n: {type: [integer, "null"]}
+                return_documents: {type: [boolean, "null"]}
+      responses:
+        "200":
+          description: SGLang's response.
+          content:
+            application/json:
+              schema: {type: array, items: {type: object, required: [score, index]}}
+        4XX: {$ref: "#/components/responses/Error"}
+        5XX: {$ref: "#/components/responses/Error"}
+    put: *rerank
   /v1/streams/{id}:
     parameters:
       - name: id

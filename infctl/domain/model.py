@@ -79,6 +79,8 @@ class Endpoint:
     def variant(self) -> Variant:
         return self.revision, self.tokenizer_digest
 
+    task: str = ""  # of an embedding or rerank engine
+
     @property
     def capacity(self) -> int:
         """Requests this endpoint may hold, running and queued."""
@@ -90,7 +92,8 @@ class Endpoint:
 
         Prefill and decode workers never reject for a full queue (SGLang 0.5.23).
         """
-        return max(1, self.max_queued // self.gateways) if self.role is Role.UNIFIED else self.capacity
+        has_limit = self.role is Role.UNIFIED and not self.task
+        return max(1, self.max_queued // self.gateways) if has_limit else self.capacity
 
 
 @dataclass(frozen=True, slots=True)

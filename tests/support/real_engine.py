@@ -39,23 +39,23 @@ def need_mooncake() -> None:
     need("Mooncake does not load: run `make mooncake`" if missing else "")
 
 
-def fast_start(*, fork: bool = True, torch_compile: bool = False) -> dict[str, str]:
-    """Return the environment in which SGLang imports no architecture but Llama and uses one thread per rank."""
+def fast_start(*, fork: bool = True, torch_compile: bool = False, architecture: str = "llama") -> dict[str, str]:
+    """Return the environment in which SGLang imports only one architecture and uses one thread per rank."""
     models = SGLANG_PYTHON.parents[1].glob("lib/python*/site-packages/sglang/srt/models/*.py")
     return {
-        "SGLANG_DISABLED_MODEL_ARCHS": ",".join(model.stem for model in models if model.stem != "llama"),
+        "SGLANG_DISABLED_MODEL_ARCHS": ",".join(model.stem for model in models if model.stem != architecture),
         "OMP_NUM_THREADS": "1",  # idle OpenMP threads spin, and the ranks already fill both cores
         "TORCHDYNAMO_DISABLE": "0" if torch_compile else "1",
         **({"PYTHONPATH": str(Path(__file__).with_name("sglang_site"))} if fork else {}),
     }
 
 
-def fast_python(folder: Path, *, fork: bool, pairs: bool = False) -> Path:
+def fast_python(folder: Path, *, fork: bool, pairs: bool = False, architecture: str = "llama") -> Path:
     """Write an environment whose interpreter starts SGLang faster, and return the interpreter.
 
     With `pairs` it also has Mooncake, and compiles nothing.
     """
-    env = fast_start(fork=fork, torch_compile=not pairs)
+    env = fast_start(fork=fork, torch_compile=not pairs and architecture == "llama", architecture=architecture)
     if pairs:
         env["PYTHONPATH"] += f"{os.pathsep}{MOONCAKE}"
     path = f'PYTHONPATH={shlex.quote(env.pop("PYTHONPATH"))}:"$PYTHONPATH"' if fork else ""  # the plugin is on it

@@ -133,10 +133,12 @@ def _parallel(spec: GroupSpec, rendezvous: int, host: int, leader: str) -> list[
     return words
 
 
-def _caps(spec: GroupSpec, rendezvous: int) -> list[str]:
+def _caps(spec: GroupSpec, rendezvous: int, *, is_embedding: bool) -> list[str]:
     """Return the request limits. They apply per replica, so each gets its share (SGLang 0.5.23)."""
     words = ["--max-running-requests", str(max(1, spec.max_running // spec.dp))]
     if spec.role == Role.UNIFIED:
+        if is_embedding or value_of(spec.engine_args, "--is-embedding") is not None:
+            return words  # each input of a request takes a place in the queue, so a limit would refuse large ones
         # every request passes through the queue, so 0 would reject them all (SGLang 0.5.23)
         for_gateways = max(1, spec.max_queued // spec.dp)
         return [*words, "--max-queued-requests", str(for_gateways + 1)]  # plus the canary, which no gateway counts
@@ -185,6 +187,7 @@ def build(
     leader: str = "",
     tls: Sequence[str] = (),
     version: Version = (),
+    is_embedding: bool = False,
     warn: Callable[[str], None] = lambda message: None,
 ) -> EngineCommand:
     """Build the command for the launch's `host`-th host, which listens on `address`.
@@ -206,7 +209,7 @@ def build(
     argv += ["--model-path", spec.model_path, "--served-model-name", served_model, "--weight-version", revision]
     argv += ["--host", address, "--port", str(port), *tls]
     argv += _parallel(spec, rendezvous, host, leader)
-    argv += _caps(spec, rendezvous)
+    argv += _caps(spec, rendezvous, is_embedding=is_embedding)
     if spec.deterministic:
         argv.append("--enable-deterministic-inference")
     argv += _defaults(spec, version)

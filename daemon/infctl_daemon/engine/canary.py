@@ -16,6 +16,7 @@ import hashlib
 import os
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 
 from infctl.domain.engine.flags import value_of
 from infctl.domain.errors import InfctlError, Rejected, StoreError
@@ -28,6 +29,7 @@ from infctl.store.stamp import now_text
 from infctl_daemon.engine import identity, known_answer
 from infctl_daemon.engine.canary_run import CanaryRun
 from infctl_daemon.engine.client import EngineClient
+from infctl_daemon.engine.embedding_canary import EmbeddingCanaryRun, count_numbers
 from infctl_daemon.engine.identity import ModelIdentity
 from infctl_daemon.engine.known_answer import CanaryRequest
 
@@ -90,7 +92,8 @@ class Canary:
 
     async def _new_run(self, timeout: float) -> CanaryRun:
         loads = await self.engine.loads(timeout)
-        return CanaryRun(
+        make_run = partial(EmbeddingCanaryRun, text=self.pool.canary_prompt) if self.engine.task else CanaryRun
+        return make_run(
             engine=self.engine,
             revision=self.model.revision,
             prompt=await self._prompt(),
@@ -104,13 +107,15 @@ class Canary:
     @property
     def tokens(self) -> int:
         """The number of tokens to generate."""
+        if self.engine.task:
+            return count_numbers(self.engine.task)
         return 1 if self.role is Role.PREFILL else self.pool.canary_tokens
 
     @property
     def _question(self) -> CanaryRequest:
         model, ids = self.model, tuple(self.input_ids or ())
-        if self.arithmetic:
-            revision = f"{model.published}+{self.arithmetic}"
+        if self.arithmetic or self.engine.task:
+            revision = f"{model.published}+{self.arithmetic}{self.engine.task}"
             if operator_ids := self._operators():
                 revision += f"+{_short_hash(operator_ids)}"  # it must not bind the other side of a rollout
             return CanaryRequest(revision, ids, self.tokens)

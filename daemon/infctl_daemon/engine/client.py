@@ -17,6 +17,7 @@ from urllib.parse import urlsplit
 import aiohttp
 import msgspec
 
+from infctl.domain.engine.embedding import TASK_PATHS, read_task
 from infctl.domain.errors import NotReady, Rejected
 from infctl.domain.tls_failure import explain
 from infctl_daemon.engine.answer_check import TopLogprobs, read_top_logprobs
@@ -87,6 +88,7 @@ class EngineClient:
         self._kept = kept
         self.url = url
         self.cache_salt = ""  # sent with every generation
+        self.task = ""  # of an embedding or rerank engine, which must get no generation
         self._headers = {"authorization": f"Bearer {api_key}"}
         at = urlsplit(url)
         self._tls = (tls or unverified_context()) if at.scheme == "https" else None
@@ -146,6 +148,18 @@ class EngineClient:
     async def weight_version(self, timeout: float = 2.0) -> str:
         """Return the weight version that the engine reports. Raises NotReady or Rejected."""
         return str((await self._model_info(timeout)).get("weight_version", ""))
+
+    async def learn_task(self, timeout: float = 2.0) -> None:
+        """Ask whether the engine generates text. Raises NotReady or Rejected."""
+        self.task = read_task(await self._model_info(timeout))
+
+    async def embed(self, body: dict[str, Any], timeout: float) -> bytes:
+        """Send a request to the route of the engine's task. Raises NotReady or Rejected."""
+        path = TASK_PATHS[self.task]
+        status, raw = await self._exchange("POST", path, timeout, body)
+        if status != 200:
+            raise Rejected(f"{path}: status {status}: {raw[:200]!r}", reason=SHED if status == 503 else None)
+        return raw
 
     async def parsers(self, timeout: float = 1.0) -> Parsers:
         """Return the engine's parsers, with `auto` resolved. Raises NotReady or Rejected."""

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from infctl.domain.engine.embedding import has_embedding_architecture
 from infctl.domain.errors import StartFailed
 from infctl.store.records import PromptAffixes
 from infctl_daemon.engine import digests
@@ -58,6 +59,7 @@ class ModelIdentity:
     labelled: bool = False
     legacy_exact: bool = False  # the legacy revision covers the weights' bytes, so no fine-tune shares it
     prompt_affixes: PromptAffixes | None = None
+    is_embedding: bool = False  # judging by its architecture
 
     @property
     def published(self) -> str:
@@ -162,6 +164,7 @@ def identify(
         legacy=legacy,
         labelled=bool(label),
         legacy_exact=bool(reads),
+        is_embedding=has_embedding_architecture(config),
     )
     if not found.is_named(stated):
         raise StartFailed(f"{model} is revision {content[:16]}, not {stated[:16]}", reason="WrongRevision")

@@ -65,6 +65,9 @@ class GroupState(msgspec.Struct, frozen=True, kw_only=True):
     cache_salt: str = ""
     kv_events: bool = False  # the engine was told to publish them to the daemon
     kv_identity: str = ""
+    task: str = ""  # of an embedding or rerank engine
+    # in place of `model`, so that an older daemon cannot adopt such an engine and send it a generation
+    embedding_model: dict[str, Any] | None = None
     capabilities: list[str] = msgspec.field(default_factory=list)
     plugin_problem: str = ""
     gate_port: int = 0

@@ -88,8 +88,8 @@ def serve(
             show_progress(f"note: {note}")
         return made
 
-    def announce(made: ServePlan, url: str) -> None:
-        _print_url(made, url)
+    def announce(made: ServePlan, url: str, task: str) -> None:
+        _print_url(made, url, task)
         show_progress(
             f"next: infctl chat, infctl dashboard; stop with {run.stop_command(number) if detach else 'Ctrl-C'}"
         )
@@ -115,20 +115,22 @@ def _print_pool(plan: ServePlan) -> None:
     print_yaml(plan.document)
 
 
-def _print_url(plan: ServePlan, url: str) -> None:
+def _print_url(plan: ServePlan, url: str, task: str) -> None:
     import json
     import shlex
 
     from infctl.cli import io
     from infctl.config.host_address import dialable
+    from infctl.domain.engine.embedding import TASK_PATHS, make_probe
 
     url = dialable(url)
     body = {"model": plan.model, "messages": [{"role": "user", "content": "Hello"}], "max_tokens": 64}
+    if task:
+        body = {"model": plan.model, **make_probe(task, "Hello")}
+    path = TASK_PATHS.get(task, "/v1/chat/completions")
     key = ' -H "authorization: Bearer $INFCTL_API_KEY"' if "client" in plan.keys else ""
     io.out(f"serving {io.printable(plan.model)} at {url}")
-    io.out(
-        f"  curl {url}/v1/chat/completions -H 'content-type: application/json'{key} -d {shlex.quote(json.dumps(body))}"
-    )
+    io.out(f"  curl {url}{path} -H 'content-type: application/json'{key} -d {shlex.quote(json.dumps(body))}")
     io.flush()
     if key:
         io.err("set INFCTL_API_KEY to your key for this line and for infctl chat")

@@ -119,7 +119,7 @@ class ParityRun:
 
     def _can_answer(self, endpoint: EndpointRecord) -> bool:
         is_in_pool = endpoint.model == self._target.model and self._target.pool in ("", endpoint.pool)
-        return is_in_pool and endpoint.state == "ready" and endpoint.role != "prefill"
+        return is_in_pool and endpoint.state == "ready" and endpoint.role in ("unified", "decode")
 
     async def _reach_gateway(
         self, http: httpx.AsyncClient, records: Iterable[GatewayRecord], endpoint: EndpointRecord

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from infctl.client.state.read import read_available
+from infctl.domain.engine.embedding import group_role
 from infctl.domain.errors import NotFound
 from infctl.domain.model import CONTINUED
 from infctl.domain.operations.disruption import DisruptionBlock, judge
@@ -130,7 +131,9 @@ def _group(
     spec, status, endpoint = s.groups[name], s.group_status.get(name), s.endpoints.get(name)
     pool = s.pools.get(spec.pool)
     ready = {
-        e.group for e in s.endpoints.values() if e.pool == spec.pool and e.state == "ready" and e.role == spec.role
+        e.group
+        for e in s.endpoints.values()
+        if e.pool == spec.pool and e.state == "ready" and group_role(e.role) == spec.role
     }
     waits = None
     if pool is not None:

@@ -28,10 +28,12 @@ from infctl.client.state.read import read_prefixes
 from infctl.config.context import Context, load_contexts, remove_context, save_context, use_context
 from infctl.config.host_address import in_url
 from infctl.config.security.tls_files import check_files, from_words
+from infctl.domain.engine.embedding import task_of
 from infctl.domain.errors import ConfigError, Conflict, Crashed, UsageError
 from infctl.ports.store import Delete, Store
+from infctl.store.codec import decode
 from infctl.store.keys import Keys
-from infctl.store.records import PoolSpec
+from infctl.store.records import EndpointRecord, PoolSpec
 
 _START_DEADLINE = 24 * 3600.0  # for a download of any size; the daemon ends a launch that stalls
 _STOP_DEADLINE = 60.0
@@ -52,12 +54,12 @@ async def serve(
     port: int,
     make_plan: Callable[[], ServePlan],
     on_progress: OnProgress,
-    announce: Callable[[ServePlan, str], None],
+    announce: Callable[[ServePlan, str, str], None],
     *,
     detach: bool,
     cors_origins: str,
 ) -> None:
-    """Start the cluster and `announce` its URL; unless `detach`, then run until cancelled. Raises InfctlError."""
+    """Start the cluster and `announce` its URL and task; unless `detach`, run until cancelled. Raises InfctlError."""
     layout = layout_of(port)
     async with _owned(port, on_progress):
         plan = make_plan()  # only now, because an abandoned cluster would have occupied the GPUs
@@ -81,7 +83,9 @@ async def serve(
                     store, cluster.keys, layout, (), on_progress, _START_DEADLINE, retries=False, pool=pool
                 )
                 url = (await cluster.launch(store, endpoints, [pool], groups)).gateway
-                announce(plan, url)
+                published = (await store.range(cluster.keys.endpoints)).kvs
+                task = task_of(decode(EndpointRecord, published[0].value).role) if published else ""
+                announce(plan, url, task)
                 if detach:
                     _note(layout, detached=url)
                     detached = True

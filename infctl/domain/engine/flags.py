@@ -63,7 +63,6 @@ BREAKS = {
     "--preferred-sampling-params": "the engine would add parameters that a gateway neither knows nor replays",
     "--enable-watermark": "the watermark depends on request history that a replay does not have",
     "--tokenizer-path": "gateways check the digest of spec.tokenizer, and the engine would read another one",
-    "--is-embedding": _NO_TEXT,
     "--encoder-only": _NO_TEXT,
     "--dllm-algorithm": _NO_TEXT,
     # state that dies with one worker

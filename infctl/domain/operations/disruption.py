@@ -11,6 +11,7 @@ from collections.abc import Iterable, Set
 from dataclasses import dataclass
 from enum import StrEnum
 
+from infctl.domain.engine.embedding import group_role
 from infctl.domain.model import Role
 
 
@@ -33,7 +34,7 @@ REPLACE_FIRST = DisruptionBlock(Rule.REPLACEMENT, "the controller first starts a
 
 def strength(roles: Iterable[str]) -> int:
     """Count complete workers: a prefill and a decode group together make one."""
-    count = Counter(roles)
+    count = Counter(map(group_role, roles))
     return count[Role.UNIFIED] + min(count[Role.PREFILL], count[Role.DECODE])
 
 

@@ -40,6 +40,7 @@ class Sampling:
     ignore_eos: bool = False
     extras: frozenset[str] = frozenset()
     open_ended: bool = False
+    task: str = ""  # of an embedding or rerank request
 
 
 # features that prevent a replay, with the reason for the recovery header
@@ -120,6 +121,8 @@ def replayability(
 
 def context_needed(sampling: Sampling, prompt_tokens: int, committed: int = 0, *, at_least: bool = False) -> int:
     """Return the `context_length` that a worker should have for the request; with `at_least`, must have."""
+    if sampling.task:
+        return 0  # the tokens are those of many inputs, and the engine checks each
     whole = prompt_tokens + sampling.max_new
     begin = prompt_tokens + committed + CONTEXT_RESERVE + 1  # the shortest context that accepts the input
     if not sampling.open_ended:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
+from infctl.domain.engine.embedding import task_of
 from infctl.domain.model import CHAT, FRAMES, Limits
 from infctl.domain.operations.drain import DrainSchedule
 from infctl.domain.operations.intents import FOR_DAEMONS
@@ -137,6 +138,8 @@ def check_plugin(s: Snapshot) -> Iterator[Check]:
 
 
 def _plugin_problem(endpoint: EndpointRecord) -> str:
+    if task_of(endpoint.role):
+        return ""
     limits = []
     if endpoint.plugin_problem or not endpoint.capabilities:
         limits.append("continue every request after a fault")

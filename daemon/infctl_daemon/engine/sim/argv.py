@@ -53,6 +53,7 @@ class Options:
     stream_interval: int = 1
     watchdog_timeout: float = 300.0
     deterministic: bool = False
+    is_embedding: bool = False
     strict_thinking: bool = False
     radix_cache: bool = True
     dtype: str = "auto"
@@ -158,6 +159,7 @@ def _parser() -> argparse.ArgumentParser:
     engine.add_argument("--watchdog-timeout", type=float, default=300.0)
     engine.add_argument("--sleep-on-idle", action="store_true")
     engine.add_argument("--enable-deterministic-inference", action="store_true")
+    engine.add_argument("--is-embedding", action="store_true")
     engine.add_argument("--enable-strict-thinking", action="store_true")
     engine.add_argument("--disable-radix-cache", action="store_true")
     engine.add_argument("--dtype", default="auto", help="only reported")
@@ -286,6 +288,7 @@ def parse(argv: Sequence[str]) -> Options:
         stream_interval=max(1, args.stream_interval),
         watchdog_timeout=args.watchdog_timeout,
         deterministic=args.enable_deterministic_inference,
+        is_embedding=args.is_embedding,
         strict_thinking=args.enable_strict_thinking,
         radix_cache=not args.disable_radix_cache,
         dtype=args.dtype,

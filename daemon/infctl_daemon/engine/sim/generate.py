@@ -50,7 +50,7 @@ class Generation:
         body = self._wire_faults.received(read_body(await json_body(request)))
         if (refusal := self._wire_faults.refuses(body)) is not None:
             return refusal
-        return await (self._stream(request, body, plugin) if body["stream"] else self._answer(body))
+        return await (self._stream(request, body, plugin) if body["stream"] else self.answer(body))
 
     async def _dispatch(self, wanted: Plan, lives: list[Live], body: dict[str, Any]) -> None:
         """Lets requests pass once nothing is paused; those that prime the cache go before the others."""
@@ -100,7 +100,7 @@ class Generation:
                 self._abort_later(rid)
         return out
 
-    async def _answer(self, body: dict[str, Any]) -> web.Response:
+    async def answer(self, body: dict[str, Any]) -> web.Response:
         lives: list[Live] = []
         try:
             wanted = plan(body, self._limits)

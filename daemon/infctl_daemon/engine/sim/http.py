@@ -17,7 +17,7 @@ from typing import Any
 
 from aiohttp import web
 
-from infctl_daemon.engine.sim import frames, info, parsers, text
+from infctl_daemon.engine.sim import embedding, frames, info, parsers, text
 from infctl_daemon.engine.sim.argv import Options
 from infctl_daemon.engine.sim.control import Control, Gate
 from infctl_daemon.engine.sim.engine import Engine, NullSink
@@ -155,6 +155,12 @@ class HttpApi:
 
         app = web.Application(middlewares=[guard], client_max_size=1 << 28)
         route = app.router
+        model = info.model_info(self._options, self._name, self._vocab, self._engine.version)
+        if not model["is_generation"]:
+            route.add_post("/v1/embeddings", partial(embedding.embed, self._generation, self._name))
+            route.add_post("/v1/rerank", partial(embedding.rerank, self._generation))
+            for path in ("/generate", GENERATE_PATH, "/v1/chat/completions"):
+                route.add_post(path, embedding.crash)  # the first route for a path wins
         for path in ("/health", "/health_generate"):
             route.add_get(path, self.health)
         route.add_get("/ready", self.ready)
@@ -171,7 +177,6 @@ class HttpApi:
         for method in ("POST", "PUT"):
             route.add_route(method, "/generate", self._generation.handle)
         if self._options.plugin != "missing":
-            model = info.model_info(self._options, self._name, self._vocab, self._engine.version)
             plugin = PluginRoutes(self._tokenizer, model["reasoning_parser"] or "", model["tool_call_parser"] or "")
             route.add_post(RENDER_PATH, plugin.render)
             route.add_post(GENERATE_PATH, partial(self._generation.handle, plugin=plugin))

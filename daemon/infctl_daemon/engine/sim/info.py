@@ -85,7 +85,7 @@ def model_info(options: Options, name: str, vocab: Vocabulary, version: str) -> 
         "model_path": options.model_path,
         "served_model_name": name,
         "tokenizer_path": options.model_path,
-        "is_generation": True,
+        "is_generation": not (options.is_embedding or any(name.startswith("Bert") for name in vocab.architectures)),
         "preferred_sampling_params": None,
         "weight_version": version,
         "load_format": "auto",

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol
 
+from infctl.domain.engine.embedding import EMBEDDINGS, RERANK, TASK_PATHS
 from infctl_daemon.gateway.errors import ClientError, ErrorShape
 from infctl_daemon.gateway.protocols.chat.choice_parser import ChoiceParser
 from infctl_daemon.gateway.protocols.chat.parsed_response import ParsedChatResponseEncoder
@@ -16,6 +17,7 @@ from infctl_daemon.gateway.protocols.chat.response import ChatResponseEncoder
 from infctl_daemon.gateway.protocols.chat.template import render_batch
 from infctl_daemon.gateway.protocols.completions.request import read_completion
 from infctl_daemon.gateway.protocols.completions.response import CompletionResponseEncoder
+from infctl_daemon.gateway.protocols.embeddings import EmbeddingEncoder, read_embeddings, read_rerank
 from infctl_daemon.gateway.protocols.generate.request import read_generate
 from infctl_daemon.gateway.protocols.generate.response import GenerateResponseEncoder
 from infctl_daemon.gateway.protocols.messages.request import read_messages, render_messages
@@ -126,4 +128,6 @@ APIS = {
         lambda info: GenerateResponseEncoder(info.batch, info.served.record.revision),
         native=True,
     ),
+    EMBEDDINGS: Api(TASK_PATHS[EMBEDDINGS], read_embeddings, lambda info: EmbeddingEncoder()),
+    RERANK: Api(TASK_PATHS[RERANK], read_rerank, lambda info: EmbeddingEncoder()),
 }

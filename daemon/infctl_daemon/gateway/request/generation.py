@@ -80,6 +80,7 @@ class GenerationJob:
     deltas: list[TokenDeltas] = dataclasses.field(default_factory=list)  # by token, if the engine parses the output
     blocks: list[int] | None = None  # the prompt's block hashes, once they are known
     parsed_differently: bool = False  # by a replay, so later ones repeat the original steps exactly
+    response: bytes = b""  # the engine's, to an embedding or rerank request
 
     def deltas_between(self, start: int, end: int | None) -> list[Delta]:
         """Return what the engine parsed from these output tokens."""

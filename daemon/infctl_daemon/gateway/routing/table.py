@@ -17,6 +17,7 @@ from typing import TypeVarTuple
 import structlog
 from tokenizers import Tokenizer
 
+from infctl.domain.engine.embedding import group_role, task_of
 from infctl.domain.model import ROUTE_CAPABILITIES, Endpoint, EndpointState, Role
 from infctl.domain.routing.candidates import Candidates
 from infctl.domain.routing.pairs import PairState
@@ -475,7 +476,8 @@ class RoutingTable:
 
 
 def _endpoint(record: EndpointRecord, gateways: int) -> Endpoint:
-    known = record.role in tuple(Role)
+    role = group_role(record.role)
+    known = role in tuple(Role)
     return Endpoint(
         group=record.group,
         pool=record.pool,
@@ -496,7 +498,8 @@ def _endpoint(record: EndpointRecord, gateways: int) -> Endpoint:
         engine_version=record.engine_version,
         gateways=gateways,
         capabilities=frozenset(record.capabilities),
-        role=Role(record.role) if known else Role.UNIFIED,
+        role=Role(role) if known else Role.UNIFIED,
+        task=task_of(record.role),
         template_hash=record.template_hash,
     )
 

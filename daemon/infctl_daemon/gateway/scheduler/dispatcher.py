@@ -6,6 +6,9 @@ import ssl
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+import msgspec
+
+from infctl.domain.engine.embedding import TASK_PATHS
 from infctl.domain.ids import FIRST, Epoch, engine_rid
 from infctl.domain.model import CONTINUED, FRAMES, Variant
 from infctl.domain.request import events as ev
@@ -36,6 +39,7 @@ from infctl_daemon.gateway.scheduler.prepare import pin
 from infctl_daemon.gateway.scheduler.replay_queue import ReplayQueue
 from infctl_daemon.gateway.scheduler.router import Router
 from infctl_daemon.gateway.streams.attempt import Attempt, FailureSink, PrefillAttempt, wants_meta
+from infctl_daemon.gateway.streams.embedding_attempt import EmbeddingAttempt, EmbeddingReader
 from infctl_daemon.gateway.streams.ports import LiveAttempt, Placement
 from infctl_daemon.gateway.streams.registry import StreamObserver, StreamRegistry
 from infctl_daemon.gateway.streams.stream import Stream
@@ -156,6 +160,8 @@ class Dispatcher(StreamObserver):
                 message += f" with the capabilities {', '.join(sorted(needed))}"
             return ev.NoWorker(epoch, error, message, from_start=self.router.restart_helps(stream, effect))
         worker = route.speaker
+        if worker.task != job.sampling.task:  # a generation would kill an embedding engine
+            return ev.NoWorker(epoch, ErrorType.UNAVAILABLE, f"group/{worker.group} does not serve this route")
         if effect.retry and not self.admission.may_retry(is_free=not self.breakers.has_failed(worker.launch)):
             return ev.NoWorker(epoch, ErrorType.OVERLOADED, "retry budget exhausted; try again later")
         record = table.record(worker.launch)
@@ -191,6 +197,10 @@ class Dispatcher(StreamObserver):
 
         def request(to: EndpointRecord, options: Options) -> tuple[bytes, FrameReader]:
             """Return the HTTP request for one worker, and the reader of its response."""
+            if worker.task:
+                body = msgspec.json.encode({**job.request.extra, "model": to.model})
+                path = TASK_PATHS[worker.task]
+                return http_request(to.url, table.api_key(to.launch), body, trace, path), EmbeddingReader(to.vocab_size)
             frames: FrameReader
             if FRAMES in to.capabilities:
                 path = GENERATE_PATH
@@ -208,7 +218,8 @@ class Dispatcher(StreamObserver):
         digest = stream.placement.tokenizer_digest
         where = worker.group, worker.launch, worker.node
         placement = Placement(worker.revision, digest, worker.engine_version, *where, rid, choice, transfer)
-        attempt = Attempt(stream, epoch, placement, payload, frames, self.registry, self.failures, self.last_seen)
+        attempt_type = EmbeddingAttempt if worker.task else Attempt
+        attempt = attempt_type(stream, epoch, placement, payload, frames, self.registry, self.failures, self.last_seen)
         if plan.carried:
             attempt.expect_receipts(plan.carried, {record.launch, (partner or record).launch})
         attempt.upstream.start(*address(record.url), self._tls(record), self.poller, self.pool)

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
 
+from infctl.domain.engine.embedding import TASK_PATHS
 from infctl.domain.model import CONTINUED, Contract, Variant
 from infctl.domain.request.events import ErrorType
 from infctl.domain.request.replay import context_needed, replayability
@@ -19,6 +20,7 @@ from infctl.domain.routing.fair_queue import Waiter
 from infctl_daemon.gateway.errors import ClientError, invalid
 from infctl_daemon.gateway.journal.prompt_record import blocker
 from infctl_daemon.gateway.request.context import RequestContext
+from infctl_daemon.gateway.request.embedding import make_embedding_job
 from infctl_daemon.gateway.request.generation import GenerationJob, RequestBatch
 from infctl_daemon.gateway.request.options import JournalMode
 from infctl_daemon.gateway.request.prepared import PreparedRequest, RecoveryContract, ServedVariant, weakest
@@ -46,6 +48,11 @@ async def prepare(
     served: ServedVariant,
 ) -> PreparedRequest:
     """Prepare a request for one variant. `journal` is the default for resumable ones. Raises ClientError."""
+    if api in TASK_PATHS:
+        jobs = [make_embedding_job(batch.answers[0], served.record)]
+        contracts = [(Contract.RESTART_ONLY, api)]
+        why_not = "not-continuable"
+        return PreparedRequest(caller, api, served, batch, jobs, contracts, JournalMode.OFF, why_not, arrived_at)
     jobs = await _jobs(batch, served, seed_requests=any(pool.seed_requests for pool in table.pools_of(batch.model)))
     workers = table.candidates()
     contracts = [

@@ -27,6 +27,7 @@ from infctl_daemon.gateway.protocols.registry import APIS, ParsedRequest, Respon
 from infctl_daemon.gateway.protocols.sse import ResponseEncoder
 from infctl_daemon.gateway.request.context import BODY, DEADLINE_START, REQUEST_ID, RequestContext, context_of
 from infctl_daemon.gateway.request.detokenize import detokenizer_of
+from infctl_daemon.gateway.request.embedding import check_route
 from infctl_daemon.gateway.request.generation import RequestBatch
 from infctl_daemon.gateway.request.options import JournalMode
 from infctl_daemon.gateway.request.prepared import PreparedRequest, ServedVariant
@@ -74,6 +75,7 @@ class Pipeline:
         (timeout, setting), size = self.context.timeout(caller.options.deadline), len(request[BODY])
 
         async def for_variant(served: ServedVariant) -> PreparedRequest:
+            check_route(api, served.record)
             batch = parsed
             if (render := APIS[api].render) is not None:
                 try:

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 import msgspec
 import structlog
 
+from infctl.domain.engine.embedding import make_probe
 from infctl.domain.ids import stream_id
 from infctl.domain.model import Endpoint, Role
 from infctl.domain.request import events as ev
@@ -26,6 +27,7 @@ from infctl_daemon.gateway.protocols.chat.request import read_chat
 from infctl_daemon.gateway.protocols.chat.template import render_batch
 from infctl_daemon.gateway.protocols.completions.request import read_completion
 from infctl_daemon.gateway.request.context import RequestContext
+from infctl_daemon.gateway.request.generation import GenerationRequest, RequestBatch
 from infctl_daemon.gateway.request.options import JournalMode
 from infctl_daemon.gateway.request.prepared import PreparedRequest, ServedVariant
 from infctl_daemon.gateway.routing.table import RoutingTable
@@ -121,7 +123,12 @@ class RolloutProbes(StreamObserver):
             self._running.discard(endpoint.launch)
 
     async def _prepare(self, endpoint: Endpoint, served: ServedVariant) -> PreparedRequest:
-        """Prepare a chat, or a completion if no group of the model takes chats. Raises ClientError."""
+        """Prepare a request of its task, else a chat, or a completion if no group takes chats. Raises ClientError."""
+        caller = RequestContext(PRINCIPAL, pin=endpoint.group)
+        if endpoint.task:
+            request = GenerationRequest(endpoint.model, [], {}, max_new=0, extra=make_probe(endpoint.task, PROMPT))
+            batch = RequestBatch([request], stream=False)
+            return await prepare(self.table, JournalMode.OFF, caller, endpoint.task, self.context.now(), batch, served)
         fields = {"model": endpoint.model, "max_tokens": PROBE_TOKENS, "ignore_eos": True, "stream": True}
         body = msgspec.json.encode({**fields, "messages": [{"role": "user", "content": PROMPT}]})
         api = "chat"
@@ -133,7 +140,6 @@ class RolloutProbes(StreamObserver):
                 raise
             api = "completion"
             batch = read_completion(msgspec.json.encode({**fields, "prompt": PROMPT}))
-        caller = RequestContext(PRINCIPAL, pin=endpoint.group)
         return await prepare(self.table, JournalMode.OFF, caller, api, self.context.now(), batch, served)
 
     async def _generate(self, launch: str, prepared: PreparedRequest) -> None:

@@ -27,6 +27,7 @@ from infctl_daemon.gateway.protocols.registry import APIS, ParsedRequest
 from infctl_daemon.gateway.protocols.responses.request import ResponsesBody
 from infctl_daemon.gateway.protocols.tokenize import detokenize, read_detokenize, read_tokenize, tokenize
 from infctl_daemon.gateway.request.context import BODY, context_of
+from infctl_daemon.gateway.request.embedding import check_route
 from infctl_daemon.gateway.request.generation import RequestBatch
 from infctl_daemon.gateway.request.images import ImageLoader, RequestImages
 from infctl_daemon.gateway.request.media import AllowedHosts
@@ -82,6 +83,7 @@ class ClientRoutes:
         self.tools.add_to(app.router, self._parse)
         app.router.add_post("/v1/messages/count_tokens", self.count_tokens)
         app.router.add_put("/generate", partial(self.generate, "generate"))
+        app.router.add_put("/v1/rerank", partial(self.generate, "rerank"))
         for prefix in ("", "/v1"):
             app.router.add_post(f"{prefix}/tokenize", self.tokenize)
             app.router.add_post(f"{prefix}/detokenize", self.detokenize)
@@ -142,6 +144,7 @@ class ClientRoutes:
         chat = self._with_images(await self._parse(request, read_count_tokens))
 
         async def count(served: ServedVariant) -> dict[str, int]:
+            check_route("messages", served.record)
             batch = await render_batch(chat, len(request[BODY]), served, self.pipeline.rpc, "")
             return {"input_tokens": batch.answers[0].prompt_tokens}
 
@@ -150,10 +153,13 @@ class ClientRoutes:
     async def tokenize(self, request: web.Request) -> web.StreamResponse:
         self.shedder.check()
         parsed = self._with_images(await self._parse(request, read_tokenize))
-        size = len(request[BODY])
-        return await self._answer(
-            request, parsed.model, lambda served: tokenize(parsed, size, served, self.pipeline.rpc)
-        )
+
+        async def make_body(served: ServedVariant) -> object:
+            if isinstance(parsed, ChatRequest):  # its images would be measured by a generation
+                check_route("chat", served.record)
+            return await tokenize(parsed, len(request[BODY]), served, self.pipeline.rpc)
+
+        return await self._answer(request, parsed.model, make_body)
 
     async def detokenize(self, request: web.Request) -> web.StreamResponse:
         self.shedder.check()

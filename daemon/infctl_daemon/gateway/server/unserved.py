@@ -11,8 +11,8 @@ from infctl.domain.request.events import ErrorType
 from infctl_daemon.gateway.errors import ClientError
 
 _ROUTES = {
-    "infctl serves only text generation; use a separate SGLang server for this": """
-        /encode /classify /v1/embeddings /v1/classify /v1/score /v1/rerank /v1/decisions /v1/systemone
+    "infctl serves only text generation, embeddings and reranking; use a separate SGLang server for this": """
+        /encode /classify /v1/classify /v1/score /v1/decisions /v1/systemone
         /v1/audio/transcriptions /v1/realtime""",
     "the gateway does not translate this API; use POST /v1/chat/completions or POST /generate": """
         /api/chat /api/generate /invocations /vertex_generate""",

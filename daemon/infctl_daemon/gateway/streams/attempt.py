@@ -7,7 +7,7 @@ On a pair, a first token or a completion that does not match the transfer fails 
 from __future__ import annotations
 
 import time
-from typing import Any, Protocol
+from typing import Any, ClassVar, Protocol
 
 from infctl.domain.ids import Epoch
 from infctl.domain.model import CONTINUED
@@ -45,6 +45,8 @@ class AttemptEvents(Protocol):
 
     def leave(self, launch: str, attempt: Attempt) -> None: ...
 
+    def first_token(self, stream: Stream) -> None: ...
+
 
 class Attempt:
     """One try on one launch; its events carry its epoch and launch. On a pair, this is the decode half."""
@@ -52,6 +54,7 @@ class Attempt:
     __slots__ = ("_carried", "_closed", "_ended_well", "_held", "_unconfirmed", "_wants_meta", "base", "epoch",
                  "events", "failures", "last_seen", "launch", "placement", "prefill", "silent", "stream",
                  "upstream")  # fmt: skip
+    connection_type: ClassVar[type[EngineConnection]] = EngineConnection
 
     def __init__(
         self,
@@ -80,7 +83,7 @@ class Attempt:
         self._unconfirmed: set[str] = set()  # launches whose receipt is outstanding
         self._held: list[Frame] = []  # frames that wait for the prefill worker's receipt
         self._wants_meta = wants_meta(stream)
-        self.upstream = EngineConnection(self, request, frames)
+        self.upstream = self.connection_type(self, request, frames)
 
     @property
     def launches(self) -> tuple[str, ...]:

@@ -266,6 +266,7 @@ class GroupExecutor:
             await self._release(launch)
             if await launch.engine.ready():
                 try:
+                    await launch.engine.learn_task()
                     version = await launch.engine.weight_version()
                 except (NotReady, Rejected):
                     version = ""
@@ -312,7 +313,7 @@ class GroupExecutor:
     async def _warm_up(self, launch: Launch) -> list[str]:
         """Warm the engine up, and return the names of the steps that it skips as unsafe."""
         wanted = FEATURES if launch.spec.health.warmup else await features.read_recent(self._context, launch.spec.pool)
-        if not wanted or launch.ending:
+        if not wanted or launch.ending or launch.task:
             return []
         assert launch.engine is not None and launch.canary is not None
         if skipped := [step.name for step in self._warmup.plan(launch.spec)]:
@@ -324,7 +325,7 @@ class GroupExecutor:
         return skipped
 
     async def _prove_capabilities(self, launch: Launch, skipped: list[str]) -> None:
-        if launch.plugin_problem or launch.ending:
+        if launch.plugin_problem or launch.ending or launch.task:
             return
         assert launch.engine is not None
         found = await self._capabilities.run(launch.engine, launch.spec, self._time_left(), skipped)

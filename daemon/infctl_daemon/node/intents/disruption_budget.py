@@ -10,6 +10,7 @@ import asyncio
 
 import msgspec
 
+from infctl.domain.engine.embedding import group_role
 from infctl.domain.errors import StoreError, StoreUnavailable
 from infctl.domain.operations.disruption import DisruptionBlock, judge
 from infctl.ports.store import Compare, Get, KeyValue, Put, Store
@@ -117,7 +118,7 @@ class DisruptionBudget:
             except BadRecord:
                 continue
             if endpoint.pool == pool and endpoint.state == "ready":
-                ready[endpoint.group] = endpoint.role
+                ready[endpoint.group] = group_role(endpoint.role)
         return kv, decode_stored(Disruptions, value), ready
 
     async def _is_alive(self, node: str) -> bool:

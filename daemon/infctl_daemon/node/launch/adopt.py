@@ -105,7 +105,7 @@ def _all_alive(state: GroupState, how: str = "") -> None:
 
 def _rebuilt(context: NodeContext, state: GroupState) -> Launch:
     spec, pool = _converted(state.spec, GroupSpec), _converted(state.pool, PoolSpec)
-    model = _converted(state.model, ModelIdentity)
+    model = _converted(state.model or state.embedding_model, ModelIdentity)
     path = key_path(context, state.launch)
     try:
         key = yaml.safe_load(path.read_text(encoding="utf-8"))["api-key"]
@@ -128,6 +128,7 @@ def _rebuilt(context: NodeContext, state: GroupState) -> Launch:
     launch.capabilities, launch.plugin_problem = state.capabilities, state.plugin_problem
     launch.checked = state.stage == "checked"
     canary = attach_engine(context, launch, model)
+    canary.engine.task = state.task
     canary.resume(tuple(state.answer), context.store, context.keys)
     launch.token_limit, canary.engine.cache_salt = state.token_limit, state.cache_salt
     return launch

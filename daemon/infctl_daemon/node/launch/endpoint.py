@@ -23,8 +23,9 @@ def record(context: NodeContext, launch: Launch, generation: int, state: str) ->
         launch=launch.name,
         url=launch.url_at(context.advertise),
         model=launch.pool.model,
-        revision=model.published,
-        legacy_revision=model.legacy,
+        # the same weights may also generate text, and requests must not move between the two
+        revision=f"{model.published}+{launch.task}" if launch.task else model.published,
+        legacy_revision="" if launch.task else model.legacy,
         tokenizer=model.tokenizer,
         tokenizer_digest=model.tokenizer_digest,
         context_length=launch.token_limit or model.context_length,
@@ -35,7 +36,7 @@ def record(context: NodeContext, launch: Launch, generation: int, state: str) ->
         max_running=min(spec.max_running, launch.running_limit or spec.max_running),
         max_queued=spec.max_queued,
         kv_tokens=launch.kv_tokens,
-        role=spec.role,
+        role=launch.task or spec.role,
         bootstrap_port=launch.bootstrap_port,
         state=state,
         deterministic=spec.deterministic and bool(launch.version),  # exact replay needs the engine version

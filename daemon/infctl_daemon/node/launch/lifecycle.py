@@ -88,6 +88,7 @@ def _recorded(context: NodeContext, launch: Launch) -> GroupState:
     living = tree.living if tree else []
     main = [w for w in living if tree and w.ident == tree.main]
     rest = [w for w in living if tree and w.ident != tree.main]
+    model = msgspec.to_builtins(launch.model)
     return GroupState(
         group=launch.spec.name,
         generation=launch.generation,
@@ -104,7 +105,9 @@ def _recorded(context: NodeContext, launch: Launch) -> GroupState:
         started=launch.started,
         spec=msgspec.to_builtins(launch.spec),
         pool=msgspec.to_builtins(launch.pool),
-        model=msgspec.to_builtins(launch.model) if launch.model else None,
+        model=None if launch.task else model,
+        embedding_model=model if launch.task else None,
+        task=launch.task,
         plan=msgspec.to_builtins(launch.plan) if launch.plan else None,
         node_rank=launch.node_rank,
         answer=list(launch.canary.expected) if launch.canary else [],

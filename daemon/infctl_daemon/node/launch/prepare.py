@@ -100,6 +100,7 @@ async def prepare(context: NodeContext, launch: Launch) -> command_line.EngineCo
         leader=launch.plan.leader if launch.plan else "",
         tls=tls.flags if tls else (),
         version=version,
+        is_embedding=launch.model.is_embedding,
         warn=warn,
     )
     await asyncio.to_thread(write_durably, launch.key_path, command_line.key_file(launch.api_key))

@@ -101,6 +101,11 @@ class Launch:
         self.stage_began = now
 
     @property
+    def task(self) -> str:
+        """The task of a loaded embedding or rerank engine, else ""."""
+        return self.engine.task if self.engine else ""
+
+    @property
     def url(self) -> str:
         return self.url_at(self.address)
 

@@ -1,0 +1,56 @@
+"""Checks a request against its model's task, and makes the job of an embedding or rerank request."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from infctl.domain.engine.embedding import RERANK, TASK_PATHS, task_of
+from infctl.domain.request.replay import Sampling
+from infctl.store.records import EndpointRecord
+from infctl_daemon.gateway.errors import invalid
+from infctl_daemon.gateway.request.generation import GenerationJob, GenerationRequest
+from infctl_daemon.gateway.request.size_limits import MAX_PROMPT_TOKENS, check_at_most
+
+BYTES_PER_TOKEN = 4
+
+
+def check_route(api: str, record: EndpointRecord) -> None:
+    """Raise ClientError unless the endpoint serves this API."""
+    task = task_of(record.role)
+    if task != task_of(api):
+        path = TASK_PATHS.get(task, "/v1/chat/completions")
+        raise invalid(f"{record.model} does not serve this route; use POST {path}", "model", code="wrong_route")
+
+
+def make_embedding_job(request: GenerationRequest, record: EndpointRecord) -> GenerationJob:
+    """The engine tokenises the inputs and checks their lengths, so the job has an estimate. Raises ClientError."""
+    fields = request.extra
+    if record.role == RERANK:
+        name = "documents"
+        query_tokens = _estimate_tokens(fields["query"]) + _estimate_tokens(fields.get("instruct"))
+        tokens = query_tokens * len(fields[name]) + _estimate_tokens(fields[name])
+    else:
+        name = "input"
+        _check_ids(fields[name], record.vocab_size)
+        tokens = _estimate_tokens(fields[name])
+    check_at_most(tokens, MAX_PROMPT_TOKENS, "input tokens", name)
+    sampling = Sampling(max_new=0, task=record.role)
+    return GenerationJob(request, prompt_ids=[], sampling=sampling, stops=(), image_tokens=max(1, tokens))
+
+
+def _estimate_tokens(content: object) -> int:
+    if isinstance(content, str):
+        return 1 + len(content.encode()) // BYTES_PER_TOKEN
+    if isinstance(content, dict):
+        return _estimate_tokens(content.get("text"))
+    if isinstance(content, list) and content:
+        return len(content) if isinstance(content[0], int) else sum(map(_estimate_tokens, content))
+    return 0
+
+
+def _check_ids(inputs: Any, vocab_size: int) -> None:
+    if isinstance(inputs[0], list):
+        for ids in inputs:
+            _check_ids(ids, vocab_size)
+    elif isinstance(inputs[0], int) and not 0 <= min(inputs) <= max(inputs) < vocab_size:
+        raise invalid(f"input has a token id outside the model's vocabulary of {vocab_size}; send text", "input")
