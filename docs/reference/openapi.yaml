@@ -196,14 +196,7 @@ paths:
         required: true
         content:
           application/json:
-            schema:
-              type: object
-              required: [input]
-              properties:
-                model: {type: [string, "null"]}
-                input: {type: [string, array]}
-                encoding_format: {enum: [float, base64, null]}
-                dimensions: {type: [integer, "null"]}
+            schema: {$ref: "#/components/schemas/EmbeddingsBody"}
       responses:
         "200":
           description: SGLang's response.
@@ -219,15 +212,7 @@ paths:
         required: true
         content:
           application/json:
-            schema:
-              type: object
-              required: [query, documents]
-              properties:
-                model: {type: [string, "null"]}
-                query: {type: [string, array]}
-                documents: {type: array}
-                top_n: {type: [integer, "null"]}
-                return_documents: {type: [boolean, "null"]}
+            schema: {$ref: "#/components/schemas/RerankBody"}
       responses:
         "200":
           description: SGLang's response.

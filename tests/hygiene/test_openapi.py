@@ -15,6 +15,7 @@ import yaml
 from infctl.domain.request.events import ErrorType
 from infctl_daemon.gateway.protocols.chat.request import ChatBody
 from infctl_daemon.gateway.protocols.completions.request import CompletionBody
+from infctl_daemon.gateway.protocols.embeddings import EmbeddingsBody, RerankBody
 from infctl_daemon.gateway.protocols.generate.request import GenerateBody
 from infctl_daemon.gateway.protocols.messages.request import CountTokensBody, MessagesBody
 from infctl_daemon.gateway.protocols.responses.request import ResponsesBody
@@ -34,6 +35,8 @@ BODIES: tuple[type[msgspec.Struct], ...] = (
     CountTokensBody,
     TokenizeBody,
     DetokenizeBody,
+    EmbeddingsBody,
+    RerankBody,
     ResponsesBody,
     ToolClaimBody,
     ToolRenewBody,

@@ -22,7 +22,7 @@ class _Body(msgspec.Struct, kw_only=True):
     model: Annotated[str, msgspec.Meta(max_length=MAX_NAME)] | None = None
 
 
-class _EmbeddingsBody(_Body, kw_only=True):
+class EmbeddingsBody(_Body, kw_only=True):
     input: str | list[str | int | list[int] | dict[str, str | None]]
     encoding_format: str | None = None
     dimensions: int | None = None
@@ -31,7 +31,7 @@ class _EmbeddingsBody(_Body, kw_only=True):
     embed_overrides: list[list[list[float]] | None] | None = None
 
 
-class _RerankBody(_Body, kw_only=True):
+class RerankBody(_Body, kw_only=True):
     query: Content
     documents: list[Content]
     instruct: str | None = None
@@ -44,7 +44,7 @@ Body = TypeVar("Body", bound=_Body)
 
 def read_embeddings(raw: bytes, hosts: AllowedHosts) -> RequestBatch:
     """Raises ClientError."""
-    body = _decode(raw, _EmbeddingsBody)
+    body = _decode(raw, EmbeddingsBody)
     if not body.input:
         raise invalid("input cannot be empty", "input")
     if isinstance(body.input, list):
@@ -58,7 +58,7 @@ def read_embeddings(raw: bytes, hosts: AllowedHosts) -> RequestBatch:
 
 def read_rerank(raw: bytes, hosts: AllowedHosts) -> RequestBatch:
     """Raises ClientError."""
-    body = _decode(raw, _RerankBody)
+    body = _decode(raw, RerankBody)
     check_at_most(len(body.documents), MAX_TEXTS, "documents", "documents")
     for content in (body.query, *body.documents):
         if isinstance(content, list):
