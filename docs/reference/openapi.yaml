@@ -737,6 +737,27 @@ components:
         model: {type: [string, 'null']}
         tokens: {type: array, items: {anyOf: [{type: integer}, {type: array, items: {type: integer}}]}}
         skip_special_tokens: {type: [boolean, 'null']}
+    EmbeddingsBody:
+      type: object
+      required: [input]
+      properties:
+        model: {type: [string, 'null'], maxLength: 1024}
+        input: {type: [string, array], items: {anyOf: [{type: string}, {type: integer}, {type: array, items: {type: integer}}, {type: object, additionalProperties: {anyOf: [{type: string}, {type: 'null'}]}}]}}
+        encoding_format: {type: [string, 'null']}
+        dimensions: {type: [integer, 'null']}
+        lora_path: {type: [string, array, 'null'], items: {anyOf: [{type: string}, {type: 'null'}]}}
+        embed_override_token_id: {type: [integer, 'null']}
+        embed_overrides: {type: [array, 'null'], items: {anyOf: [{type: array, items: {type: array, items: {type: number}}}, {type: 'null'}]}}
+    RerankBody:
+      type: object
+      required: [query, documents]
+      properties:
+        model: {type: [string, 'null'], maxLength: 1024}
+        query: {type: [string, array], items: {type: object}}
+        documents: {type: array, items: {anyOf: [{type: string}, {type: array, items: {type: object}}]}}
+        instruct: {type: [string, 'null']}
+        top_n: {type: [integer, 'null']}
+        return_documents: {type: [boolean, 'null']}
     ResponsesBody:
       type: object
       required: []

@@ -13,7 +13,7 @@ from aiohttp import web
 
 from infctl_daemon.engine.sim.generate import Generation
 from infctl_daemon.engine.sim.replies import json_body, json_reply
-from infctl_daemon.engine.sim.schema import read_body
+from infctl_daemon.engine.sim.schema import parse_json, read_body
 
 DIMENSIONS = 32
 ROUNDING = 0.001  # as in half precision, where a result depends on its batch
@@ -25,7 +25,7 @@ async def crash(request: web.Request) -> web.Response:
 
 
 async def embed(generation: Generation, model: str, request: web.Request) -> web.Response:
-    body = await json_body(request)
+    body = parse_json(await json_body(request))
     inputs = body["input"]
     if isinstance(inputs, str) or isinstance(inputs[0], int):
         inputs = [inputs]
@@ -42,7 +42,7 @@ async def embed(generation: Generation, model: str, request: web.Request) -> web
 
 
 async def rerank(generation: Generation, request: web.Request) -> web.Response:
-    body = await json_body(request)
+    body = parse_json(await json_body(request))
     results = await _run(generation, [f"{body['query']} {document}" for document in body["documents"]])
     if isinstance(results, web.Response):
         return results
@@ -58,7 +58,7 @@ async def _run(generation: Generation, inputs: list[Any]) -> list[dict[str, Any]
     """Return one generated token for each input, or the error response."""
     field = "input_ids" if inputs and isinstance(inputs[0], list) else "text"
     sampling = {"max_new_tokens": 1, "temperature": 0, "ignore_eos": True}
-    response = await generation.answer(read_body({field: inputs, "sampling_params": sampling}))
+    response = await generation.answer(read_body(msgspec.json.encode({field: inputs, "sampling_params": sampling})))
     if response.status != 200:
         return response
     assert isinstance(response.body, bytes)
