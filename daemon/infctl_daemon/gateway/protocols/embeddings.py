@@ -8,7 +8,8 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 
 from infctl_daemon.gateway.errors import invalid
-from infctl_daemon.gateway.protocols.sse import ChoiceEncoder, ResponseEncoder, Usage, data
+from infctl_daemon.gateway.protocols.sse import ChoiceEncoder, ResponseEncoder, data
+from infctl_daemon.gateway.protocols.usage import Usage
 from infctl_daemon.gateway.request.generation import GenerationJob, GenerationRequest, RequestBatch
 from infctl_daemon.gateway.request.media import AllowedHosts, checked_media
 from infctl_daemon.gateway.request.size_limits import MAX_NAME, check_at_most
