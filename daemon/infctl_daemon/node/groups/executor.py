@@ -266,6 +266,7 @@ class GroupExecutor:
             await self._release(launch)
             if await launch.engine.ready():
                 try:
+                    await launch.engine.learn_task()
                     version = await launch.engine.weight_version()
                 except (NotReady, Rejected):
                     version = ""
@@ -313,7 +314,7 @@ class GroupExecutor:
         wanted = FEATURES if launch.spec.health.warmup else frozenset()
         if not wanted and launch.spec.warmup_served:
             wanted = await features.read_recent(self._context, launch.spec.pool)
-        if not wanted or launch.ending:
+        if not wanted or launch.ending or launch.task:
             return []
         assert launch.engine is not None and launch.canary is not None
         if skipped := [step.name for step in self._warmup.plan(launch.spec)]:
@@ -325,7 +326,7 @@ class GroupExecutor:
         return skipped
 
     async def _prove_capabilities(self, launch: Launch, skipped: list[str]) -> None:
-        if launch.plugin_problem or launch.ending:
+        if launch.plugin_problem or launch.ending or launch.task:
             return
         assert launch.engine is not None
         found = await self._capabilities.run(launch.engine, launch.spec, self._time_left(), skipped)
