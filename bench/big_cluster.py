@@ -54,7 +54,9 @@ def everything(k: Keys, size: Size) -> Iterator[tuple[str, Record]]:
 
 def node(k: Keys, n: int) -> Iterator[tuple[str, Record]]:
     """Yield the records of one node and of the group that uses all its GPUs."""
-    name, group, at = f"n{n:04}", f"g{n:04}", now_text()
+    name = f"n{n:04}"
+    group = f"g{n:04}"
+    at = now_text()
     lease = NodeLease(node=name, boot_id="b" * 36, incarnation="i" * 16, address="http://10.0.0.1:8070", started_at=at)
     yield k.node_lease(name), lease
     yield node_status(k, n)
@@ -96,7 +98,8 @@ def launch_of(n: int) -> str:
 
 def node_status(k: Keys, n: int, turn: int = 0) -> tuple[str, Record]:
     """Build a node's status. One GPU is degraded for each odd `turn`."""
-    name, at = f"n{n:04}", now_text()
+    name = f"n{n:04}"
+    at = now_text()
     gpus = []
     for index in range(GPUS):
         uuid = f"GPU-{n:08x}-0000-0000-0000-{index:012x}"
@@ -122,7 +125,8 @@ def node_status(k: Keys, n: int, turn: int = 0) -> tuple[str, Record]:
 
 
 def group_status(k: Keys, n: int, turn: int = 0) -> tuple[str, Record]:
-    group, at = f"g{n:04}", now_text()
+    group = f"g{n:04}"
+    at = now_text()
     conditions = [Condition(type=t, status="True", reason="Answers", message="the check passed", since=at)
                   for t in ("Live", "Progressing", "ModelServed", "AnswersRight", "Ready")]  # fmt: skip
     status = GroupStatus(group=group, node=f"n{n:04}", phase="ready", generation=3, launch=launch_of(n), pid=4000 + n,
@@ -132,7 +136,8 @@ def group_status(k: Keys, n: int, turn: int = 0) -> tuple[str, Record]:
 
 def gateway(k: Keys, n: int, size: Size, turn: int = 0) -> tuple[str, Record]:
     """Build the record of a gateway that has streams on every group."""
-    name, at = f"gw{n}", now_text()
+    name = f"gw{n}"
+    at = now_text()
     each = max(1, size.streams // max(1, size.gateways * size.nodes))
     loads = {
         launch_of(g): LaunchLoad(

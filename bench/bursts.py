@@ -31,7 +31,8 @@ ALARMS = ("stream.migrating", "worker.suspected")
 
 async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
     minutes = float(args[args.index("--minutes") + 1]) if "--minutes" in args else 0.1 if quick else 10.0
-    rng, clients = random.Random(8), list[Timed]()
+    rng = random.Random(8)
+    clients = list[Timed]()
     with tempfile.TemporaryDirectory(prefix="infctl-bench-") as folder:
         sim = ("--sim-decode-seconds", "0.05", "--max-total-tokens", "1000000")
         async with running(Path(folder), ("a", "slow"), tp=1, sim=sim, own=SLOW) as cluster:

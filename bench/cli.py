@@ -48,7 +48,8 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
 
 
 async def fill(endpoint: str) -> None:
-    keys, at = Keys(), now_text()
+    keys = Keys()
+    at = now_text()
     store = EtcdStore([endpoint])
     try:
         for first in range(0, STREAMS, AT_ONCE):
@@ -91,7 +92,9 @@ def record(number: int, at: str) -> StreamRecord:
 
 
 def measure(root: Path, endpoint: str, words: tuple[str, ...], rounds: int) -> dict[str, Any]:
-    times, cpu, sizes = [], [], []
+    times = []
+    cpu = []
+    sizes = []
     env = {**os.environ, "INFCTL_ENDPOINTS": endpoint, "HOME": str(root), "XDG_CONFIG_HOME": str(root)}
     for _ in range(rounds):
         with open(root / "out", "wb") as out:

@@ -76,7 +76,8 @@ class Dynamo:
 
     async def _known(self, workers: int) -> None:
         """Wait until the frontend has this many workers. Raises TimeoutError."""
-        deadline, seen = time.monotonic() + TIMEOUT, -1
+        deadline = time.monotonic() + TIMEOUT
+        seen = -1
         async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=5)) as http:
             while time.monotonic() < deadline:
                 try:

@@ -35,7 +35,8 @@ def probe(port: int, request: Callable[[int], bytes], step: float, seconds: floa
     Most of the TTFT is the wait for the engine's current `step`. Multiples of the golden ratio spread the requests
     evenly over a step; with random offsets, the median of 100 would be off by half a millisecond.
     """
-    until, phase = time.monotonic() + seconds, random.random()
+    until = time.monotonic() + seconds
+    phase = random.random()
     waits: list[Wait] = []
     with socket.socket() as held:  # keeps kernel timestamping on, which takes a moment to start
         held.setsockopt(socket.SOL_SOCKET, SO_TIMESTAMPNS, 1)

@@ -113,11 +113,13 @@ async def run(load: Load) -> dict[str, Any]:
         await asyncio.sleep(0.02)
     await asyncio.sleep(SETTLE * load.step)
     before = _cpu(load.counted)
-    frames, began = sum(r.frames for r in readers), time.monotonic()
+    frames = sum(r.frames for r in readers)
+    began = time.monotonic()
     for reader in readers:
         reader.gaps.clear()
     await asyncio.sleep(load.seconds)
-    after, seconds = _cpu(load.counted), time.monotonic() - began
+    after = _cpu(load.counted)
+    seconds = time.monotonic() - began
     frames = sum(r.frames for r in readers) - frames
     gaps = [gap for r in readers for gap in r.gaps]
     print("counted", flush=True)

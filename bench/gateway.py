@@ -48,7 +48,8 @@ JOURNAL = {"x-infctl-journal": "interval"}
 TURNS = 15
 APART = 5  # rounds for the completions contestants, which the budget does not cover
 REPEAT_BUDGET = 20.0  # seconds per requested round for repeating disturbed ones
-CPU_BUDGET, TTFT_BUDGET_MS = 1.3, 2.0
+CPU_BUDGET = 1.3
+TTFT_BUDGET_MS = 2.0
 ADDED = ("ttft_p50_ms", "ttft_read_p50_ms", "opening_ttft_p50_ms", "itl_p99_ms")
 
 Turns = dict[str, list[dict[str, Any]]]  # by contestant
@@ -108,7 +109,8 @@ def _step(streams: int) -> float:
 
 
 async def _engine(cluster: Cluster, streams: int) -> peers.Place:
-    specs, model = cluster.folder / "specs.yaml", cluster.folder / "model"
+    specs = cluster.folder / "specs.yaml"
+    model = cluster.folder / "model"
     specs.write_text(SPECS.format(model=model, running=streams * 2 + 64, step=_step(streams)))
     code, _, why = await cluster.cli("apply", "-f", str(specs))
     assert code == 0, why
@@ -130,7 +132,8 @@ async def _ours(cluster: Cluster, place: peers.Place, against: str) -> list[Cont
         url, _ = await cluster.spawn_gateway(root.name, root.name, command)
         gateways[root.name] = (url, cluster.processes[root.name].pid)
     for name, (url, pid) in gateways.items():
-        port, pids = urlsplit(url).port or 0, {"proxy": [pid], **engine}
+        port = urlsplit(url).port or 0
+        pids = {"proxy": [pid], **engine}
         found.append(Contestant(name, partial(_generate, port, headers=JOURNAL), pids))
         found.append(Contestant(f"{name}_completions", partial(_completion, port, headers=JOURNAL), pids))
     return found
@@ -145,7 +148,8 @@ def _peer(peer: peers.Peer, place: peers.Place, engine: dict[str, list[int]]) ->
 def _generate(port: int, streams: int, seconds: float, counted: Any, key: str = "", headers: Any = None) -> Load:
     sampling = {"temperature": 0, "max_new_tokens": 2000, "ignore_eos": True}
     given = {"authorization": f"Bearer {key}"} if key else headers or {}
-    body, short = {"stream": True, "sampling_params": sampling}, {"sampling_params": {**sampling, "max_new_tokens": 1}}
+    body = {"stream": True, "sampling_params": sampling}
+    short = {"sampling_params": {**sampling, "max_new_tokens": 1}}
     return Load(port, "/generate", body, short, "input_ids", given, streams, seconds, counted)
 
 
@@ -169,7 +173,8 @@ async def _turns(
         if turn > APART:
             contestants = [one for one in contestants if not one.name.endswith(("completions", "dynamo"))]
         first = turn % len(contestants)
-        before, began = steal_time.ticks(), time.monotonic()
+        before = steal_time.ticks()
+        began = time.monotonic()
         measured = await _turn(contestants[first:] + contestants[:first], streams, seconds, probing, f"{turn}/{turns}")
         if host.counts(before, steal_time.ticks(), time.monotonic() - began):
             for name, one in measured.items():
@@ -182,7 +187,8 @@ async def _turns(
 async def _turn(
     contestants: list[Contestant], streams: int, seconds: float, probing: float, label: str
 ) -> dict[str, dict[str, Any]]:
-    step, found = _step(streams), {}
+    step = _step(streams)
+    found = {}
     for one in contestants:
         load = one.load(streams, max(seconds, 3 * step), one.pids)
         found[one.name] = await measure(replace(load, step=step, probing=probing))
@@ -250,7 +256,8 @@ def ratios(turned: Turns, results: dict[str, dict[str, Any]]) -> dict[str, float
 
 def verdicts(turned: Turns, streams: int) -> list[dict[str, Any]]:
     """Judge the budget (ADR 13): CPU per frame against sglang-router, and the TTFT added to a direct request."""
-    ours, found = turned.get("infctl", []), []
+    ours = turned.get("infctl", [])
+    found = []
     if ours and (router := turned.get("sglang_router")):
         what = f"CPU per frame / sglang-router's, {streams:,} streams"
         found.append(verdict.judge(what, _cpu_by(ours, router), CPU_BUDGET))

@@ -41,7 +41,8 @@ def _forms() -> list[str]:
 
 def xid_only(count: int) -> list[str]:
     """Generate lines in every known format, with random values, from eight GPUs."""
-    rng, forms = random.Random(1), _forms()
+    rng = random.Random(1)
+    forms = _forms()
 
     def other(text: str) -> str:
         text = _ADDRESS.sub(f"PCI:0000:{16 + rng.randrange(8):02x}", text)
@@ -53,7 +54,8 @@ def xid_only(count: int) -> list[str]:
 
 def mixed(count: int) -> list[str]:
     """Generate lines of which a quarter concern a GPU."""
-    rng, ours = random.Random(2), xid_only(count // 4)
+    rng = random.Random(2)
+    ours = xid_only(count // 4)
     plain = [
         rng.choice(_ORDINARY).format(n=rng.randrange(1, 9), m=rng.randrange(10_000)) for _ in range(count - len(ours))
     ]
@@ -92,7 +94,8 @@ def parser(*, quick: bool) -> dict[str, dict[str, Any]]:
 
 
 def _rounds(work: Callable[[Any], int], lines: Sequence[Any], rounds: int) -> tuple[int, int]:
-    found, rates = 0, []
+    found = 0
+    rates = []
     for _ in range(rounds):
         began = time.process_time()
         found = work(lines)

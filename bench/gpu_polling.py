@@ -28,7 +28,8 @@ async def polling(*, quick: bool) -> dict[str, Any]:
         await asyncio.sleep(SETTLED)
         child = next(one.pid for one in psutil.Process(watching).children() if "nvml_child" in " ".join(one.cmdline()))
         pids = (child, watching, blind)
-        before, began = [cpu(pid) for pid in pids], time.monotonic()
+        before = [cpu(pid) for pid in pids]
+        began = time.monotonic()
         await asyncio.sleep(15.0 if quick else 60.0)
         took = time.monotonic() - began
         spent = [100.0 * (cpu(pid) - old) / took for pid, old in zip(pids, before, strict=True)]

@@ -40,7 +40,9 @@ async def stopped(here: GpuHost, count: int) -> dict[str, Any]:
     """Inject faults into the groups alternately, each as soon as it is ready again."""
     places = {g: [(n, x) for x in LEFT_TO_THE_DRIVER for n in gpus] for g, gpus in PLACES.items()}
     last: dict[tuple[int, int], float] = {}
-    took, trusted, missed = [], [], 0
+    took = []
+    trusted = []
+    missed = 0
     for number in range(count):
         group = list(PLACES)[number % len(PLACES)]
         await here.ready(group)
@@ -61,7 +63,8 @@ async def stopped(here: GpuHost, count: int) -> dict[str, Any]:
 
 async def by_the_driver(here: GpuHost, count: int) -> dict[str, Any]:
     """Inject faults for which the driver requests a GPU reset."""
-    took, unfit = [], []
+    took = []
+    unfit = []
     for number in range(count):
         group = list(PLACES)[number % len(PLACES)]
         index = PLACES[group][0]

@@ -100,7 +100,8 @@ class Reader:
         self.lost = 0
         self.first = 0.0
         self.events = 0
-        self.up, self.all = asyncio.Event(), asyncio.Event()
+        self.up = asyncio.Event()
+        self.all = asyncio.Event()
 
     def tell(self, events: list[GpuEvent]) -> None:
         for event in events:
@@ -128,11 +129,13 @@ async def read(kind: str, lines: int, fd: int) -> dict[str, Any]:
         await asyncio.wait_for(heard.up.wait(), 30)
         await asyncio.sleep(0.3)
         Path("/proc/self/clear_refs").write_text("5")  # resets the peak resident size
-        before, cpu = psutil.Process().memory_info().rss, time.process_time()
+        before = psutil.Process().memory_info().rss
+        cpu = time.process_time()
         print("ready", flush=True)
         with suppress(TimeoutError):
             await asyncio.wait_for(heard.all.wait(), DEADLINE)
-        took, cpu = time.monotonic() - heard.first, time.process_time() - cpu
+        took = time.monotonic() - heard.first
+        cpu = time.process_time() - cpu
         peak = _peak()
         await log.close()
     expected = Counter(findings(lines))

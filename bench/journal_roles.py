@@ -29,11 +29,13 @@ from infctl_daemon.gateway.journal.writer import JournalWriter
 from tests.support.certs import Authority, answering, etcdctl, tls_etcd
 from tests.support.etcd import BINARIES
 
-KEYS, USERS = Keys(), ("root", "gateway")
+KEYS = Keys()
+USERS = ("root", "gateway")
 
 
 async def _measure(store: EtcdStore, streams: int) -> dict[str, float]:
-    lease, journal = RotatingLease(store, ttl=900, every=60), JournalWriter(store)
+    lease = RotatingLease(store, ttl=900, every=60)
+    journal = JournalWriter(store)
     rotating = asyncio.create_task(lease.run())
     began = time.monotonic()
     for number in range(1, streams + 1):
@@ -52,7 +54,8 @@ async def _measure(store: EtcdStore, streams: int) -> dict[str, float]:
 
 
 async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
-    results, rounds = {}, range(1 if quick else 5)
+    results = {}
+    rounds = range(1 if quick else 5)
     with tempfile.TemporaryDirectory(prefix="infctl-bench-") as folder:
         authority = Authority(Path(folder) / "tls")
         for name in ("server", *USERS):

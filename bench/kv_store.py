@@ -33,7 +33,9 @@ from tests.support.real_engine import REAL_MODEL, fast_start
 from tests.support.sglang_site.fault_hooks import UNPADDED
 from tests.support.stream_client import Seen, body, until, watch
 
-PROMPT, SHORT, TOKENS = 2000, 20, 24
+PROMPT = 2000
+SHORT = 20
+TOKENS = 24
 ARMS = ("without", "with")
 
 
@@ -57,7 +59,8 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
         for index, kind in enumerate(("request", "engine_cpu")):
             results[f"{name}_{kind}_ms"] = {arm: round(median(one[arm][index] for one in rounds)) for arm in ARMS}
             each = [round(one["with"][index] / one["without"][index], 3) for one in rounds]
-            ratios[f"{name}_{kind}"], results["interval_90"][f"{name}_{kind}"] = round(median(each), 3), interval(each)
+            ratios[f"{name}_{kind}"] = round(median(each), 3)
+            results["interval_90"][f"{name}_{kind}"] = interval(each)
     return make_report(results, ["sglang", "sglang with a KV store"], ratios)
 
 
@@ -85,13 +88,16 @@ async def _cluster(folder: Path, model: str, padded: bool) -> AsyncIterator[Clus
 
 async def _cost(clusters: dict[str, Cluster], prompt: list[int], rounds: int) -> tuple[list[Any], list[int]]:
     """Return each round's milliseconds by arm, for the client and of the engine's CPU, and the output."""
-    measured, outputs = [], []
+    measured = []
+    outputs = []
     for number in range(rounds):
         measured.append({})
-        group, salt = "ab"[number // 2 % 2], f"{len(prompt)} {number}"
+        group = "ab"[number // 2 % 2]
+        salt = f"{len(prompt)} {number}"
         for arm in ARMS[:: 1 if number % 2 else -1]:
             processes = await clusters[arm].tree(group)
-            cpu, began = -sum(sum(one.cpu_times()[:2]) for one in processes), time.monotonic()
+            cpu = -sum(sum(one.cpu_times()[:2]) for one in processes)
+            began = time.monotonic()
             seen = await watch(clusters[arm].url, body(prompt, TOKENS, cache_salt=salt), group=group)
             seconds = time.monotonic() - began
             cpu += sum(sum(one.cpu_times()[:2]) for one in processes)
@@ -103,7 +109,8 @@ async def _cost(clusters: dict[str, Cluster], prompt: list[int], rounds: int) ->
 
 
 async def _gap_ms(cluster: Cluster, prompt: list[int], right: list[int]) -> int:
-    seen, processes = Seen(), await cluster.tree("a")
+    seen = Seen()
+    processes = await cluster.tree("a")
     stream = asyncio.create_task(watch(cluster.url, body(prompt, TOKENS), seen, group="a"))
     await until(lambda: len(seen.ids) >= TOKENS // 2, 180, "half of the answer")
     for process in processes:

@@ -38,8 +38,10 @@ from infctl.store.keys import Keys
 from infctl.store.records import EndpointRecord, FaultNotice, Generation, GroupSpec, PoolSpec, Restart
 
 MODEL = "m"
-GROUPS, RANKS = 8, 8
-STREAMS, TOKENS = 200, 160
+GROUPS = 8
+RANKS = 8
+STREAMS = 200
+TOKENS = 160
 ASKED: dict[str, dict[str, Any]] = {  # targets for a full run
     "idle": {"cpu_percent": "<= 1", "rss_mb": "<= 80"},
     "killed-rank": {"detect_ms": "p99 <= 20"},
@@ -218,9 +220,11 @@ async def idle(here: Host, seconds: float) -> dict[str, Any]:
     """Measure the daemon's CPU and memory while all groups are idle."""
     await asyncio.sleep(5.0)
     process = psutil.Process(here.processes["noded"].pid)
-    before, began = process.cpu_times(), time.monotonic()
+    before = process.cpu_times()
+    began = time.monotonic()
     await asyncio.sleep(seconds)
-    after, took = process.cpu_times(), time.monotonic() - began
+    after = process.cpu_times()
+    took = time.monotonic() - began
     cpu = after.user + after.system - before.user - before.system
     memory = process.memory_full_info()
     return {
@@ -235,7 +239,8 @@ async def idle(here: Host, seconds: float) -> dict[str, Any]:
 
 
 async def killed_ranks(here: Host, count: int) -> dict[str, Any]:
-    detect, committed = [], []
+    detect = []
+    committed = []
     for number in range(count):
         found = await here.ready()
         launch = found[f"g{number % here.groups}"].launch
@@ -252,7 +257,9 @@ async def killed_ranks(here: Host, count: int) -> dict[str, Any]:
 
 async def started_at_once(here: Host, rounds: int) -> dict[str, Any]:
     """Crash all groups at once, then kill a rank of each new launch as soon as it appears."""
-    deaths, missed, told = 0, 0, []
+    deaths = 0
+    missed = 0
+    told = []
     for _ in range(rounds):
         before = {e.launch for e in (await here.ready()).values()}
         ranks = here.all_ranks()
@@ -260,7 +267,8 @@ async def started_at_once(here: Host, rounds: int) -> dict[str, Any]:
         again: dict[str, str] = {}  # group → the launch that was killed while starting
         deadline = time.monotonic() + 60
         while len(again) < here.groups and time.monotonic() < deadline:
-            ranks, newest = here.all_ranks(), await here.registered()
+            ranks = here.all_ranks()
+            newest = await here.registered()
             for group, launch in newest.items():
                 if launch not in before and group not in again and launch in ranks:
                     again[group] = launch

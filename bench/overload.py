@@ -45,12 +45,14 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
 
 
 async def _measured(cluster: Cluster, seconds: float, load: Any) -> dict[str, Any]:
-    known, began = set(await _attempts(cluster)), time.monotonic()
+    known = set(await _attempts(cluster))
+    began = time.monotonic()
     clients: list[StreamClient] = await load
     whole = [one for one in clients if one.done and not one.faults]
     refused = [one for one in clients if one.faults and " 503 " in one.faults[0]]
     attempts = [n for sid, n in (await _attempts(cluster)).items() if sid not in known]
-    first, last = began + WARM, began + seconds
+    first = began + WARM
+    last = began + seconds
     ended = sum(first < one.times[-1] <= last for one in whole)
     tokens = sum(n for one in whole for at, n in zip(one.times, one.counts, strict=True) if first < at <= last)
     found = {
@@ -67,7 +69,8 @@ async def _measured(cluster: Cluster, seconds: float, load: Any) -> dict[str, An
 
 
 async def _closed_loop(cluster: Cluster, seconds: float) -> list[StreamClient]:
-    until, clients = time.monotonic() + seconds, list[StreamClient]()
+    until = time.monotonic() + seconds
+    clients = list[StreamClient]()
 
     async def again() -> None:
         while time.monotonic() < until:
@@ -78,7 +81,9 @@ async def _closed_loop(cluster: Cluster, seconds: float) -> list[StreamClient]:
 
 
 async def _open_loop(cluster: Cluster, seconds: float, rate: float) -> list[StreamClient]:
-    until, clients, rng = time.monotonic() + seconds, list[StreamClient](), random.Random(5)
+    until = time.monotonic() + seconds
+    clients = list[StreamClient]()
+    rng = random.Random(5)
     async with asyncio.TaskGroup() as group:
         due = time.monotonic()
         while due < until:

@@ -69,18 +69,21 @@ async def _measure(cluster: Cluster, path: str, data: bytes, headers: dict[str, 
     cluster.processes["gateway"].wait()
     await cluster.start_gateway()
     await cluster.ready("a")
-    process, seen = Path(f"/proc/{cluster.processes['gateway'].pid}"), Seen()
+    process = Path(f"/proc/{cluster.processes['gateway'].pid}")
+    seen = Seen()
     stream = asyncio.create_task(watch(cluster.url, body(tokens=8000), seen))
     await until(lambda: len(seen.ids) > 5, 30, "the stream flows")
     (process / "clear_refs").write_text("5")  # resets the peak
-    before, first = _peak_mib(process), len(seen.times) - 1
+    before = _peak_mib(process)
+    first = len(seen.times) - 1
     gateway = psutil.Process(cluster.processes["gateway"].pid)
     cpu = sum(gateway.cpu_times()[:2])
     async with aiohttp.ClientSession(headers=headers) as http:
         began = time.monotonic()
         async with http.post(cluster.url + path, data=io.BytesIO(data)) as answer:
             await answer.read()
-            took, cpu = time.monotonic() - began, sum(gateway.cpu_times()[:2]) - cpu
+            took = time.monotonic() - began
+            cpu = sum(gateway.cpu_times()[:2]) - cpu
             await asyncio.sleep(0.3)  # freeing and reading the rest of the body count too
     times = [*seen.times[first:], time.monotonic()]
     stream.cancel()

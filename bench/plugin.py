@@ -59,7 +59,8 @@ async def _timed(http: httpx.AsyncClient, ids: list[Any], **sampling: Any) -> tu
 
 async def _rates(without: httpx.AsyncClient, loaded: httpx.AsyncClient, rounds: int) -> list[tuple[float, float]]:
     """Return each round's tokens per second without and with the plugin. The order alternates."""
-    prompts, rates = [[20 + row, 30, 40] for row in range(engines.MAX_RUNNING)], []
+    prompts = [[20 + row, 30, 40] for row in range(engines.MAX_RUNNING)]
+    rates = []
     for number in range(rounds + 1):
         seconds = {}
         for http in (without, loaded) if number % 2 else (loaded, without):

@@ -147,7 +147,11 @@ def judge(
         e.fields["stream"]: e.fields for e in events if e.kind == "stream.migrating" and e.fields["stream"] in mine
     }
     back = {e.fields["stream"]: e.fields for e in events if e.kind == "stream.resumed" and e.fields["stream"] in mine}
-    gaps, nets, prefills, detects, pauses = [], [], [], [], []
+    gaps = []
+    nets = []
+    prefills = []
+    detects = []
+    pauses = []
     lost = repeated = wrong = unfinished = 0
     for stream, other in zip(got["streams"], truth["streams"], strict=True):
         lost += max(0, len(other["ids"]) - len(stream["ids"]))

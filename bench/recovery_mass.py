@@ -52,7 +52,8 @@ async def run(streams: int) -> dict[str, Any]:
 
 
 async def _serve(cluster: Cluster, streams: int) -> None:
-    specs, model = cluster.folder / "specs.yaml", cluster.folder / "model"
+    specs = cluster.folder / "specs.yaml"
+    model = cluster.folder / "model"
     running = 2 * streams + 64
     groups = (GROUP.format(name=n, model=model, running=running, step=STEP, rate=PREFILL_RATE) for n in "abc")
     specs.write_text(POOL + "".join(groups))

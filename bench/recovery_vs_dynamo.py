@@ -76,7 +76,8 @@ class Theirs:
         self.port = dynamo.port
         self.headers: dict[str, str] = {}
         self._dynamo = dynamo
-        self.ready, self.bury = dynamo.alone, dynamo.bury
+        self.ready = dynamo.alone
+        self.bury = dynamo.bury
 
     async def target(self) -> list[int]:
         return peers.tree(await self._dynamo.successor())
@@ -90,7 +91,8 @@ async def run(*, quick: bool) -> tuple[dict[str, Any], dict[str, float], dict[st
         restart = {"maxDelaySeconds": 2.0, "attempts": 100}
         async with running(Path(folder), ("a", "b"), tp=1, sim=SIM, restart=restart) as cluster:
             contestants: dict[str, Contestant] = {"infctl": Ours(cluster)}
-            why, dynamo = peers.absent("dynamo"), None
+            why = peers.absent("dynamo")
+            dynamo = None
             try:
                 if not why:
                     model = cluster.folder / "model"

@@ -34,7 +34,8 @@ def write_model(folder: Path, suffix: str, tensors: list[int]) -> None:
 
 
 def main() -> None:
-    reads, pread = 0, os.pread
+    reads = 0
+    pread = os.pread
 
     def counted(fd: int, length: int, offset: int) -> bytes:
         nonlocal reads
@@ -44,7 +45,8 @@ def main() -> None:
     for name, (suffix, tensors) in MODELS.items():
         with tempfile.TemporaryDirectory() as folder, mock.patch("os.pread", counted):
             write_model(Path(folder), suffix, tensors)
-            reads, began = 0, time.monotonic()
+            reads = 0
+            began = time.monotonic()
             digests.content_revision(Path(folder))
             print(f"{name}: {SHARDS * sum(tensors) / 1e9:.0f} GB, {reads} reads, {time.monotonic() - began:.1f} s")
 

@@ -103,7 +103,8 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
     workloads["h"] = long_prompts(4 if quick else 14)
     letters = options.get("--only", "a" if quick else "abcdefghs").replace("none", "")
     rivals = [name for name in PEERS if not peers.absent(name)]
-    results, verdicts = {}, []
+    results = {}
+    verdicts = []
     for letter, workload in workloads.items():
         if letter not in letters:
             continue
@@ -301,7 +302,8 @@ async def _peer(name: str, folder: Path, workload: Workload) -> AsyncIterator[Fl
     command += ["--served-model-name", "tiny", "--max-running-requests", str(workload.slots), "--api-key", KEY]
     if workload.queue:
         command += ["--max-queued-requests", str(workload.queue)]
-    log, ports = folder / "engines.log", free_ports(len(GROUPS))
+    log = folder / "engines.log"
+    ports = free_ports(len(GROUPS))
     with contextlib.ExitStack() as stack, log.open("ab") as output:
         for group, port in zip(GROUPS, ports, strict=True):
             arguments = [*_engine_args(workload, group), "--port", str(port)]
@@ -332,7 +334,8 @@ _AUTH = {"authorization": f"Bearer {KEY}"}
 
 async def _send(http: aiohttp.ClientSession, url: str, key: str, request: Request, prompt: str) -> Outcome:
     sampling = {"max_new_tokens": request.output, "temperature": 0, "ignore_eos": True}
-    body, outcome = {"text": prompt, "sampling_params": sampling, "stream": True}, Outcome()
+    body = {"text": prompt, "sampling_params": sampling, "stream": True}
+    outcome = Outcome()
     await asyncio.sleep(request.at)
     headers = {"authorization": f"Bearer {key}", "x-infctl-priority": request.priority}
     outcome.sent_at = time.perf_counter()
@@ -390,14 +393,16 @@ def _compare(
     chance = random.Random(5)
     users = list(by_user.values())
     resampled = [ratio(chance.choices(users, k=len(users))) for _ in range(200)]
-    low, high = quantile(resampled, 0.05), quantile(resampled, 0.95)
+    low = quantile(resampled, 0.05)
+    high = quantile(resampled, 0.95)
     what = f"({letter}) {statistic} {LATENCIES[latency]} over {'the better peer' if others[0] in PEERS else others[0]}"
     noise = {"interval": [round(low, 2), round(high, 2)], "sure": not low <= bound < high}
     return verdict.judge(what, [ratio(users)], bound) | noise
 
 
 def table(report: dict[str, Any]) -> str:
-    columns, results = "{:4} {:14} {:>7} {:>10} {:>10} {:>15} {:>9} {:>7}", dict(report["results"])
+    columns = "{:4} {:14} {:>7} {:>10} {:>10} {:>15} {:>9} {:>7}"
+    results = dict(report["results"])
     lines = [f"decision, ms by prompt tokens: {results.pop('decision_ms')}"]
     lines.append(columns.format("", "", "cached", "TTFT mean", "TTFT p90", "last token p90", "tokens/s", "failed"))
     for letter, rows in results.items():

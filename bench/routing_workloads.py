@@ -51,7 +51,8 @@ def _segments(name: object, tokens: int) -> tuple[str, ...]:
 
 def chats(users: int, turns: int) -> list[Request]:
     """Chats that begin with 640 tokens and add 128 a turn, about every two seconds."""
-    chance, made = random.Random(1), []
+    chance = random.Random(1)
+    made = []
     for user in range(users):
         at = chance.uniform(0, 2)
         for turn in range(turns):
@@ -62,7 +63,8 @@ def chats(users: int, turns: int) -> list[Request]:
 
 def hot_prefix(count: int) -> list[Request]:
     """25 requests a second that share 1,024 tokens and add 64."""
-    chance, at = random.Random(2), 0.0
+    chance = random.Random(2)
+    at = 0.0
     return [
         Request(at := at + chance.expovariate(25), user, _segments("hot", 1024) + _segments(user, 64), 16)
         for user in range(count)
@@ -105,7 +107,9 @@ def long_prompts(seconds: int) -> Workload:
 
 def trace(file: Path, count: int) -> list[Request]:
     """The first requests of a Mooncake trace, in their order, with Poisson arrivals: its timestamps come in ticks."""
-    chance, at, made = random.Random(3), 0.0, []
+    chance = random.Random(3)
+    at = 0.0
+    made = []
     try:
         lines = [line for line in file.read_text(encoding="utf-8-sig").splitlines() if line.strip()]
         for user, line in enumerate(map(json.loads, lines[:count])):

@@ -41,7 +41,8 @@ AT_REST = 0.05  # total CPU seconds per second that count as idle
 
 async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
     nodes = int(_given(args, "--nodes", "40" if quick else "1000"))
-    life, only = float(_given(args, "--life", str(LIFE))), _given(args, "--only", "")
+    life = float(_given(args, "--life", str(LIFE)))
+    only = _given(args, "--only", "")
     results: dict[str, Any] = {}
     version = ""
     with tempfile.TemporaryDirectory(prefix="infctl-bench-") as folder:
@@ -55,7 +56,8 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
             first: dict[str, Any] = {}
             for part in (1,) if quick else (4, 2, 1):
                 async with _etcd(Path(folder) / f"etcd-traffic-{part}") as (running, store):
-                    found, version = await scale_traffic.run(running.endpoint, store, nodes // part), running.version
+                    found = await scale_traffic.run(running.endpoint, store, nodes // part)
+                    version = running.version
                 first = first or found
                 growth = {f"{name}_ratio": round(found[name] / first[name], 2) for name in ("events", "bytes")}
                 results[f"traffic.{nodes // part}"] = found | growth
@@ -93,7 +95,8 @@ async def _cost(folder: Path, size: Size, life: float) -> tuple[dict[str, Any], 
             minute = scale_hour.minute_of(keys, size, life, 1, count(size.streams))
             puts = await scale_hour.write(store, minute, lease)
             await _quiet(pids)
-            after, heard = {name: _cpu(pid) for name, pid in pids.items()}, await _heard(watchers)
+            after = {name: _cpu(pid) for name, pid in pids.items()}
+            heard = await _heard(watchers)
     return {
         "streams": size.streams,
         "gateways": size.gateways,
@@ -152,12 +155,14 @@ async def _watchers(endpoint: str) -> AsyncIterator[tuple[dict[str, asyncio.subp
 
 async def _quiet(pids: dict[str, int]) -> None:
     """Wait until all the processes are idle."""
-    idle, before = 0, 0.0
+    idle = 0
+    before = 0.0
     async with asyncio.timeout(TIMEOUT):
         while idle < 3:
             await asyncio.sleep(1.0)
             now = sum(map(_cpu, pids.values()))
-            idle, before = idle + 1 if now - before <= AT_REST else 0, now
+            idle = idle + 1 if now - before <= AT_REST else 0
+            before = now
 
 
 async def _spawn(module: str, *words: str) -> asyncio.subprocess.Process:

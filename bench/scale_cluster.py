@@ -40,7 +40,8 @@ from infctl_daemon.node.cluster.membership import Membership
 TICK = 0.1
 FIRST_TOKEN = 0.2
 STATUS_EVERY = 600.0  # seconds between two changes of a node, and of a group
-TTL, RESUME_WINDOW = 10.0, 120.0
+TTL = 10.0
+RESUME_WINDOW = 120.0
 TOGETHER = 50  # daemons that share a connection
 
 
@@ -77,7 +78,8 @@ class Gateway:
 
     def _begin(self) -> tuple[StreamRecord, Fence]:
         number = next(self._ids)
-        group, now = number % self._size.nodes, stamp.now_text()
+        group = number % self._size.nodes
+        now = stamp.now_text()
         launch = big_cluster.launch_of(group)
         made = structs.replace(
             record(number, now), owner=f"gw{self._number}", group=f"g{group:04}", launch=launch, state="PREFILLING"
@@ -94,7 +96,8 @@ class Gateway:
 
     async def _churn(self) -> None:
         loop = asyncio.get_running_loop()
-        began, ended = loop.time(), 0
+        began = loop.time()
+        ended = 0
         while True:
             await asyncio.sleep(TICK)
             due = int((loop.time() - began) * self._pace)
@@ -189,7 +192,8 @@ async def tell_faults(store: EtcdStore, keys: Keys) -> None:
 
 async def run(args: argparse.Namespace) -> None:
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
-    size, keys = Size(nodes=args.nodes, streams=args.streams, gateways=args.gateways), Keys()
+    size = Size(nodes=args.nodes, streams=args.streams, gateways=args.gateways)
+    keys = Keys()
     stores = [EtcdStore([args.endpoint])]
     ready: list[asyncio.Event] = []
     tasks = []

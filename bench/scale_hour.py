@@ -59,8 +59,11 @@ async def _hour(store: EtcdStore, size: Size, life: float, minutes: int) -> dict
     revisions: deque[int] = deque(maxlen=HISTORY + 1)
     fading: deque[int] = deque()
     numbers = count(size.streams)
-    curve, compactions, ends = [], [], []
-    puts, began = 0, time.monotonic()
+    curve = []
+    compactions = []
+    ends = []
+    puts = 0
+    began = time.monotonic()
     for minute in range(minutes):
         fading.append((await store.grant(86_400.0)).id)
         puts += await write(store, minute_of(keys, size, life, minute, numbers), fading[-1])
@@ -114,7 +117,8 @@ async def write(store: EtcdStore, records: Iterable[tuple[str, Record]], lease: 
         value = encode(said)
         if key in batch or len(batch) == BATCH or size + len(value) > MAX_BYTES:
             await store.txn((), list(batch.values()))
-            batch, size = {}, 0
+            batch = {}
+            size = 0
         batch[key] = Put(key, value, lease)
         size += len(value)
         puts += 1

@@ -48,7 +48,8 @@ class CountingStore(EtcdStore):
 
 
 async def run(endpoint: str, store: EtcdStore, nodes: int) -> dict[str, Any]:
-    k, log = Keys(), structlog.get_logger()
+    k = Keys()
+    log = structlog.get_logger()
     await scale_hour.write(store, big_cluster.everything(k, Size(nodes, streams=0, gateways=0, events=0)), 0)
     sample, leader, old = stores = [CountingStore([endpoint]) for _ in range(3)]
 
@@ -96,7 +97,8 @@ def _replacement(k: Keys) -> list[Callable[[int], list[Op]]]:
         return [*puts, *notify(k, [spec.node], groups=[spec.name], intents=[drain.intent])]
 
     def finish(n: int) -> list[Op]:
-        group, launch = f"g{n:04}", big_cluster.launch_of(n)
+        group = f"g{n:04}"
+        launch = big_cluster.launch_of(n)
         done = IntentStatus(intent=f"i{n:04}", executor=f"node/n{n:04}", state="done")
         notice = FaultNotice(fault_id="f", group=group, launch=launch, generation=3, reason="drained", at="", at_ms=0.0)
         records = {key: record for key, record in new(n).items() if not key.endswith(("/spec", "/lease"))}

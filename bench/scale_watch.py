@@ -54,7 +54,8 @@ class Heard:
 
     def take(self) -> dict[str, Any]:
         found = {"late_ms": self.late, "bytes": self.bytes}
-        self.late, self.bytes = [], 0
+        self.late = []
+        self.bytes = 0
         return found
 
 
@@ -89,7 +90,9 @@ async def run(kind: str, endpoint: str) -> None:
         logger_factory=structlog.PrintLoggerFactory(sys.stderr),
     )
     follow: dict[str, Callable[..., Awaitable[None]]] = {"view": view, "gateway": gateway, "daemon": daemon}
-    store, keys, heard = EtcdStore([endpoint]), Keys(), Heard()
+    store = EtcdStore([endpoint])
+    keys = Keys()
+    heard = Heard()
     loop = asyncio.get_running_loop()
     async with AsyncExitStack() as stack:
         stack.push_async_callback(store.close)

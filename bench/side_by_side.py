@@ -32,11 +32,13 @@ class Side:
         self._crowd = crowd
         self._process = process
         self.admin = admin
-        self.open, self.close = crowd.ask, crowd.close
+        self.open = crowd.ask
+        self.close = crowd.close
 
     async def spent(self) -> tuple[float, int]:
         """Return the total CPU seconds and tokens so far."""
-        seen, times = await self._crowd.ask("look"), self._process.cpu_times()
+        seen = await self._crowd.ask("look")
+        times = self._process.cpu_times()
         return times.user + times.system, seen["tokens"]
 
 

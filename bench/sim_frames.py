@@ -58,7 +58,8 @@ async def _one(port: int, number: int, tokens: int) -> int:
     raw = json.dumps(body).encode()
     head = b"POST /generate HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n"
     writer.write(head % len(raw) + raw)
-    count, tail = 0, b""
+    count = 0
+    tail = b""
     while not tail.endswith(b"0\r\n\r\n"):
         data = await reader.read(1 << 20)
         if not data:
@@ -128,7 +129,9 @@ def _measure(model: Path, folder: Path, steps: int, streams: int, rounds: int, t
 async def run(argv: list[str], *, quick: bool) -> dict[str, Any]:
     from infctl_daemon.engine.sim.model import write_model
 
-    streams, rounds, tokens = 200, 1 if quick else 10, 100
+    streams = 200
+    rounds = 1 if quick else 10
+    tokens = 100
     results: dict[str, Any] = {}
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)

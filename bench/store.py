@@ -78,7 +78,8 @@ async def members_of(folder: Path, size: int) -> AsyncIterator[EmbeddedCluster]:
 async def latency(running: list[RunningEtcd], count: int) -> dict[str, Any]:
     """Measure put and put-to-event latency with one sequential writer and one watcher."""
     endpoints = [member.endpoint for member in running]
-    writer, store = EtcdStore(endpoints), EtcdStore(endpoints)
+    writer = EtcdStore(endpoints)
+    store = EtcdStore(endpoints)
     seen = asyncio.Event()
     at = 0.0
     try:
@@ -92,7 +93,8 @@ async def latency(running: list[RunningEtcd], count: int) -> dict[str, Any]:
                     seen.set()
 
         task = asyncio.create_task(read())
-        puts, events = [], []
+        puts = []
+        events = []
         for n in range(count + 50):
             seen.clear()
             began = time.perf_counter()
@@ -133,7 +135,8 @@ async def failover(cluster: EmbeddedCluster, number: signal.Signals, role: str) 
     leader = await leader_of(running)
     used = leader if role == "leader" else next(m for m in running if m is not leader)
     rest = [member.endpoint for member in running if member is not used]
-    store, writer = EtcdStore([used.endpoint, *rest]), EtcdStore(rest)
+    store = EtcdStore([used.endpoint, *rest])
+    writer = EtcdStore(rest)
     uncertain: list[LeaseState] = []
     keeper = LeaseKeeper(store, LEASE_S, on_change=uncertain.append)
     confirmed: dict[int, float] = {}  # revision: when it was sent

@@ -63,7 +63,8 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
 
 async def _serve(cluster: Cluster, streams: int, every: str) -> None:
     """Start the group with a one-token canary; at this token rate the default of eight would time out."""
-    specs, model = cluster.folder / "specs.yaml", cluster.folder / "model"
+    specs = cluster.folder / "specs.yaml"
+    model = cluster.folder / "model"
     specs.write_text(SPECS.format(model=model, running=streams * 5 // 4, streams=streams, every=every))
     code, _, why = await cluster.cli("apply", "-f", str(specs))
     assert code == 0, why
@@ -75,9 +76,11 @@ async def _at(
 ) -> dict[str, Any]:
     gateway = psutil.Process(cluster.processes["gateway"].pid)
     opened = await crowd.ask(f"open {connections}")
-    before, began = await crowd.ask("look"), gateway.cpu_times()
+    before = await crowd.ask("look")
+    began = gateway.cpu_times()
     await asyncio.sleep(seconds)
-    after, ended = await crowd.ask("look"), gateway.cpu_times()
+    after = await crowd.ask("look")
+    ended = gateway.cpu_times()
     spent = ended.user + ended.system - began.user - began.system
     tokens = after["tokens"] - before["tokens"]
     status: Any = await cluster.get(cluster.admin + "/v1/status")

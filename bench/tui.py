@@ -33,8 +33,10 @@ from infctl.store.codec import Record, encode
 from infctl.store.keys import Keys
 
 AT_ONCE, BYTES = 100, 500_000  # limits per transaction
-LARGE, SMALL = Size(), Size(nodes=3, streams=6, gateways=1, events=4)
-COLUMNS, LINES = 200, 60
+LARGE = Size()
+SMALL = Size(nodes=3, streams=6, gateways=1, events=4)
+COLUMNS = 200
+LINES = 60
 MIDDLE = Size(nodes=200, streams=2000, gateways=10, events=200)
 TIMEOUT = 120.0
 
@@ -105,7 +107,8 @@ async def churn(store: EtcdStore, keys: Keys, size: Size) -> None:
     """Update a tenth of the nodes, groups and streams each second, in ten batches."""
     began = time.monotonic()
     for portion in count():
-        turn, part = portion // 100 + 1, portion % 100
+        turn = portion // 100 + 1
+        part = portion % 100
         hosts, streams = (range(part * of // 100, (part + 1) * of // 100) for of in (size.nodes, size.streams))
         await write(store, (node_status(keys, n, turn) for n in hosts))
         await write(store, (group_status(keys, n, turn) for n in hosts))

@@ -20,7 +20,10 @@ import infctl.tui.app as real
 from infctl.cli.entry import main
 from infctl.tui.grid import Grid
 
-DOWN, PAGE_DOWN, HOME, ESCAPE = "\x1b[B", "\x1b[6~", "\x1b[H", "\x1b"
+DOWN = "\x1b[B"
+PAGE_DOWN = "\x1b[6~"
+HOME = "\x1b[H"
+ESCAPE = "\x1b"
 PAUSE = 0.13  # seconds; out of step with the dashboard's refresh
 TIMEOUT = 20.0
 
@@ -90,7 +93,9 @@ def answer(app: Driven) -> None:
 
 
 def rest(app: Driven, seconds: float) -> dict[str, float]:
-    began, worked, beats = time.monotonic(), time.process_time(), app.beats
+    began = time.monotonic()
+    worked = time.process_time()
+    beats = app.beats
     time.sleep(seconds)
     took = time.monotonic() - began
     return {
@@ -124,7 +129,8 @@ def typed(app: Driven, key: str, what: str) -> tuple[float, float]:
     before = app.looks()[what]
     app.awaited = lambda: app.looks()[what] != before
     app.shown.clear()
-    began, worked = time.monotonic(), time.process_time()
+    began = time.monotonic()
+    worked = time.process_time()
     os.write(int(sys.argv[2]), key.encode())
     if not app.shown.wait(TIMEOUT):
         app.exit(message=f"{key!r} did not change {what} in view {app.view.name}")

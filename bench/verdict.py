@@ -12,7 +12,8 @@ TAIL = 0.05  # probability on each side of the interval
 
 def interval(turns: Sequence[float]) -> tuple[float, float] | None:
     """Return a confidence interval of at least 90 % for the median (sign test), or None for too few rounds."""
-    ordered, count = sorted(turns), len(turns)
+    ordered = sorted(turns)
+    count = len(turns)
     outside = 0
     while sum(math.comb(count, k) for k in range(outside + 1)) <= TAIL * 2**count:
         outside += 1
@@ -25,7 +26,8 @@ def judge(what: str, turns: Sequence[float], bound: float) -> dict[str, Any]:
     def word(figure: float) -> str:
         return "met" if figure <= bound else "missed"
 
-    median, ends = statistics.median(turns), interval(turns)
+    median = statistics.median(turns)
+    ends = interval(turns)
     return {
         "what": what,
         "figure": round(median, 2),

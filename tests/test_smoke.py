@@ -14,7 +14,9 @@ TOKENS = 300  # six seconds, so that the kill lands in mid-stream on a busy mach
 
 async def test_a_stream_survives_a_killed_rank_and_the_group_restarts(tmp_path):
     async with running(tmp_path, sim=("--sim-decode-seconds", "0.02")) as cluster:
-        before, rank, seen = await cluster.endpoint("a"), await cluster.rank("a", 1), Seen()
+        before = await cluster.endpoint("a")
+        rank = await cluster.rank("a", 1)
+        seen = Seen()
         streams = asyncio.gather(
             watch(cluster.url, body(tokens=TOKENS), seen, group="a"), watch(cluster.url, body(tokens=TOKENS), group="b")
         )

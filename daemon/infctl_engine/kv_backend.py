@@ -49,14 +49,16 @@ class Backend(HiCacheStorage):  # type: ignore[misc]
 
     def _keys(self, pool: str, keys: list[str]) -> list[str]:
         """Add what the daemon's identity cannot know: this rank's share, and the format that the engine chose."""
-        c, host = self._config, self.mem_pool_host
+        c = self._config
+        host = self.mem_pool_host
         rank = self._find_writer(pool)
         shard = rank, c.tp_size, c.pp_rank, c.pp_size, c.attn_cp_rank, c.attn_cp_size, c.dcp_rank, c.dcp_size
         form = c.model_name, getattr(host, "layout", ""), host.page_size  # the name includes the KV's dtype
         return [f"{pool} {shard} {form} {key}" for key in keys]
 
     def _load(self, name: str, pool: Any, keys: list[str], indices: Any) -> list[bool]:
-        span, like = l3_page_span(pool), pool.get_dummy_flat_data_page()
+        span = l3_page_span(pool)
+        like = pool.get_dummy_flat_data_page()
 
         def use(index: int, data: memoryview) -> None:
             page = torch.frombuffer(data, dtype=like.dtype) if data.nbytes else like
@@ -96,12 +98,14 @@ class Backend(HiCacheStorage):  # type: ignore[misc]
     def batch_exists_v2(self, keys: list[str], pool_transfers: Any = None, extra_info: Any = None) -> Any:
         """Find the prefix lengths for which every pool has what it needs: all pages, or the last few."""
         pages = self.batch_exists(keys)
-        usable, hits = set(range(1, pages + 1)), {_KV: pages}
+        usable = set(range(1, pages + 1))
+        hits = {_KV: pages}
         for transfer in pool_transfers or ():
             there = self._tier.present(self._keys(transfer.name, keys[:pages]), prefix=False)
             trailing = transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES
             needed = max(1, len(transfer.keys or ())) if trailing else pages
-            lengths, run = set(), 0
+            lengths = set()
+            run = 0
             for length, found in enumerate(there, start=1):
                 run = run + 1 if found else 0
                 if run >= min(length, needed):

@@ -29,7 +29,9 @@ from pathlib import Path
 
 import xxhash
 
-STAGING, BLOCKS, USAGE = "staging", "blocks", "usage.json"
+STAGING = "staging"
+BLOCKS = "blocks"
+USAGE = "usage.json"
 NO_PARENT = "0" * 32
 NAME = re.compile(r"[0-9a-f]{32}")
 FILE = re.compile(r"(?P<launch>[a-z0-9][-a-z0-9.]*)\.[0-9a-f]{16}\.(?P<parent>[0-9a-f]{32})\.kv")

@@ -76,7 +76,8 @@ def _copy(path: Path, found: os.stat_result, identity: str = "") -> _Copy:
 
 def _published(folder: Path) -> tuple[list[_Copy], list[Path]]:
     """Return all copies, and the records that have long been without one."""
-    found, empty = [], []
+    found = []
+    empty = []
     for identity, _ in _children(folder / blocks.BLOCKS, blocks.NAME):
         for part, _ in _children(identity, _FAN_OUT):
             for record, changed in _children(part, blocks.NAME):
@@ -97,7 +98,8 @@ def _by_last_use(found: list[_Copy]) -> list[tuple[float, _Copy]]:
     parents = {one.path.parent.name: one.parent for one in found}
     used: dict[str, tuple[float, int]] = {}
     for one in sorted(found, key=lambda one: -one.used_at):
-        name, chain = one.path.parent.name, []
+        name = one.path.parent.name
+        chain = []
         while name in parents and name not in used:
             used[name] = one.used_at, 0
             chain.append(name)
@@ -145,7 +147,8 @@ def _recent(order: Order) -> dict[str, Any]:
 
 def sweep(order: Order) -> dict[str, Any]:
     """Carry out the order and describe what is left. Raises OSError."""
-    folder, began = Path(order.folder), time.time()
+    folder = Path(order.folder)
+    began = time.time()
     blocks.check_private(folder)
     staged = [_copy(*file) for file in _children(folder / blocks.STAGING, blocks.FILE, files=True)]
     orphans = [one for one in staged if _orphaned(one, order)]

@@ -134,7 +134,9 @@ class Tier:
 
         `use` must copy the KV. Loading stops once computing would have been faster, with some slack for a hiccup.
         """
-        loaded, began, rate = 0, time.monotonic(), self._prefill_rate()
+        loaded = 0
+        began = time.monotonic()
+        rate = self._prefill_rate()
         if not self._reads.paused:
             with self._guarded():
                 self._reads.call(partial(blocks.check_private, self._folder))
@@ -156,7 +158,8 @@ class Tier:
 
     def save(self, keys: Sequence[str], after: str | None, tokens: int, data: Callable[[int], memoryview]) -> int:
         """Publish the blocks that follow the key `after`, and return how many leading ones the store now has."""
-        saved, given_up = 0, threading.Event()
+        saved = 0
+        given_up = threading.Event()
 
         def jobs(room: float) -> Iterator[Callable[[], int]]:
             for index, (key, before) in enumerate(zip(keys, (after, *keys), strict=False)):
@@ -224,9 +227,11 @@ class Tier:
             usage = json.loads((self._folder / blocks.USAGE).read_bytes())
             swept_at, used = float(usage["swept_at"]), int(usage["bytes"])
         except (FileNotFoundError, ValueError, LookupError, TypeError):
-            swept_at, used = 0.0, 0
+            swept_at = 0.0
+            used = 0
         if swept_at != self._swept_at:
-            self._swept_at, self._written = swept_at, 0
+            self._swept_at = swept_at
+            self._written = 0
         return min(self._settings.size - used, self._written + blocks.free_bytes(self._folder))
 
     def _write(self, key: str, parent: str, data: memoryview, room: float, given_up: threading.Event) -> bool:

@@ -44,7 +44,8 @@ def _fill_row(orchestrator: Any, row: int, req: Any, lag: int) -> None:
     end = len(req.origin_input_ids) - lag
     counts = Counter(token for token in req.origin_input_ids[end - len(carried(req)) : end] if token < req.vocab_size)
     ids = torch.tensor(list(counts), dtype=torch.int64, device=orchestrator.device)
-    params, used = req.sampling_params, orchestrator.penalizers
+    params = req.sampling_params
+    used = orchestrator.penalizers
     if (one := used[penaltylib.BatchedRepetitionPenalizer]).is_prepared():
         one.cumulated_repetition_penalties[row, ids] = params.repetition_penalty
     if (one := used[penaltylib.BatchedPresencePenalizer]).is_prepared():

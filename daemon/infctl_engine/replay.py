@@ -7,7 +7,8 @@ import logging
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-COUNT, RECEIPT = "infctl_k", "infctl_ack"
+COUNT = "infctl_k"
+RECEIPT = "infctl_ack"
 
 Original = Callable[..., Any]
 Hooks = dict[str, Callable[..., Any]]  # by target below `sglang.srt`; each gets the original function first
@@ -81,7 +82,8 @@ def look_up_grammar(original: Original, manager: Any, req: Any, *args: Any, **kw
     whole = prompt = None
     with restoring(req):
         if _fits(req, k):
-            whole, prompt = req.origin_input_ids, req.origin_input_ids[:-k]
+            whole = req.origin_input_ids
+            prompt = req.origin_input_ids[:-k]
             req.origin_input_ids = prompt
     queued = original(manager, req, *args, **kwargs)
     if prompt is not None and req.origin_input_ids is prompt:  # an abort replaces the ids

@@ -16,7 +16,8 @@ from collections.abc import Collection
 
 from infctl.domain.errors import StartFailed
 
-FIRST, LAST = 30000, 32767
+FIRST = 30000
+LAST = 32767
 # An engine also uses the 299 ports above its own. Node daemons choose theirs below 22000.
 FIXED_ENGINE_PORTS = range(22200, FIRST, 300)
 HELD = 64

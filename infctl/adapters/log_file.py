@@ -75,7 +75,8 @@ def _lines(stream: Any, head: bytes) -> Iterator[str]:
     text = io.TextIOWrapper(stream, wide or "utf-8", "replace" if wide else "surrogateescape")
     rest = ""
     while part := text.readline(_MAX_LINE):
-        line, rest = rest + part, "" if part.endswith("\n") else part[-_OVERLAP:]
+        line = rest + part
+        rest = "" if part.endswith("\n") else part[-_OVERLAP:]
         if not line.isascii() and _UNDECODED.search(line):
             line = line.encode("utf-8", "surrogateescape").decode("cp1252", "replace")
         yield _INVISIBLE.sub("", line.rstrip("\n"))

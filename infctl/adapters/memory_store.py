@@ -140,7 +140,8 @@ class MemoryStore:
 
     async def grant(self, ttl_s: float, *, timeout: float = 5.0) -> Lease:
         self._check()
-        lease_id, self._next_lease = self._next_lease, self._next_lease + 1
+        lease_id = self._next_lease
+        self._next_lease = self._next_lease + 1
         lease = self._leases[lease_id] = _Lease(float(max(1, math.ceil(ttl_s))), 0.0)
         self._arm(lease_id, lease)
         return Lease(lease_id, lease.ttl)
@@ -253,7 +254,9 @@ class MemoryStore:
 
     def _write(self, ops: Iterable[Op]) -> tuple[tuple[tuple[KeyValue, ...], ...], int]:
         """Apply one branch as one revision; return its gets' results and the number of deleted keys."""
-        revision, gets, deleted = self.revision + 1, [], 0
+        revision = self.revision + 1
+        gets = []
+        deleted = 0
         events: list[WatchEvent] = []
         for op in ops:
             match op:
@@ -349,7 +352,8 @@ class MemoryWatch:
                 return None
             self._interrupted = True
             return Interrupted("the store is set unavailable")
-        recovered, self._interrupted = self._interrupted, False
+        recovered = self._interrupted
+        self._interrupted = False
         if 0 < self._next <= store.compact_revision:
             self._next = store.revision + 1
             return Relist(tuple(store.under(self._prefix)), store.revision)

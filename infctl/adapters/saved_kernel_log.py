@@ -37,8 +37,11 @@ class SavedKernelLog:
 
     def __init__(self, log: BinaryIO, name: str) -> None:
         self._lines = text_lines(log, name)
-        self.number, self.text = 0, ""
-        self._problem, self._problems, self._has_text = "", 0, False
+        self.number = 0
+        self.text = ""
+        self._problem = ""
+        self._problems = 0
+        self._has_text = False
         self.empty = True
 
     @property

@@ -41,10 +41,15 @@ def answer(argv: list[str]) -> str:
 def offers(root: Node, words: list[str], names: Names, *, bash: bool = False) -> list[Offer]:
     """Return the candidates for the last word, each with its description."""
     *before, current = words or [""]
-    node, given, flags, pending, literal = root, [], {}, "", False
+    node = root
+    given = []
+    flags = {}
+    pending = ""
+    literal = False
     for word in before:
         if pending:
-            flags[pending], pending = word, ""
+            flags[pending] = word
+            pending = ""
         elif word == "--" and not literal:
             literal = True
         elif word.startswith("-") and len(word) > 1 and not literal:

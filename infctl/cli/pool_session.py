@@ -81,7 +81,8 @@ class PoolSession:
 async def open_pool(target: str, output: str, *where: str) -> AsyncIterator[PoolSession]:
     """`where` are the flags that select the cluster. Raises UsageError, NotFound or StoreError."""
     check_output(output, "text", "json", "yaml")
-    name, place = target_of(target, "pool").partition("/")[2], find_cluster(*where)
+    name = target_of(target, "pool").partition("/")[2]
+    place = find_cluster(*where)
     async with open_cluster(place) as (store, keys):
         s = await read_prefixes(store, keys, ("pools", "nodes", "groups"))
         session = PoolSession(store, keys, place, s, pool_named(s, name))

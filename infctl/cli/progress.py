@@ -162,7 +162,8 @@ async def _until_closed(store: Store, keys: Keys, written: WrittenIntent, deadli
             done, _ = await asyncio.wait({pending}, timeout=SAY_AGAIN)
             now = time.monotonic()
             if done:
-                status, pending = pending.result(), None
+                status = pending.result()
+                pending = None
                 last[node_of(status)] = status
                 if is_over(written.intent, last):
                     return list(last.values())
@@ -170,12 +171,14 @@ async def _until_closed(store: Store, keys: Keys, written: WrittenIntent, deadli
             for line in [line for status in last.values() for line in status.groups]:
                 text = _progress(line)
                 if (due and not line.outcome) or text != said.get(line.group):
-                    said[line.group], said_at = text, now
+                    said[line.group] = text
+                    said_at = now
                     print_progress(text)
             if is_gateway(written.intent.target):
                 for status in last.values():
                     if due or status.message != said.get(status.executor):
-                        said[status.executor], said_at = status.message, now
+                        said[status.executor] = status.message
+                        said_at = now
                         print_progress(f"{status.executor} draining: {status.message}")
                 if not done:
                     await _check_gateway(store, keys, written, overdue=now - began > deadline + SLACK)

@@ -33,7 +33,8 @@ def note_rollout(applied: ApplyResult, *, done: bool) -> None:
     from infctl.cli import io
     from infctl.client.ops.diff import TakesEffect
 
-    will, pool = "will" if done else "would", applied.address
+    will = "will" if done else "would"
+    pool = applied.address
     for role in applied.removed:
         io.err(f"warning: {pool} loses its {role} template; those groups {will} be drained and removed")
     if any(change.takes_effect is TakesEffect.ROLLOUT for change in applied.changes) and not applied.removed:

@@ -21,7 +21,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 DEADLINE = 0.25
-FRESH, STALE = 5.0, 600.0
+FRESH = 5.0
+STALE = 600.0
 MOST = 1000
 _MAX_BYTES = 1 << 20
 _LETTERS = frozenset("abcdefghijklmnopqrstuvwxyz0123456789-.")

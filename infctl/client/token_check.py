@@ -62,7 +62,8 @@ class TokenVerdict:
 def compare(received: Received, reference: Sequence[int]) -> TokenVerdict:
     """Compare with an uninterrupted run of the same request."""
     got = received.ids
-    lost, repeated = received.lost, received.repeated
+    lost = received.lost
+    repeated = received.repeated
     at = next((i for i, (a, b) in enumerate(zip(got, reference, strict=False)) if a != b), -1)
     if at < 0 and len(got) != len(reference):
         at = min(len(got), len(reference))

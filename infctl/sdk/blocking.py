@@ -42,7 +42,8 @@ class Stream(StreamBase):
                 time.sleep(self._course.again(error, time.monotonic(), random.random()))
 
     def _connection(self) -> Iterator[Chunk]:
-        course, client = self._course, self._client
+        course = self._course
+        client = self._client
         call = course.call(time.monotonic())
         asked = client.http.stream(call.method, call.url, headers=call.headers, content=call.body, timeout=waits(call))
         with links(), asked as answer:

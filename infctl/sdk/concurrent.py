@@ -45,7 +45,8 @@ class AsyncStream(StreamBase):
                 await asyncio.sleep(self._course.again(error, time.monotonic(), random.random()))
 
     async def _connection(self) -> AsyncGenerator[Chunk]:
-        course, client = self._course, self._client
+        course = self._course
+        client = self._client
         call = course.call(time.monotonic())
         asked = client.http.stream(call.method, call.url, headers=call.headers, content=call.body, timeout=waits(call))
         with links():

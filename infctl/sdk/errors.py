@@ -121,7 +121,8 @@ def told(error: Any, status: int = 0, retry_after: float = 0.0) -> GatewayError:
     """Convert the `error` object of a response or frame into an exception, whatever its shape."""
     if not isinstance(error, dict):
         error = {}
-    code, param = error.get("code"), error.get("param")
+    code = error.get("code")
+    param = error.get("param")
     kind = BY_CODE.get(str(code)) or BY_TYPE.get(str(error.get("type")), InternalError)
     return kind(
         str(error.get("message") or f"the gateway returned {status or 'an error'} without a message"),

@@ -50,8 +50,12 @@ class Reader:
                 yield self._event()
 
     def _event(self) -> Event:
-        said, mark, migrated = b"\n".join(self._data), self._mark, self._migrated
-        self._data, self._mark, self._migrated = [], "", False
+        said = b"\n".join(self._data)
+        mark = self._mark
+        migrated = self._migrated
+        self._data = []
+        self._mark = ""
+        self._migrated = False
         if said == END.encode():
             return Event(None, mark)
         try:

@@ -84,7 +84,8 @@ class Progress:
             new = self._cut(chunk, answer, ids)
             answer.crc = crc
         self.tokens += through - answer.count
-        answer.count, self.mark = through, event.mark
+        answer.count = through
+        self.mark = event.mark
         self._since.clear()
         return new
 

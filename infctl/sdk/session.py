@@ -18,7 +18,8 @@ from infctl.sdk.progress import Chunk, Progress
 
 HEAD_S = 60.0  # timeout for a new request's headers; it may be queued
 RESUME_S = 10.0  # timeout for a resume's headers
-FIRST_WAIT_S, LONGEST_WAIT_S = 0.1, 5.0
+FIRST_WAIT_S = 0.1
+LONGEST_WAIT_S = 5.0
 MOVED = "moved"  # the gateway is shutting down; resume at another
 POSITION_UNKNOWN = "position_unknown"  # the stream does not match what was delivered
 
@@ -137,7 +138,8 @@ class StreamSession:
                 if _calls_tools(chunk):
                     self._called_tools = self.stream
                 if self._taken_back:
-                    self._taken_back, chunk = False, replace(chunk, rewound=True)
+                    self._taken_back = False
+                    chunk = replace(chunk, rewound=True)
                 yield replace(chunk, migrated=True) if event.migrated else chunk
 
     def again(self, error: GatewayError, now: float, dice: float) -> float:

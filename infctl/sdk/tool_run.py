@@ -73,7 +73,8 @@ class Tool:
             json.dumps(arguments, allow_nan=False)
         except (TypeError, ValueError) as error:
             raise UsageError(f"invalid arguments for {self.name}: {error}") from None
-        claim_id, until = uuid.uuid4().hex, time.monotonic() + self.wait
+        claim_id = uuid.uuid4().hex
+        until = time.monotonic() + self.wait
         claim = {"name": self.name, "arguments": arguments, "claim_id": claim_id, "lease_seconds": self.lease}
         claim |= {"idempotent": self.idempotent, "compensate": self.compensate is not None}
         while True:
@@ -102,9 +103,12 @@ class Tool:
             if result is RUN_AGAIN:
                 result = yield invoke(self.function)
         except Exception as error:
-            state, text = State.UNKNOWN, f"{type(error).__name__}: {error}"
+            state = State.UNKNOWN
+            text = f"{type(error).__name__}: {error}"
             if isinstance(error, ToolFailed):
-                state, text, error.key = State.FAILED, error.message, key
+                state = State.FAILED
+                text = error.message
+                error.key = key
             with contextlib.suppress(GatewayError):  # the lease then expires, which leaves the outcome unknown
                 yield from record(state=state, error=text[:MAX_ERROR].encode(errors="replace").decode())
             raise
@@ -130,7 +134,8 @@ class Tool:
 
     def _send(self, path: str, body: Mapping[str, Any] | None, timeout: float = REQUEST_S) -> Steps[dict[str, Any]]:
         """Return the execution from the first gateway that responds. Every ledger request is safe to repeat."""
-        addresses, failures = self.settings.addresses, 0
+        addresses = self.settings.addresses
+        failures = 0
         content = None if body is None else json.dumps(body, allow_nan=False).encode()
         while True:
             gateway = self._gateway
@@ -141,7 +146,8 @@ class Tool:
             except GatewayError as error:
                 if not error.retryable or error.code == "tool_ledger_full" or failures >= self.settings.retries:
                     raise
-            self._gateway, failures = (gateway + 1) % len(addresses), failures + 1
+            self._gateway = (gateway + 1) % len(addresses)
+            failures = failures + 1
             if not failures % len(addresses):
                 backoff = FIRST_WAIT_S * 2.0 ** min(failures // len(addresses), 10)
                 yield min(LONGEST_WAIT_S, backoff) * random.uniform(0.5, 1.0)

@@ -100,7 +100,8 @@ def _perform(http: httpx.Client, steps: Steps[Any], stop: threading.Event) -> An
                 value = stop.wait(step)
             resume = steps.send
         except Exception as error:
-            resume, value = steps.throw, error
+            resume = steps.throw
+            value = error
     return None
 
 
@@ -135,7 +136,8 @@ async def _perform_async(http: httpx.AsyncClient, steps: Steps[Any], cancelled: 
                 await asyncio.sleep(step)
             resume = steps.send
         except Exception as error:
-            resume, value = steps.throw, error
+            resume = steps.throw
+            value = error
 
 
 async def _invoke_async(http: httpx.AsyncClient, step: Invoke, cancelled: asyncio.Event) -> Any:

@@ -10,7 +10,8 @@ import httpx
 from infctl.sdk.errors import Unreachable
 from infctl.sdk.session import Call
 
-CONNECT_S, CANCEL_S = 3.0, 5.0
+CONNECT_S = 3.0
+CANCEL_S = 5.0
 MOST_REFUSAL = 64 * 1024  # bytes read of an error response
 LIMITS = httpx.Limits(max_connections=None, max_keepalive_connections=20)  # a stream holds its connection for long
 

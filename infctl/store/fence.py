@@ -34,7 +34,9 @@ def fence(
     keys: Keys, seen: FenceTarget, *, by: str, cause: Cause, evidence: str, notice_lease: int, at: str = ""
 ) -> tuple[list[Compare], list[Op]]:
     """Return the transaction that raises the generation and, given a `notice_lease`, also ends the launch."""
-    group, before, at = seen.group, seen.generation, at or now_text()
+    group = seen.group
+    before = seen.generation
+    at = at or now_text()
     raised = replace(before, generation=before.generation + 1, owner=BY_INFCTL, at=at, fenced=not notice_lease)
     ops: list[Op] = [Put(keys.group_generation(group), encode(raised))]
     if notice_lease:

@@ -92,7 +92,8 @@ class LeaseKeeper:
 
     async def stop(self, *, revoke: bool = True, timeout: float = 2.0) -> None:
         """Stop renewing. With `revoke` the keys are deleted now or, if the store is unavailable, at expiry."""
-        tasks, self._tasks = self._tasks, []
+        tasks = self._tasks
+        self._tasks = []
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)

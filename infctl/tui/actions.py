@@ -32,7 +32,9 @@ class Action:
         return self.command[-1]
 
 
-_NODE, _GROUP, _STREAM = Kind.NODE, Kind.GROUP, Kind.STREAM
+_NODE = Kind.NODE
+_GROUP = Kind.GROUP
+_STREAM = Kind.STREAM
 ACTIONS = (
     Action("ctrl+d", ("drain",), "drain", frozenset({_NODE, _GROUP}),
            "Running streams finish or migrate, then it stays stopped until it is undrained.", plan=True),

@@ -106,14 +106,16 @@ class Dashboard(App[str]):
         install()
         super().__init__(TerminalDriver, ansi_color=True)  # the terminal's own colours, or with NO_COLOR its own two
         self.theme = "ansi-light" if settings.light else "ansi-dark"
-        self.feed, self.settings = feed, settings
+        self.feed = feed
+        self.settings = settings
         self._plain = (AsciiFilter(),) if settings.plain else ()
         self.board = Board()
         self.beat: FeedUpdate | None = None
         self.view: View = BY_NAME[settings.view]
         self.locked = settings.locked
         self.held = False
-        self._on_whole, self._complete = on_whole, False
+        self._on_whole = on_whole
+        self._complete = False
         self.failure: Exception | None = None
         self.jobs = Jobs(self._on_job_output)
         self.detail: Detail | None = None
@@ -185,7 +187,8 @@ class Dashboard(App[str]):
             self._paint_frame()
             return
         began = time.monotonic()
-        changed, self._missed = beat.changed | self._missed, frozenset()
+        changed = beat.changed | self._missed
+        self._missed = frozenset()
         kinds: set[Kind] = set()
         for kind in self.board.take(beat.snapshot, changed):
             kinds |= {kind} if kind else set()
@@ -245,7 +248,8 @@ class Dashboard(App[str]):
 
     def _paint_frame(self) -> None:
         """Paint the header, tabs, banner, pending intents and key hints."""
-        beat, width = self.beat, self.size.width
+        beat = self.beat
+        width = self.size.width
         sieve = "" if self.detail or self.query_one(Prompt).display else self._sieves.get(self.view.name, "")
         self.screen.set_class(is_old(beat), "old")
         lines: dict[str, Sequence[Line]] = {
@@ -283,10 +287,12 @@ class Dashboard(App[str]):
             return
         name = self.view.name
         columns = [column for column in self.view.columns if self._wide or not column.wide]
-        order, sieve = self._orders.get(name, SortOrder()), self._sieves.get(name, "")
+        order = self._orders.get(name, SortOrder())
+        sieve = self._sieves.get(name, "")
         shown = (name, order, sieve, self._wide)
         if self._all is None or self._all[0] != name:
-            self._all, self._shown = (name, self.view.rows(self.board)), ()
+            self._all = (name, self.view.rows(self.board))
+            self._shown = ()
         if shown != self._shown:
             self._rows = arrange(self._all[1], columns, order, RowFilter.of(sieve), self.beat.now)
             self._shown = shown
@@ -355,7 +361,8 @@ class Dashboard(App[str]):
     def action_detail(self, mode: str) -> None:
         (kind, name), wanted = self._one, Mode(mode)
         if wanted is Mode.LOG and kind is Kind.STREAM and (record := self.board.snapshot.streams.get(name)):
-            kind, name = Kind.GROUP, record.group
+            kind = Kind.GROUP
+            name = record.group
         if name and (wanted is not Mode.LOG or kind is Kind.GROUP):
             self.open(kind, name, wanted)
 

@@ -30,14 +30,17 @@ from infctl.view.streams.report import page_of
 from infctl.view.wrap import hang
 
 KEPT = 5000  # log lines
-ASK_AGAIN, LAUNCHES_AGAIN = 1.0, 5.0
+ASK_AGAIN = 1.0
+LAUNCHES_AGAIN = 5.0
 
 
 class Detail:
     """Renders one object with `lines`; `closer` fetches live data from its gateway or daemon."""
 
     def __init__(self, kind: Kind, name: str, mode: Mode, place: ClusterTarget | None) -> None:
-        self.kind, self.name, self.mode = kind, name, mode
+        self.kind = kind
+        self.name = name
+        self.mode = mode
         self._place = place
         self._told: StreamInfo | None = None
         self._launches: list[LaunchInfo] = []

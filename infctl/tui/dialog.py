@@ -51,7 +51,11 @@ class Dialog(ModalScreen[None]):
         self, action: Action, kind: Kind, targets: Sequence[str], cluster: Sequence[str], jobs: Jobs, ascii: bool
     ) -> None:
         super().__init__(classes="ascii" if ascii else "")
-        self._action, self._kind, self._targets, self._cluster, self._jobs = action, kind, targets, cluster, jobs
+        self._action = action
+        self._kind = kind
+        self._targets = targets
+        self._cluster = cluster
+        self._jobs = jobs
         self._plans = [Job(words) for words in plans(action, kind, targets, cluster)]
         self._to_type = to_type(action, kind, targets)
         self._begun: list[Job] = []
@@ -60,7 +64,8 @@ class Dialog(ModalScreen[None]):
     def compose(self) -> ComposeResult:
         action = self._action
         why = "required" if action.why else "optional"
-        yes, later = action.yes or action.label.capitalize(), action.why or bool(self._to_type)
+        yes = action.yes or action.label.capitalize()
+        later = action.why or bool(self._to_type)
         with Vertical(id="box"):
             yield Lines(fit=True, id="what")
             yield Lines(id="said")

@@ -136,7 +136,8 @@ class RecordingFeed:
                     shown += timedelta(seconds=AT_LEAST)
                     yield FeedUpdate(snapshot, frozenset(), shown, last.age, last.away, last.missing, recorded=True)
                 await asyncio.sleep(pause)
-                changed, shown = apply(snapshot, moment), at
+                changed = apply(snapshot, moment)
+                shown = at
                 age = None if moment.missing else 0.0
                 last = FeedUpdate(snapshot, changed, at, age, moment.away, frozenset(moment.missing), recorded=True)
                 yield last

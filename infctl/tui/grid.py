@@ -99,7 +99,11 @@ class Grid(ScrollView, can_focus=True):
         """Display `rows`, restoring the table's saved `place`. `closer` adds live data to each visible document."""
         self._closer = closer or (lambda document: document)
         rebuild = place is not self.place or order != self._order or len(columns) != len(self._columns)
-        self.place, self._columns, self._rows, self._order, self._now = place, columns, rows, order, now
+        self.place = place
+        self._columns = columns
+        self._rows = rows
+        self._order = order
+        self._now = now
         self._find_cursor()
         size = Size(self.size.width, len(rows) + 1)
         if size != self.virtual_size:
@@ -231,7 +235,10 @@ class Grid(ScrollView, can_focus=True):
     # painting
     def _format_visible(self) -> bool:
         """Format the visible rows and return whether a column had to grow."""
-        now, columns, widths, wider = self._now, self._columns, self.place.widths, False
+        now = self._now
+        columns = self._columns
+        widths = self.place.widths
+        wider = False
         documents = [self._closer(row.document) for row in self.on_screen]
         self._cells = [[flat(column.cell(document, now)) for column in columns] for document in documents]
         for n, column in enumerate(columns):
@@ -239,7 +246,8 @@ class Grid(ScrollView, can_focus=True):
             if not (column.flex and n == len(columns) - 1):
                 needed = min(needed, MOST)
             if needed > widths.get(column.title, 0):
-                widths[column.title], wider = needed, True
+                widths[column.title] = needed
+                wider = True
         return wider
 
     def _content(self, y: int) -> tuple[list[str], bool, bool] | None:
@@ -280,7 +288,8 @@ class Grid(ScrollView, can_focus=True):
     def _line(self, cells: list[str], gutter: str, style: Style, width: int, tones: dict[int, Style]) -> Strip:
         """Render one line. `tones` overrides the style of individual cells."""
         segments: list[Segment] = []
-        text, left = gutter, width - GUTTER
+        text = gutter
+        left = width - GUTTER
         last = len(self._columns) - 1
         for n, column in enumerate(self._columns):
             if 0 < n <= self.place.shift:

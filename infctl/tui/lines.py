@@ -43,7 +43,8 @@ class Lines(ScrollView, can_focus=True):
         return "\n".join("".join(part for part, _ in line) for line in self._lines)
 
     def show(self, lines: Sequence[Line]) -> None:
-        before, self._lines = self._lines, lines
+        before = self._lines
+        self._lines = lines
         longest = max((sum(len(text) for text, _ in line) for line in lines), default=0)
         size = Size(longest, len(lines))
         if size != self.virtual_size:

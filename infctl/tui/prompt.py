@@ -6,7 +6,8 @@ from textual import on
 from textual.message import Message
 from textual.widgets import Input
 
-FILTER, GO = "/", ":"
+FILTER = "/"
+GO = ":"
 _HINTS = {FILTER: "words to match; !word excludes", GO: "a view, or kind/name"}
 
 
@@ -31,7 +32,8 @@ class Prompt(Input):
         self._sign = FILTER
 
     def begin(self, sign: str, text: str) -> None:
-        self._sign, self.placeholder = sign, f"{sign} {_HINTS[sign]}"
+        self._sign = sign
+        self.placeholder = f"{sign} {_HINTS[sign]}"
         self.value = text
         self.display = True
         self.screen.set_focus(self)  # immediately: the next key may already be queued

@@ -22,7 +22,8 @@ class TerminalDriver(LinuxDriver):
     """Checks for a lone Escape as soon as `ESCDELAY` has passed."""
 
     def run_input_thread(self) -> None:
-        parser, decode = XTermParser(self._debug), getincrementaldecoder("utf-8")().decode
+        parser = XTermParser(self._debug)
+        decode = getincrementaldecoder("utf-8")().decode
         with SelectSelector() as selector:
             selector.register(self.fileno, EVENT_READ)
             wait = REST

@@ -132,7 +132,8 @@ def test_fields_of_a_newer_version_survive(infctl: Run, endpoint: str) -> None:
 
 
 def test_an_unreadable_record_can_be_replaced_or_deleted(infctl: Run, endpoint: str) -> None:
-    keys, env = Keys("apply5"), {"INFCTL_CLUSTER": "apply5"}
+    keys = Keys("apply5")
+    env = {"INFCTL_CLUSTER": "apply5"}
     stored(endpoint, keys.pool_spec("p"), b"not json")
     for name in "gh":  # what 0.1.0 stored for `deadlineSeconds: .inf`
         stored(endpoint, keys.group_spec(name), b'{"drain": {"deadline": null}}')

@@ -60,7 +60,8 @@ def test_each_certificate_is_valid_for_its_names_only(certs, tmp_path, monkeypat
 
 def test_only_outdated_certificates_are_reissued_and_keys_stay(certs, tmp_path, monkeypatch):
     certs(HOST)
-    before, keys = contents(tmp_path), contents(tmp_path, "*.key")
+    before = contents(tmp_path)
+    keys = contents(tmp_path, "*.key")
     assert certs(HOST)[1] == ["unchanged"] * 5 and contents(tmp_path) == before
     assert certs("--etcd a=10.0.0.2 --user amy")[1] == ["renewed", "unchanged"]
     assert accepted(tmp_path, "a/etcd", "10.0.0.2") and not accepted(tmp_path, "a/etcd", "10.0.0.1")

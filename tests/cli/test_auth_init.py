@@ -84,7 +84,8 @@ async def test_each_role_has_exactly_its_permissions(tmp_path: Path) -> None:
         await guard.check(1, is_due=False)
         assert guard.compacts, "nobody else's keys were there"
         gateway._status_denied = True  # as on releases that reserve the call for root
-        status, own = await gateway.status(), await root.status()
+        status = await gateway.status()
+        own = await root.status()
         assert (status.version, status.cluster_id) == (own.version, own.cluster_id) and status.db_size_in_use
         await root.put("/another-program", b"")
         await infctl("root", "auth", "init")
@@ -118,7 +119,8 @@ async def test_each_role_has_exactly_its_permissions(tmp_path: Path) -> None:
         assert not await allowed(stores[Role.GATEWAY], write=K.endpoint("a"))
         assert not await allowed(stores[Role.ADMIN], write="/infctl/v1/other/policy")
 
-        gateway, key = stores[Role.GATEWAY], ToolKey(stream_id(int(now_ms()), os.urandom(11)), 0)
+        gateway = stores[Role.GATEWAY]
+        key = ToolKey(stream_id(int(now_ms()), os.urandom(11)), 0)
         ledger = ToolLedger(gateway, K, LedgerSpace(gateway, K, ToolSettings(), make_budget(gateway)))
         await ledger.claim(key, "amy", Claim("c", "pay", "digest"), "private", 3600)
         await ledger.renew(key, "amy", "c")

@@ -62,7 +62,8 @@ def test_a_node_with_a_lost_gpu_stays_cordoned_after_a_check(infctl: Run) -> Non
 
 
 def test_cordon_works_without_a_daemon_and_is_audited(infctl: Run, endpoint: str) -> None:
-    keys, where = Keys("cordon1"), {"INFCTL_CLUSTER": "cordon1"}
+    keys = Keys("cordon1")
+    where = {"INFCTL_CLUSTER": "cordon1"}
     status = NodeStatus(node="n1", cpus=1)
 
     async def prepare() -> None:

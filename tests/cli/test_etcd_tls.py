@@ -45,7 +45,8 @@ def etcd(ours: Authority, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
     """host:port; the server lives in a loop of its own, in a thread."""
     folder = tmp_path_factory.mktemp("etcd")
     found: list[str] = []
-    up, down = threading.Event(), threading.Event()
+    up = threading.Event()
+    down = threading.Event()
 
     async def serve() -> None:
         async with tls_etcd(BINARIES[0], folder, ours, "server") as endpoint:

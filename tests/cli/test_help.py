@@ -88,7 +88,8 @@ def test_the_man_page_holds_every_command(infctl: Run) -> None:
 def test_groups_print_their_page_without_arguments(infctl: Run) -> None:
     assert {" ".join(words) for words, command, _ in every() if isinstance(command, LazyGroup)} == set(pages.GROUPS)
     for group in pages.GROUPS:
-        bare, asked = infctl(*group.split()), infctl(*group.split(), "--help")
+        bare = infctl(*group.split())
+        asked = infctl(*group.split(), "--help")
         assert (bare.returncode, bare.stderr) == (0, "")
         assert bare.stdout == asked.stdout
 

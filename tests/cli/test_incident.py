@@ -69,7 +69,8 @@ class Command:
 
 
 async def leased(endpoint: str, cluster: str, **addresses: str) -> None:
-    store, keys = EtcdStore([endpoint]), Keys(cluster)
+    store = EtcdStore([endpoint])
+    keys = Keys(cluster)
     try:
         for node, address in addresses.items():
             lease = NodeLease(node=node, boot_id="b", incarnation="i", address=address)
@@ -153,7 +154,8 @@ async def test_unreachable_daemon_is_a_partial_failure(incident: Command, endpoi
 
 
 async def test_fault_bundle_includes_the_gpu_incident(incident: Command, endpoint: str) -> None:
-    store, keys = EtcdStore([endpoint]), Keys(incident.env["INFCTL_CLUSTER"])
+    store = EtcdStore([endpoint])
+    keys = Keys(incident.env["INFCTL_CLUSTER"])
     try:
         notice = FaultNotice(
             fault_id="f1", group="a", launch="a-abcdefgh", generation=1, reason="xid", by="node/n1", caused_by="n1-f7"

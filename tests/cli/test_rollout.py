@@ -44,7 +44,9 @@ class Place:
     """A cluster of its own in the shared etcd, whose pool `p` has completed revisions 1 and 2."""
 
     def __init__(self, endpoint: str, name: str, capsys: pytest.CaptureFixture[str]) -> None:
-        self.endpoint, self.keys, self._capsys = endpoint, Keys(name), capsys
+        self.endpoint = endpoint
+        self.keys = Keys(name)
+        self._capsys = capsys
         self.put(self.keys.controller_leader, Leader(node="n1"))
         self.apply(version(2))
         self.report()
@@ -246,7 +248,8 @@ def test_apply_keeps_a_restart_and_protects_replicas(place: Place, tmp_path: Any
 
 @pytest.mark.parametrize(("running", "outcome"), [(3, "complete"), (4, "Superseded")])
 async def test_following_ends_with_the_rollout_that_it_began_with(endpoint: str, running: int, outcome: str) -> None:
-    keys, lines = Keys(f"following-{running}"), asyncio.Queue[str]()
+    keys = Keys(f"following-{running}")
+    lines = asyncio.Queue[str]()
     async with store_on(endpoint) as store, asyncio.timeout(60):
         await store.put(keys.pool_spec("p"), encode(version(3)))
         before = await read_prefixes(store, keys, ("pools",))

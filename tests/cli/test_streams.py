@@ -66,7 +66,8 @@ async def start(cluster: Cluster) -> AsyncIterator[Start]:
     async def begin(
         tokens: int = LONG, at: int = 5, group: str = "a", url: str = "", resume: str = "off", **more: object
     ) -> Seen:
-        seen, headers = Seen(), {"x-infctl-resume": resume}
+        seen = Seen()
+        headers = {"x-infctl-resume": resume}
         asked = watch(url or cluster.url, body(tokens=tokens, **more), seen, group, timeout=200, headers=headers)
         tasks.append(task := asyncio.create_task(asked))
         await until(lambda: (seen.status and len(seen.ids) >= at) or task.done(), 30, f"{at} tokens")
@@ -157,7 +158,8 @@ async def following(cluster: Cluster, count: int) -> bool:
 
 async def test_export_and_replay_match_on_another_group(cluster: Cluster, start: Start, tmp_path: Path) -> None:
     # one that has ended is kept for its client
-    seen, file = await start(60, at=60, resume="on"), tmp_path / "saved.json"
+    seen = await start(60, at=60, resume="on")
+    file = tmp_path / "saved.json"
     await until(lambda: seen.done, 30, "its end")
     code, out, err = await infctl(cluster, "streams", "export", seen.stream, "-f", str(file))
     assert (code, err, file.stat().st_mode & 0o777) == (0, "", 0o600)
@@ -180,7 +182,8 @@ async def test_export_and_replay_match_on_another_group(cluster: Cluster, start:
 
 async def on_engine(cluster: Cluster, group: str) -> int:
     """Requests that the engine has, by its own count."""
-    endpoint, key = await cluster.endpoint(group), await cluster.store.get(cluster.keys.secret(group))
+    endpoint = await cluster.endpoint(group)
+    key = await cluster.store.get(cluster.keys.secret(group))
     assert endpoint and key
     headers = {"authorization": f"Bearer {json.loads(key.value)['api_key']}"}
     async with aiohttp.ClientSession() as http, http.get(f"{endpoint.url}/v1/loads", headers=headers) as answer:
@@ -189,7 +192,9 @@ async def on_engine(cluster: Cluster, group: str) -> int:
 
 
 async def test_migrate_and_cancel_report_one_outcome_per_stream(cluster: Cluster, start: Start) -> None:
-    first, second, bound = await start(), await start(), await start(watermark={"enabled": True})
+    first = await start()
+    second = await start()
+    bound = await start(watermark={"enabled": True})
     for seen in (first, second, bound):
         await recorded(cluster, seen, "a")
     mine = [f"stream/{seen.stream}" for seen in (first, second, bound)]

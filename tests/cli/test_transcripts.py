@@ -415,7 +415,8 @@ async def test_a_session(shell: Shell, stream: str, verb: str) -> None:
             lines.append(told(" < ".join([f"{line}  # on a terminal", *typed]), shown))
         else:
             lines.append(told(line, await asyncio.to_thread(shell.run, *words)))
-    text, path = "\n".join(lines), FOLDER / f"{verb}.txt"
+    text = "\n".join(lines)
+    path = FOLDER / f"{verb}.txt"
     if os.environ.get("INFCTL_UPDATE_GOLDEN"):
         path.write_text(text)
     assert text == path.read_text()

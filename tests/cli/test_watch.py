@@ -69,7 +69,8 @@ async def test_groups_as_lines_of_json_and_as_a_table(endpoint: str) -> None:
         ):
             told: list[Any] = [json.loads(await line(programs)) for _ in range(2)]
             assert [one["type"] for one in told] == ["ADDED", "BOOKMARK"]
-            head, row = (await line(people)).split(), (await line(people)).split()
+            head = (await line(people)).split()
+            row = (await line(people)).split()
             assert (head[:4], row[1:3]) == (["TIME", "CHANGE", "NAME", "STATUS"], ["a", "Ready"])
 
             # nothing that a table shows is new in the first one
@@ -95,7 +96,8 @@ async def test_groups_as_lines_of_json_and_as_a_table(endpoint: str) -> None:
 
 
 async def test_stream_appears_once_it_is_old_enough(endpoint: str) -> None:
-    keys, stream = Keys("ageing"), cluster()[K.stream("r2")]
+    keys = Keys("ageing")
+    stream = cluster()[K.stream("r2")]
     assert isinstance(stream, StreamRecord)
     async with (
         store_on(endpoint) as store,

@@ -192,7 +192,8 @@ async def test_routes_headers_and_exit_codes(release, restored):
 async def test_a_running_launch_is_adopted_from_a_recorded_state_file(stream, restored):
     """Point the release's state file at a running engine, since processes cannot be recorded."""
     await restored.stop("node")
-    live, state = restored.state("a"), restored.recorded_state
+    live = restored.state("a")
+    state = restored.recorded_state
     of_this_run = ("launch", "generation", "boot_id", "processes", "port", "lease", "started", "container")
     state = state | {name: live[name] for name in of_this_run}
     state["model"] = state["model"] | {"revision": live["model"]["revision"]}  # what the engine reports

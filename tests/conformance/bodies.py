@@ -2,7 +2,9 @@
 
 import json
 
-CHAT, COMPLETION, GENERATE = "/v1/chat/completions", "/v1/completions", "/generate"
+CHAT = "/v1/chat/completions"
+COMPLETION = "/v1/completions"
+GENERATE = "/generate"
 USER = {"role": "user", "content": "The worker waits 漢字"}
 SMALLEST = {
     CHAT: {"model": "tiny", "messages": [USER], "temperature": 0, "max_tokens": 4},

@@ -67,7 +67,8 @@ async def test_abort_of_an_unknown_or_empty_rid_is_ignored(engine: Engine):
 
 
 async def test_abort_of_a_live_rid_takes_along_every_rid_it_is_a_prefix_of(engine: Engine):
-    short, flows = fresh_rid("pre"), asyncio.Event()
+    short = fresh_rid("pre")
+    flows = asyncio.Event()
 
     async def begun(count: int) -> None:
         flows.set()
@@ -106,7 +107,8 @@ async def test_abort_all(engine: Engine):
 
 async def test_client_that_leaves_is_aborted(engine: Engine):
     """Count tokens, not seconds: a request that is not aborted grows until it holds all the tokens it asked for."""
-    tokens, held = 3000, []
+    tokens = 3000
+    held = []
 
     async def running() -> bool:
         load = await loads(engine)

@@ -37,7 +37,8 @@ async def test_whole_batch_is_a_list_in_the_order_of_the_prompts(engine: Engine)
 
 
 async def test_frames_of_a_batch_carry_their_index(engine: Engine):
-    one, two = fresh_rid("ba"), fresh_rid("bb")
+    one = fresh_rid("ba")
+    two = fresh_rid("bb")
     got = await stream(engine, batch([one, two], stream=True, max_new=6))
     frames = by_index(got)
     assert set(frames) == {0, 1}

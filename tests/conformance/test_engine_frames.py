@@ -64,7 +64,8 @@ async def test_ids_and_text_are_cumulative(engine: Engine):
     got = await stream(engine, body(max_new=24))
     before: dict = {"output_ids": [], "text": ""}
     for frame in got.frames:
-        ids, text = frame["output_ids"], frame["text"]
+        ids = frame["output_ids"]
+        text = frame["text"]
         assert len(ids) > len(before["output_ids"])
         assert ids[: len(before["output_ids"])] == before["output_ids"]
         assert text.startswith(before["text"]) or before["text"].rstrip("\ufffd") in text

@@ -157,7 +157,8 @@ async def test_temperature_changes_no_value(engine: Engine):
     greedy = asking(4, top_logprobs_num=2)
     warm = asking(4, top_logprobs_num=2)
     warm["sampling_params"] |= {"temperature": 2.0, "top_k": 1}
-    one, other = await whole(engine, greedy), await whole(engine, warm)
+    one = await whole(engine, greedy)
+    other = await whole(engine, warm)
     for top, same in zip(one["output_top_logprobs"], other["output_top_logprobs"], strict=True):
         assert [e[1] for e in top] == [e[1] for e in same]
         for (value, *_), (again, *_) in zip(top, same, strict=True):

@@ -256,7 +256,8 @@ async def test_the_tokenizer_and_info_routes_answer_as_the_engine_does(engine, t
             for prefix in ("", "/v1"):
                 assert (await ours.post(prefix + path, json=body)).json() == expected, body
         for name in ("model_info", "server_info"):
-            whole, public = (await theirs.get(f"/{name}")).json(), await ours.get(f"/get_{name}")
+            whole = (await theirs.get(f"/{name}")).json()
+            public = await ours.get(f"/get_{name}")
             assert public.json() == (await ours.get(f"/{name}?model={NAME}")).json()
             assert public.json().items() <= whole.items() and API_KEY not in public.text
             assert {"model_path", "tokenizer_path", "served_model_name"} <= public.json().keys()

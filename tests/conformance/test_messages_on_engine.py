@@ -52,7 +52,8 @@ async def answers(http, body):
 async def test_messages_are_rendered_and_answered_as_by_the_engine(engine, tmp_path):
     if engine.kind == "sim":
         pytest.skip("only SGLang has a route to compare with")
-    ours, theirs = {}, {}
+    ours = {}
+    theirs = {}
     async with (
         gateway(engine, tmp_path) as url,
         httpx.AsyncClient(base_url=url, timeout=60, trust_env=False) as through,

@@ -46,7 +46,8 @@ def test_a_step_costs_more_in_a_large_batch(start_sim: Start):
 
 
 async def test_several_tokens_a_turn_are_frames_of_their_own(start_sim: Start):
-    sim, plain = start_sim("--sim-steps-per-turn", "5"), start_sim()
+    sim = start_sim("--sim-steps-per-turn", "5")
+    plain = start_sim()
     body = {**BODY, "sampling_params": {**GREEDY, "max_new_tokens": 23}}
     frames: dict[str, list[list[int]]] = {}
     for engine in (sim, plain):

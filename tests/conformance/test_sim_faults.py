@@ -183,8 +183,10 @@ def test_names_in_shared_memory_outlive_a_killed_tree_and_no_other(start_sim: St
 
     began = time.time()
     assert names(start_sim()) == set()
-    killed, asked = start_sim("--sim-named-memory"), start_sim("--sim-named-memory")
-    left, tidy = names(killed), names(asked)
+    killed = start_sim("--sim-named-memory")
+    asked = start_sim("--sim-named-memory")
+    left = names(killed)
+    tidy = names(asked)
     assert len(left) == len(tidy) == 2
     killed.send("main", signal.SIGKILL)
     asked.send("main", signal.SIGTERM)

@@ -61,7 +61,9 @@ def fleet(tmp_path: Path) -> Iterator[Fleet]:
 
 def test_each_adapter_says_something_else_and_stays_the_same_in_a_replay(fleet: Fleet):
     fleet.load("two")
-    base, one, two = fleet.ids(None), fleet.ids("one"), fleet.ids("two")
+    base = fleet.ids(None)
+    one = fleet.ids("one")
+    two = fleet.ids("two")
     assert len({tuple(base), tuple(one), tuple(two)}) == 3
     assert fleet.ids("one", [300, 301, 302, *one[:5]], 7) == one[5:]
     assert fleet.ids(None) == base

@@ -174,7 +174,8 @@ def test_node_that_nobody_joins_gives_up(start_sim: Start, flags: list[str], nod
 
 def test_who_does_not_belong_is_told_why_and_holds_up_nobody(start_sim: Start, flags: list[str]):
     zero = start_sim(*flags, "0", ready=False)
-    host, port = "127.0.0.1", int(flags[5].rpartition(":")[2])
+    host = "127.0.0.1"
+    port = int(flags[5].rpartition(":")[2])
     with contextlib.ExitStack() as open_ones:
         silent = _connect(host, port, 45)
         open_ones.enter_context(silent)

@@ -57,7 +57,8 @@ class Pair(NamedTuple):
 @pytest.fixture(scope="module")
 def pair(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
     """Both halves, and what one engine says to the prompt."""
-    folder, port = tmp_path_factory.mktemp("pair"), free_port()
+    folder = tmp_path_factory.mktemp("pair")
+    port = free_port()
     flags = ("--disaggregation-bootstrap-port", str(port), "--sim-transfer-seconds", str(TRANSFER))
     prefill = launch(model, folder, "--disaggregation-mode", "prefill", *flags)
     decode = launch(model, folder, "--disaggregation-mode", "decode", "--sim-lost-prefill-seconds", str(LOST))

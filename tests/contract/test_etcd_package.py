@@ -39,7 +39,8 @@ def publish(tmp_path, suite, version):
     index = tmp_path / "mirror/dists" / suite / "main/binary-amd64/Packages"
     index.parent.mkdir(parents=True)
     for name, program in (("etcd-server", "etcd"), ("etcd-client", "etcdctl")):
-        tree, package = tmp_path / suite / name, tmp_path / "mirror" / f"{name}_{version}.deb"
+        tree = tmp_path / suite / name
+        package = tmp_path / "mirror" / f"{name}_{version}.deb"
         write_etcd(tree / "usr/bin" / program, version)
         (tree / "DEBIAN").mkdir(mode=0o755)
         control = f"Package: {name}\nVersion: {version}\nArchitecture: all\nMaintainer: x\nDescription: x\n"

@@ -69,7 +69,8 @@ async def test_a_limited_range_says_that_there_is_more(backend: Backend) -> None
 
 
 async def test_a_range_at_an_old_revision_shows_what_was_there(backend: Backend) -> None:
-    a, b = backend.key("a"), backend.key("b")
+    a = backend.key("a")
+    b = backend.key("b")
     before = await backend.store.put(a, b"old")
     await backend.store.txn((), (Put(a, b"new"), Put(b, b"1")))
     old = await backend.store.range(backend.prefix, revision=before)
@@ -91,7 +92,9 @@ async def test_a_compacted_revision_is_definite_and_a_future_one_is_not(backend:
 
 
 async def test_a_transaction_is_one_revision_and_its_gets_see_its_puts(backend: Backend) -> None:
-    a, b, c = backend.key("a"), backend.key("b"), backend.key("c")
+    a = backend.key("a")
+    b = backend.key("b")
+    c = backend.key("c")
     await backend.store.put(c, b"gone")
     result = await backend.store.txn(
         (Compare.absent(a), Compare.present(c)),
@@ -234,7 +237,8 @@ async def test_revoking_a_lease_deletes_its_keys_in_one_revision(backend: Backen
 
 async def test_a_lease_nobody_renews_expires_and_one_that_is_renewed_does_not(backend: Backend) -> None:
     started = time.monotonic()  # a busy machine may take long from here to the first look
-    short, kept = await backend.grant(5), await backend.grant(6)
+    short = await backend.grant(5)
+    kept = await backend.grant(6)
     await backend.store.put(backend.key("kept"), b"", lease=kept.id)
     written = await backend.store.put(backend.key("short"), b"", lease=short.id)
     reader = Reader(backend.store.watch(backend.prefix, start_revision=written + 1))

@@ -28,10 +28,12 @@ pytestmark = pytest.mark.timeout(240)
 def _random_ops(rng: random.Random, keys: list[str], leases: list[int]) -> list[Op]:
     ops: list[Op] = []
     for _ in range(rng.randrange(5)):
-        key, whole = rng.choice(keys), rng.random() < 0.2
+        key = rng.choice(keys)
+        whole = rng.random() < 0.2
         match rng.randrange(5):
             case 0 | 1:
-                lease, keep = rng.choice([0, 0, *leases]), rng.random() < 0.2
+                lease = rng.choice([0, 0, *leases])
+                keep = rng.random() < 0.2
                 ops.append(Put(key, rng.choice([b"", b"1", b"2"]), 0 if keep else lease, keep))
             case 2:
                 ops.append(Delete(key[:-1] if whole else key, whole))
@@ -66,7 +68,9 @@ async def test_random_transactions_mean_the_same_as_in_memory(backend: Backend) 
             mine = random.Random(seed)
             compares = []
             for _ in range(mine.randrange(3)):
-                target, relation, key = mine.choice(list(Target)), mine.choice(list(Relation)), mine.choice(keys)
+                target = mine.choice(list(Target))
+                relation = mine.choice(list(Relation))
+                key = mine.choice(keys)
                 operand: int | bytes = mine.choice([0, 1, 2])
                 if target in (Target.MOD, Target.CREATE):
                     operand = base + mine.randrange(max(1, step))

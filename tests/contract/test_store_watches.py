@@ -24,7 +24,8 @@ pytestmark = pytest.mark.timeout(240)
 
 
 async def test_a_watch_delivers_from_its_start_revision_once_and_in_order(backend: Backend) -> None:
-    a, b = backend.key("a"), backend.key("b")
+    a = backend.key("a")
+    b = backend.key("b")
     await backend.store.put(a, b"before")
     start = await backend.store.put(a, b"1")
     reader = Reader(backend.store.watch(backend.prefix, start_revision=start))
@@ -66,7 +67,8 @@ async def test_a_watch_may_start_in_the_future(backend: Backend) -> None:
 
 @pytest.mark.parametrize("behind", [0, 3])
 async def test_a_watch_behind_a_compaction_gets_one_relist_and_then_events(backend: Backend, behind: int) -> None:
-    gone, kept = backend.key("gone"), backend.key("kept")
+    gone = backend.key("gone")
+    kept = backend.key("kept")
     await backend.store.put(gone, b"1")
     await backend.store.put(kept, b"1")
     for n in range(4):

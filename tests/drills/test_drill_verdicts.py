@@ -13,7 +13,8 @@ from tests.support.drills import dev_cluster, failed
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(1200)]
 
 SUPPORT = Path(__file__).parents[1] / "support"
-GATEWAY, NODED = SUPPORT / "sabotage.py", SUPPORT / "sabotage_noded.py"
+GATEWAY = SUPPORT / "sabotage.py"
+NODED = SUPPORT / "sabotage_noded.py"
 
 
 @pytest.mark.parametrize("kind", ["epoch-check-off", "position-check-off"])

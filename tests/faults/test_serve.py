@@ -66,7 +66,8 @@ def test_the_readme_and_chat_stream_over_a_killed_scheduler(home):
         assert unknown.returncode == 5 and "models: smollm2" in unknown.stderr
 
         home.infctl("drain", "group/smollm2-1", "--yes", "-m", "test")
-        scheduler, pipe = home.scheduler("smollm2-0"), subprocess.PIPE
+        scheduler = home.scheduler("smollm2-0")
+        pipe = subprocess.PIPE
         argv = [*INFCTL, "chat", "--max-tokens", "3000"]
         with subprocess.Popen(argv, env=home.env, stdin=pipe, stdout=pipe, stderr=pipe, text=True) as chat:
             try:

@@ -44,7 +44,9 @@ class Cuda:
     def __init__(self) -> None:
         self._lib = ctypes.CDLL("libcuda.so.1")
         self.call("cuInit", 0)
-        device, context, module = ctypes.c_int(), ctypes.c_void_p(), ctypes.c_void_p()
+        device = ctypes.c_int()
+        context = ctypes.c_void_p()
+        module = ctypes.c_void_p()
         self.call("cuDeviceGet", ctypes.byref(device), 0)
         self.call("cuDevicePrimaryCtxRetain", ctypes.byref(context), device)
         self.call("cuCtxSetCurrent", context)

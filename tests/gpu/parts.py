@@ -162,7 +162,8 @@ def faults() -> Found:
         os.lseek(log, 0, os.SEEK_END)
         found["kmsg"] = "readable"
     except OSError as error:
-        log, found["kmsg"] = -1, f"error: {error.strerror}"
+        log = -1
+        found["kmsg"] = f"error: {error.strerror}"
     for how in ("null", "far"):
         its = nv.nvmlEventSetCreate()
         nv.nvmlDeviceRegisterEvents(handle, 8, its)
@@ -227,7 +228,8 @@ def costs() -> Found:
     with misuse("spin"):
         for name, pause in (("tight", 0.0), ("every_1_s", 1.0)):
             turns = 50 if not pause else 5
-            used, began = resource.getrusage(resource.RUSAGE_SELF), time.monotonic()
+            used = resource.getrusage(resource.RUSAGE_SELF)
+            began = time.monotonic()
             for _ in range(turns):
                 poll()
                 time.sleep(pause)

@@ -89,7 +89,8 @@ def test_client_error_types_have_their_status_and_retryability() -> None:
 
 
 def test_operator_reasons_and_exit_codes_match_the_source() -> None:
-    table, raised = rows("Operator errors"), reasons()
+    table = rows("Operator errors")
+    raised = reasons()
     assert sorted(set(raised) - set(table)) == [], MISSING
     assert sorted(set(table) - set(raised)) == [], "documented but never raised"
     wrong = {

@@ -13,7 +13,8 @@ from infctl.domain.gpu.types import FaultClass, GpuState
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs" / "operate" / "gpu-health.md").read_text()
-NODE, DOMAIN = ROOT / "daemon" / "infctl_daemon" / "node" / "gpu", ROOT / "infctl" / "domain" / "gpu"
+NODE = ROOT / "daemon" / "infctl_daemon" / "node" / "gpu"
+DOMAIN = ROOT / "infctl" / "domain" / "gpu"
 
 
 def rows(title: str) -> dict[str, list[str]]:

@@ -91,7 +91,8 @@ def test_body_schemas_are_current() -> None:
 
 def test_paths_match_the_routes() -> None:
     routes = ClientRoutes(*(Mock() for _ in dataclass_fields(ClientRoutes)))
-    routes.responses, routes.tools = ResponsesRoutes(Mock(), Mock()), ToolRoutes(Mock())
+    routes.responses = ResponsesRoutes(Mock(), Mock())
+    routes.tools = ToolRoutes(Mock())
     app = routes.app()
     served = {
         (route.resource.canonical, route.method.lower())

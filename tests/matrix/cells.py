@@ -150,7 +150,8 @@ def orders(fault: Fault, moment: Moment) -> tuple[Order, ...]:
     * a wrong token that can be told from a right one is an id outside the vocabulary, or one that was sent and is taken
       back. Any other can only be noticed by the group's own canary.
     """
-    what, when = _WHAT[fault], _WHEN[moment]
+    what = _WHAT[fault]
+    when = _WHEN[moment]
     begun = moment in _BEGUN
     if fault in _FELT_LATER and moment is Moment.LAST_TOKEN:
         when = {**when, "tokens": TOKENS - 2}
@@ -192,12 +193,14 @@ def sits_it_out(cell: Cell) -> bool:
 
 def promised(cell: Cell) -> Promise:
     """Another worker is well, so an answer is whole, unless its client has seen a part that cannot be continued."""
-    fault, moment = cell.fault, cell.moment
+    fault = cell.fault
+    moment = cell.moment
     if sits_it_out(cell):
         return Promise({End.WHOLE}, 1, silence=20.0)
     lost = cell.kind.contract == "none" and (moment in _BEGUN or fault is Fault.ERROR_AFTER)
     ends = {End.NOT_RECOVERABLE if lost else End.WHOLE}
     attempts = 1 if lost else 1 + len(orders(fault, moment))
     if moment is Moment.LAST_TOKEN:  # the engine may be quicker than its end
-        ends, attempts = ends | {End.WHOLE}, 1
+        ends = ends | {End.WHOLE}
+        attempts = 1
     return Promise(ends, attempts, silence=20.0 if fault in (Fault.FREEZE_RANK, Fault.CRAWL) else 10.0)

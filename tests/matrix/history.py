@@ -29,7 +29,8 @@ _MOVED = re.compile(r"infctl migrated attempt=(\d+) at=(\d+)")
 def request(kind: Kind, *, long: bool) -> dict[str, Any]:
     """A repeatable answer of `TOKENS` tokens, to four tokens or to `LONG`."""
     words = LONG if long else 4
-    ids, text = [7 + n % 200 for n in range(words)], "worker " * words
+    ids = [7 + n % 200 for n in range(words)]
+    text = "worker " * words
     sampling: dict[str, Any] = {"temperature": 0, "ignore_eos": True}
     if not kind.protected:
         sampling["watermark"] = {"enabled": True}
@@ -80,11 +81,13 @@ class History(Seen):
             self.error = body["error"]
             return
         if self.surface is Surface.GENERATE:
-            meta, ids = body["meta_info"], body["output_ids"]
+            meta = body["meta_info"]
+            ids = body["output_ids"]
             if ids[: len(self.ids)] != self.ids:
                 self.broken.append("ids were taken back")
             self.response_ids.add(meta["id"])
-            fresh, self.text = ids[len(self.ids) :], body["text"]
+            fresh = ids[len(self.ids) :]
+            self.text = body["text"]
             self.finish = (meta["finish_reason"] or {}).get("type")
             self.usage = {"prompt_tokens": meta["prompt_tokens"], "completion_tokens": meta["completion_tokens"]}
         else:
@@ -129,7 +132,8 @@ async def send(url: str, body: dict[str, Any], history: History, headers: dict[s
         aiohttp.ClientSession(timeout=limit, read_bufsize=2**20) as http,
         http.post(url + URLS[history.surface], json=body, headers=headers) as answer,
     ):
-        history.status, history.headers = answer.status, dict(answer.headers)
+        history.status = answer.status
+        history.headers = dict(answer.headers)
         if answer.content_type == "text/event-stream":
             async for raw in answer.content:
                 history.line(raw.decode().rstrip("\n"))

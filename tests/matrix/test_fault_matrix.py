@@ -64,7 +64,8 @@ class Field:
 
     @classmethod
     async def made(cls, cluster: Cluster, admin: dict[str, int]) -> Field:
-        whole, expected = {replace(cell.kind, stream=True) for cell in CELLS}, {}
+        whole = {replace(cell.kind, stream=True) for cell in CELLS}
+        expected = {}
         for stateful in (False, True):  # all long prompts at once would look like a stall
             undisturbed = [(kind, long) for kind in whole if kind.stateful == stateful for long in (False, True)]
             answers = await asyncio.gather(*(ask(cluster.url, kind, long=long) for kind, long in undisturbed))
@@ -96,7 +97,8 @@ class Field:
 
     async def engine(self, group: str) -> aiohttp.ClientSession:
         """A way to the engine itself, past the gateway."""
-        endpoint, kv = await self.cluster.endpoint(group), await self.cluster.store.get(self.cluster.keys.secret(group))
+        endpoint = await self.cluster.endpoint(group)
+        kv = await self.cluster.store.get(self.cluster.keys.secret(group))
         assert endpoint and kv
         headers = {"authorization": f"Bearer {decode(Secret, kv.value).api_key}"}
         return aiohttp.ClientSession(endpoint.url, headers=headers, timeout=aiohttp.ClientTimeout(total=20))
@@ -194,7 +196,8 @@ async def test_afterwards_nobody_has_anything_left(ground: Field) -> None:
 
 async def judge(ground: Field, cell: Cell, history: History, expected: History) -> None:
     """Fails with all that the client and the gateway have to say."""
-    promise, record = promised(cell), await ground.record(history)
+    promise = promised(cell)
+    record = await ground.record(history)
     wrong = list(history.broken)
     if not (said := history.headers.get("x-infctl-recovery", "")).startswith(cell.kind.contract):
         wrong.append(f"what was promised: {said}")

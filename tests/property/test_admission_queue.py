@@ -30,7 +30,8 @@ def endpoint(running: int, queued: int = 0, launch: str = "a-1") -> Endpoint:
 
 @given(st.lists(st.tuples(COMERS, st.booleans(), st.integers(0, 30)), max_size=60), st.integers(1, 3))
 def test_the_line_keeps_its_order_and_its_bounds(steps: list[tuple[Waiter, bool, int]], groups: int) -> None:
-    line, inside = FairQueue(), list[Waiter]()
+    line = FairQueue()
+    inside = list[Waiter]()
     for waiter, somebody_goes, who in steps:
         busy = Saturation(line.queued, line.tokens, groups, running=8, life=0.0)
         if may_wait(line, waiter, busy, BOUNDS) is None:

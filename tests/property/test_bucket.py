@@ -16,7 +16,10 @@ ASKED = st.lists(st.tuples(st.floats(-1.0, 5.0), AMOUNTS), max_size=40)
 
 @given(st.floats(0.0, 10.0), st.floats(0.5, 20.0), ASKED)
 def test_never_more_than_burst_and_rate_allow(rate: float, burst: float, asked: list[tuple[float, float]]) -> None:
-    bucket, now, newest, taken = TokenBucket.full(rate, burst, 100.0), 100.0, 100.0, 0.0
+    bucket = TokenBucket.full(rate, burst, 100.0)
+    now = 100.0
+    newest = 100.0
+    taken = 0.0
     for seconds, amount in asked:
         now += seconds
         newest = max(newest, now)

@@ -9,13 +9,16 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from infctl.domain.group.canary_quorum import ENOUGH, MOST_REFUSED, Quorum, Vote, VoteEffect, count_vote
 
-X, Y, Z = (1, 1), (2, 2), (3, 3)
+X = (1, 1)
+Y = (2, 2)
+Z = (3, 3)
 GROUPS = ("a", "b", "c", "d")
 
 
 def told(*words: tuple[str, tuple[int, ...]], operator: tuple[int, ...] = ()) -> list[tuple[VoteEffect, bool]]:
     """What came of each word, and whether its group may serve."""
-    known, found = None, []
+    known = None
+    found = []
     for group, ids in words:
         verdict = count_vote(known, Vote(group, ids), operator)
         known = verdict.answers

@@ -36,7 +36,8 @@ class DrainWorld(RuleBasedStateMachine):
     )
     def it_begins(self, deadline: float, restart: bool, serving: bool, gateways: int) -> None:
         self.now = self.heard = 0.0
-        self.revision, self.state = 5, "ready"
+        self.revision = 5
+        self.state = "ready"
         self.gateways = {f"g{i}": Gateway(seen=5) for i in range(gateways)}
         self.strangers = 0
         self.stamp = 0.0
@@ -124,7 +125,8 @@ class DrainWorld(RuleBasedStateMachine):
         leased = [g for g in self.gateways.values() if g.leased]
         if leased:
             one = data.draw(st.sampled_from(leased))
-            one.leased, one.seen = False, self.revision
+            one.leased = False
+            one.seen = self.revision
             self.strangers += one.streams
             one.streams = 0
 
@@ -147,10 +149,12 @@ class DrainWorld(RuleBasedStateMachine):
                 self.feed(ev.StoreFailed(type(effect).__name__))
             case ev.Withdraw() if self.alive and not self.returned:
                 if self.state == "ready":
-                    self.revision, self.state = self.revision + 1, "draining"
+                    self.revision = self.revision + 1
+                    self.state = "draining"
                 self.feed(ev.Withdrawn(self.revision))
             case ev.Return():
-                self.revision, self.state = self.revision + 1, "ready"
+                self.revision = self.revision + 1
+                self.state = "ready"
                 self.feed(ev.Returned())
             case ev.CountEngine() if fails:
                 self.feed(ev.EngineCounted(None))

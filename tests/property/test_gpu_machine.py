@@ -77,7 +77,8 @@ a_workers = st.lists(st.tuples(a_pci, st.sampled_from([11, 12, 13]), st.sampled_
 class GpuWorld(WeightedWorld):
     def __init__(self) -> None:
         super().__init__()
-        self.now, self.epoch = 50.0, EPOCH
+        self.now = 50.0
+        self.epoch = EPOCH
         self.state = machine.restore((), "boot-1", "node-1")
         self.stopped: dict[tuple[str, str], float] = {}
         self.passed = 0.0
@@ -200,7 +201,9 @@ class GpuWorld(WeightedWorld):
     @action(2, boot=st.sampled_from(["boot-1", "boot-1", "boot-2"]))
     def the_daemon_begins_anew(self, boot: str) -> None:
         state = self.state
-        self.stopped, self.wake, self.now = {}, None, 10.0
+        self.stopped = {}
+        self.wake = None
+        self.now = 10.0
         again = machine.restore(
             state.open.values(), boot, "node-1", serial=state.serial, needs_canary=state.needs_canary
         )

@@ -123,7 +123,8 @@ class GroupWorld(WeightedWorld):
         after, effects = machine.step(before, event, self.now)
         self.group = after
         self.check(before, event, after, effects)
-        prefix, self.prefix = self.prefix, None
+        prefix = self.prefix
+        self.prefix = None
         for index, effect in enumerate(effects):
             if prefix is not None and index >= prefix:
                 break
@@ -152,9 +153,11 @@ class GroupWorld(WeightedWorld):
         self.crashes += 1
         self.held = False
         self.ghosts += [w for w in self.work if isinstance(w.effect, StoreWork)]
-        found, recorded = self.spawned or self.store.launch, self.recorded
+        found = self.spawned or self.store.launch
+        recorded = self.recorded
         if not self.keeps_lease:
-            self.store.lease, self.store.endpoint = 0, None
+            self.store.lease = 0
+            self.store.endpoint = None
         for launch in self.killed:
             self.alive[launch] = 0
         self.begin_life()
@@ -180,7 +183,8 @@ class GroupWorld(WeightedWorld):
             case ev.ClaimLaunch(above):
                 if late and store.generation != work.read:
                     return ev.ClaimRefused("", "another writer was faster")
-                store.generation, store.fenced = 1 + max(store.generation, above), False
+                store.generation = 1 + max(store.generation, above)
+                store.fenced = False
                 self.made += 1
                 store.launch = f"a-{self.made}"
                 return ev.LaunchClaimed(store.launch, store.generation)
@@ -189,7 +193,8 @@ class GroupWorld(WeightedWorld):
                     return ev.ClaimRefused(launch, "another launch or a fault")
                 if late and store.generation != work.read:
                     return ev.GenerationClaimed(launch, store.generation)
-                store.generation, store.fenced = 1 + max(store.generation, above), False
+                store.generation = 1 + max(store.generation, above)
+                store.fenced = False
                 return ev.GenerationClaimed(launch, store.generation)
             case ev.PublishEndpoint(launch, generation, state):
                 if store.launch != launch or launch in store.faults:
@@ -315,7 +320,8 @@ class GroupWorld(WeightedWorld):
         if fate == "done" and isinstance(event, ev.GenerationClaimed):
             known = self.recorded
             if known is not None and known.launch == event.launch:
-                known.generation, known.lease = event.generation, work.lease
+                known.generation = event.generation
+                known.lease = work.lease
         if fate == "unknown-late":
             self.ghosts.append(work)
         if fate != "done":
@@ -361,7 +367,8 @@ class GroupWorld(WeightedWorld):
     @action(3, lambda self: self.group.phase in (Phase.PUBLISHING, Phase.READY), doubted=st.booleans())
     def its_health_changes(self, doubted: bool) -> None:
         """It leaves routing or comes back; nothing else happens to it."""
-        launch, before = self.group.launch, self.group.phase
+        launch = self.group.launch
+        before = self.group.phase
         self.feed(ev.HealthDoubted(launch, "WrongAnswer", "7 for 9") if doubted else ev.HealthTrusted(launch))
         assert self.group.phase is before or self.crashes
 
@@ -372,7 +379,8 @@ class GroupWorld(WeightedWorld):
     )
     def a_gpu_of_it_is_spoken_of(self, what: str) -> None:
         """Also of a launch that ends already: a kernel's word may come after the process."""
-        launch, group = self.group.launch, self.group
+        launch = self.group.launch
+        group = self.group
         match what:
             case "doubted":
                 self.feed(ev.DeviceDoubted(launch, "xid-109"))
@@ -430,13 +438,15 @@ class GroupWorld(WeightedWorld):
 
     @action(1, digest=st.sampled_from(["v1", "v1", "v2"]))
     def the_spec_is_applied(self, digest: str) -> None:
-        self.wanted, self.held = digest, False
+        self.wanted = digest
+        self.held = False
         self.feed(ev.SpecApplied(digest))
 
     @action(1, sure=st.booleans())
     def the_spec_is_deleted(self, sure: bool) -> None:
         if sure:
-            self.wanted, self.held = "", False
+            self.wanted = ""
+            self.held = False
             self.feed(ev.SpecDeleted())
 
     @action(1, lambda self: self.wanted and not self.held, sure=st.booleans())
@@ -451,7 +461,8 @@ class GroupWorld(WeightedWorld):
 
     @action(3, lambda self: self.held)
     def its_streams_have_finished(self) -> None:
-        self.wanted, self.held = "", False
+        self.wanted = ""
+        self.held = False
         self.feed(ev.LaunchDrained(self.group.launch, "drained", 5.0))
 
     @action(4, lambda self: self.timers, pick=st.integers(0, 63), far=st.booleans())
@@ -476,12 +487,15 @@ class GroupWorld(WeightedWorld):
         if sure:
             self.foreign += 1
             self.store.generation += 1
-            self.store.launch, self.store.fenced = f"foreign-{self.foreign}", False
+            self.store.launch = f"foreign-{self.foreign}"
+            self.store.fenced = False
             self.store.endpoint = None  # a claim takes the endpoint of the launch that it replaces
 
     @action(2, lambda self: self.crashes < 3, prefix=st.integers(0, 3), adopts=st.booleans(), keeps=st.booleans())
     def the_daemon_will_die_within_its_next_plan(self, prefix: int, adopts: bool, keeps: bool) -> None:
-        self.prefix, self.adopts, self.keeps_lease = prefix, adopts, keeps
+        self.prefix = prefix
+        self.adopts = adopts
+        self.keeps_lease = keeps
 
     @action(1, seconds=st.sampled_from([0.1, 3.0, 700.0]))
     def time_passes(self, seconds: float) -> None:
@@ -503,7 +517,8 @@ class GroupWorld(WeightedWorld):
 
     def a_lost_lease_raises_the_generation_and_stops_nothing(self) -> None:
         """Also when the store takes the new generation and its answer is lost."""
-        launch, generation = self.group.launch, self.group.generation
+        launch = self.group.launch
+        generation = self.group.generation
         self.the_lease_ends()
         self.a_lease_is_granted()
         self.lease_news_arrive()
@@ -515,7 +530,8 @@ class GroupWorld(WeightedWorld):
         assert self.group.launch == launch and self.group.generation > generation
 
     def a_death_is_followed_by_a_new_launch(self) -> None:
-        launch, generation = self.group.launch, self.group.generation
+        launch = self.group.launch
+        generation = self.group.generation
         self.a_rank_dies("sglang::scheduler_TP1")
         self.calm_down()
         assert launch in self.store.faults and not self.alive[launch]
@@ -545,7 +561,8 @@ class GroupWorld(WeightedWorld):
                 self.feed(ev.TimerFired(timer.name, timer.launch))
             self.no_endpoint_stands_beside_a_fault_notice()
             self.at_most_one_launch_runs()
-        group, store = self.group, self.store
+        group = self.group
+        store = self.store
         assert self.settled(), f"does not settle: {group}"
         running = [x for x, ranks in self.alive.items() if ranks]
         if not self.wanted:

@@ -60,7 +60,8 @@ class HealthWorld(WeightedWorld):
         self.feed(ev.Began())
 
     def feed(self, event: ev.HealthEvent) -> None:
-        before, self.heard_at = self.health, self.now
+        before = self.health
+        self.heard_at = self.now
         self.health, effects = machine.step(before, event, self.now)
         assert not (before.over and effects), "speaks after the end"
         for effect in effects:
@@ -125,7 +126,8 @@ class HealthWorld(WeightedWorld):
         self.answer(layer, late)
 
     def answer(self, layer: Layer, late: bool = False) -> None:
-        engine, timeout = self.engine, self.policy.of(layer).timeout
+        engine = self.engine
+        timeout = self.policy.of(layer).timeout
         at = self.asked.pop(layer)
         if layer is Layer.PROCESS:
             self.poll(at + timeout if engine.blocked else at)
@@ -205,7 +207,8 @@ class HealthWorld(WeightedWorld):
         """Whatever happened: a launch that is well is trusted again, and one that then freezes is found in time."""
         if self.end or not hasattr(self, "health"):
             return
-        self.engine, self.hold = Engine(), False
+        self.engine = Engine()
+        self.hold = False
         self.gateways_tell([])
         self.run(60.0)
         if self.end:  # the deadline had passed before the first canary could show that it healed

@@ -64,7 +64,10 @@ class MemberWorld(WeightedWorld):
         self.keys: dict[Key, bytes] = {}
         self.made = 0
         # the owner: `leader` is the launch of which node-rank 0 runs
-        self.leader, self.listens, self.reachable, self.daemon = "", False, True, True
+        self.leader = ""
+        self.listens = False
+        self.reachable = True
+        self.daemon = True
         self.ending = ""
         # this host
         self.alive: dict[str, int] = {}
@@ -171,7 +174,8 @@ class MemberWorld(WeightedWorld):
     @action(25, lambda self: any(self.news.values()), first=st.booleans())
     def a_change_is_heard_of(self, first: bool) -> None:
         """The order of one watch is kept, that between the two is not."""
-        groups, faults = self.news["groups"], self.news["faults"]
+        groups = self.news["groups"]
+        faults = self.news["faults"]
         news = groups if groups and (first or not faults) else faults
         self.hear(*news.pop(0))
 
@@ -197,7 +201,9 @@ class MemberWorld(WeightedWorld):
         """The group was moved while the launch ran, and the old owner's engine is killed."""
         if sure:
             self.delete(self.owner_key(self.launch))
-            self.leader, self.listens, self.daemon = "", False, True
+            self.leader = ""
+            self.listens = False
+            self.daemon = True
             self.the_owner_claims()
 
     def may_plan(self) -> bool:
@@ -205,7 +211,8 @@ class MemberWorld(WeightedWorld):
 
     @action(25, lambda self: self.may_plan() and self.plan_key(self.launch) not in self.keys)
     def the_owner_plans(self) -> None:
-        self.leader, self.listens = self.launch, False
+        self.leader = self.launch
+        self.listens = False
         plan = LaunchPlan(
             launch=self.launch, group="g", owner="z", spec=SPEC, served_model="m", revision="r", leader="127.0.0.1",
             rendezvous=1, url="http://127.0.0.1:1",
@@ -232,7 +239,8 @@ class MemberWorld(WeightedWorld):
     @action(1, lambda self: self.leader, daemon=st.booleans())
     def node_rank_0_dies(self, daemon: bool) -> None:
         """With its daemon, or seen by it."""
-        self.leader, self.listens = "", False
+        self.leader = ""
+        self.listens = False
         if self.daemon and daemon:
             self.daemon = False
         elif self.daemon:
@@ -246,7 +254,8 @@ class MemberWorld(WeightedWorld):
 
     @action(3, lambda self: self.daemon and self.leader and self.ended(self.leader))
     def node_rank_0_has_left(self) -> None:
-        self.leader, self.listens = "", False
+        self.leader = ""
+        self.listens = False
         self.delete(self.owner_key(self.launch))
 
     @action(1, lambda self: True)
@@ -264,7 +273,8 @@ class MemberWorld(WeightedWorld):
         after, effects = machine.step(before, event, self.now)
         self.check(before, event, after, effects)
         self.member = after
-        prefix, self.prefix = self.prefix, None
+        prefix = self.prefix
+        self.prefix = None
         for index, effect in enumerate(effects):
             if prefix is not None and index >= prefix:
                 break
@@ -469,7 +479,8 @@ class MemberWorld(WeightedWorld):
 
     @action(1, lambda self: self.crashes < 3, prefix=st.integers(0, 3), adopts=st.booleans())
     def the_daemon_will_die_within_its_next_plan(self, prefix: int, adopts: bool) -> None:
-        self.prefix, self.adopts = prefix, adopts
+        self.prefix = prefix
+        self.adopts = adopts
 
     # the end
     def teardown(self) -> None:
@@ -492,7 +503,9 @@ class MemberWorld(WeightedWorld):
     def then_host(self) -> None:
         """The owner's host dies with everything on it, and stays away: a member writes the notice."""
         launch = self.leader
-        self.daemon, self.leader, self.listens = False, "", False
+        self.daemon = False
+        self.leader = ""
+        self.listens = False
         self.delete(self.owner_key(launch))
         self.calm_down()
         assert self.ended(launch) and not self.alive[launch]
@@ -511,7 +524,8 @@ class MemberWorld(WeightedWorld):
 
     def then_planned(self) -> None:
         launch = self.leader
-        was_lost, there = self.member.owner_lost, self.owner_key(launch) in self.keys
+        was_lost = self.member.owner_lost
+        there = self.owner_key(launch) in self.keys
         self.a_planned_end_begins()
         if there and not was_lost:
             self.calm_down(timers=False)
@@ -564,7 +578,8 @@ class MemberWorld(WeightedWorld):
         return [w for w in self.work if not isinstance(w, ev.AwaitPart) or self.leader == w.launch]
 
     def resting(self) -> bool:
-        phase, launch = self.member.phase, self.member.launch
+        phase = self.member.phase
+        launch = self.member.launch
         if phase is Phase.SERVING and self.member.owner_away:
             return self.leader == launch and self.member.unreached == 0 and any(t.name == "probe" for t in self.timers)
         return phase in (Phase.IDLE, Phase.SERVING)

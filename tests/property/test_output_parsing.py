@@ -14,7 +14,9 @@ from infctl.domain.parsing.deltas import Delta
 from infctl.domain.parsing.output import OutputParser, ParserOptions
 
 TOOLS = [{"type": "function", "function": {"name": name}} for name in ("look", "get_weather")]
-V3, SEP, END = "<｜tool▁call▁begin｜>", "<｜tool▁sep｜>", "<｜tool▁call▁end｜>"
+V3 = "<｜tool▁call▁begin｜>"
+SEP = "<｜tool▁sep｜>"
+END = "<｜tool▁call▁end｜>"
 SECTION = "<｜tool▁calls▁begin｜>", "<｜tool▁calls▁end｜>"
 
 

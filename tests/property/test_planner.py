@@ -45,7 +45,10 @@ class World(WeightedWorld):
     def start(self, gpus, roles, shape, limits, rules, spares) -> None:
         self.cluster = ModelCluster(*(node(name, gpus) for name in "abcd"))
         self.rules = {**rules, "max_surge": limits[0], "max_unavailable": limits[1], "progress_deadline": 300}
-        self.counts_by_role, self.shape, self.spares, self.version = dict.fromkeys(roles, 2), shape, spares, "v0"
+        self.counts_by_role = dict.fromkeys(roles, 2)
+        self.shape = shape
+        self.spares = spares
+        self.version = "v0"
         self.write_spec()
         self.cluster.apply("other", role(1), name="other")
         self.cluster.run(30)
@@ -68,7 +71,8 @@ class World(WeightedWorld):
         if isinstance(one, Create) and one.pool == "chat":
             peers = [group for group in cluster.groups.values() if group.pool == "chat" and group.role == one.role]
             versions = Counter(group.template_hash for group in peers if self.in_good_order(group))
-            size, surge = self.counts_by_role[one.role] + self.spares, self.rules["max_surge"]
+            size = self.counts_by_role[one.role] + self.spares
+            surge = self.rules["max_surge"]
             assert versions[one.template_hash] <= size, "a group was doubled"
             assert versions.total() <= size + (surge and max(surge, self.rules["canary"])), "maxSurge"
 

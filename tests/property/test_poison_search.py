@@ -39,7 +39,9 @@ def test_the_guilty_is_found_after_four_ends_at_most_and_the_innocent_survive(
     moves = dict.fromkeys(names, 0)
     fleet = [Worker() for _ in range(workers)]
     waiting = list(range(streams))
-    ends, done, found = 0, set[int](), None
+    ends = 0
+    done = set[int]()
+    found = None
     for turn in range(20_000):
         if late and turn % 7 == 3:
             late.pop()
@@ -71,7 +73,8 @@ def test_the_guilty_is_found_after_four_ends_at_most_and_the_innocent_survive(
                     else:
                         waiting.append(stream)
                 marks = dict(told.marks)
-                worker.aboard, worker.trial = {}, set()
+                worker.aboard = {}
+                worker.trial = set()
             for stream in list(worker.aboard):
                 worker.aboard[stream] += 1
                 said[stream] += 1

@@ -96,7 +96,8 @@ class RequestWorld(WeightedWorld):
         gateway.state = after
         self.check(before, event, after, effects)
         self.bar(event, before)
-        prefix, self.prefix = self.prefix, None
+        prefix = self.prefix
+        self.prefix = None
         for index, effect in enumerate(effects):
             if prefix is not None and index >= prefix:
                 self.die()
@@ -256,7 +257,8 @@ class RequestWorld(WeightedWorld):
 
     @action(14, lambda self: self.gateway.mail, pick=st.integers(0, 63), twice=st.booleans())
     def held_back_news_arrive(self, pick: int, twice: bool) -> None:
-        mail, life = self.gateway.mail, self.lives
+        mail = self.gateway.mail
+        life = self.lives
         event = mail.pop(pick % len(mail))
         self.feed(event)
         if twice and life == self.lives:
@@ -370,7 +372,8 @@ class RequestWorld(WeightedWorld):
         if hold_back:
             self.gateway.mail.append(event)
             return
-        life, before = self.lives, self.gateway.state
+        life = self.lives
+        before = self.gateway.state
         self.feed(event)
         if life == self.lives and not spends:
             assert self.gateway.state.migrations == before.migrations, "the gateway's own network broke it"
@@ -386,7 +389,8 @@ class RequestWorld(WeightedWorld):
         """Its streams hang in silence: nothing but the notice tells of it, and it may come before `WorkerChosen`."""
         launch = next(a.launch for a in self.attempts if a.open)
         self.lost.add(launch)
-        life, before = self.lives, self.gateway.state
+        life = self.lives
+        before = self.gateway.state
         self.feed(ev.LaunchLost(launch, kind, "lost", spends))
         if life == self.lives and not spends:
             assert self.gateway.state.migrations == before.migrations, "another request is blamed for this end"
@@ -397,9 +401,11 @@ class RequestWorld(WeightedWorld):
     def its_prefill_worker_is_lost(self, notice: bool, twice: bool) -> None:
         """Before the cache has arrived the attempt is over; after it, nobody needs that worker any more."""
         one = next(a for a in self.attempts if a.open and a.prefill)
-        prefill, event = one.prefill, ev.AttemptBroken(one.epoch, one.prefill, Break.EOF, "gone")
+        prefill = one.prefill
+        event = ev.AttemptBroken(one.epoch, one.prefill, Break.EOF, "gone")
         lost = ev.LaunchLost(prefill, Break.FAULT, "lost") if notice else event
-        needed, life = self.gateway.state.prefill == prefill, self.lives
+        needed = self.gateway.state.prefill == prefill
+        life = self.lives
         self.feed(lost)
         if life == self.lives and needed:
             assert self.gateway.state.launch == "" and prefill not in (a.prefill for a in self.attempts)
@@ -408,7 +414,8 @@ class RequestWorld(WeightedWorld):
 
     @action(2, lambda self: self.gateway.state.phase is Phase.DECODING)
     def a_prefill_worker_is_lost_that_has_done_its_part(self) -> None:
-        before, life = self.gateway.state, self.lives
+        before = self.gateway.state
+        life = self.lives
         prefill = f"p-{len(self.attempts) - 1}"
         for event in (ev.LaunchLost(prefill, Break.FAULT, ""), ev.AttemptBroken(before.epoch, prefill, Break.EOF, "")):
             if life == self.lives:
@@ -418,7 +425,8 @@ class RequestWorld(WeightedWorld):
     @action(1, sure=st.sampled_from([False, False, False, False, True]))
     def it_is_condemned(self, sure: bool) -> None:
         if sure or self.gateway.state.phase in ENDED:
-            running, life = self.gateway.state.phase not in ENDED, self.lives
+            running = self.gateway.state.phase not in ENDED
+            life = self.lives
             self.feed(ev.Condemned("it ends engines"))
             if running and life == self.lives:
                 (ending,) = self.gateway.endings
@@ -427,7 +435,8 @@ class RequestWorld(WeightedWorld):
     @action(1, sure=st.sampled_from([False, False, False, False, True]))
     def the_gateway_fails_it(self, sure: bool) -> None:
         if sure or self.gateway.state.phase in ENDED:
-            running, life = self.gateway.state.phase not in ENDED, self.lives
+            running = self.gateway.state.phase not in ENDED
+            life = self.lives
             self.feed(ev.GatewayFailed("a bug"))
             if life == self.lives:
                 assert self.gateway.state.phase in TERMINAL

@@ -23,7 +23,8 @@ POLICIES = st.builds(
 
 
 def lived(policy: RestartPolicy, ends: list[tuple[float, Cause, float]]) -> tuple[Failures, float]:
-    failures, now = Failures(), 0.0
+    failures = Failures()
+    now = 0.0
     for gap, cause, served in ends:
         now += gap
         failures = failures.with_end(policy, cause, now, min(served, gap))
@@ -72,7 +73,8 @@ def test_a_verdict_waits_within_bounds_or_gives_up_for_a_reason_that_is_counted(
 def test_a_crash_loop_ends_after_the_attempts_and_what_only_a_change_helps_not_later(
     policy: RestartPolicy, cause: Cause
 ) -> None:
-    failures, tries = Failures(), 0
+    failures = Failures()
+    tries = 0
     while isinstance(verdict(policy, failures, "a-1", cause if tries else ""), Again) and tries < 10:
         tries += 1
         failures = failures.with_end(policy, cause, 1.0, 0.0)

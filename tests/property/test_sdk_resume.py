@@ -115,7 +115,10 @@ def test_whatever_goes_wrong_it_ends_within_its_budget_and_its_deadline(
     course = StreamSession(
         ["http://a", "http://b"], StreamRequest("/v1/x", b"{}", {}, resume, rewind), until=300.0, retries=retries
     )
-    now, calls, shown, begun = 0.0, 0, 0, 0
+    now = 0.0
+    calls = 0
+    shown = 0
+    begun = 0
     try:
         for error, tokens in errors:
             call = course.call(now)

@@ -18,7 +18,8 @@ from tests.support.stream_client import until
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(400)]
 
-UNIT, CONFIG = "infctl-gateway.service", "/etc/infctl/gateway.yaml"
+UNIT = "infctl-gateway.service"
+CONFIG = "/etc/infctl/gateway.yaml"
 
 
 def install(systemd: RealSystemd, config: str) -> Path:
@@ -44,7 +45,8 @@ async def test_restarts_cut_no_stream_and_a_stop_leaves_nothing(systemd: RealSys
 
     async with engines(tmp_path) as workers:
         cluster, (port, admin) = workers.cluster, free_ports(2)
-        url, expected = f"http://127.0.0.1:{port}", await LongStream(cluster.url).task
+        url = f"http://127.0.0.1:{port}"
+        expected = await LongStream(cluster.url).task
         config = f"name: edge\nendpoints: [{cluster.etcd.endpoint}]\nstopGraceSeconds: 0.5\n"
         config += f"listen: 127.0.0.1:{port}\nadmin: 127.0.0.1:{admin}\n{LIMITS}"
         version = await asyncio.to_thread(install, systemd, config)

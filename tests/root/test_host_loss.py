@@ -47,7 +47,8 @@ async def cluster(shared: HostedCluster) -> AsyncIterator[HostedCluster]:
 async def serve(cluster: HostedCluster, spec: GroupSpec) -> EndpointRecord:
     """Start the group and wait until the gateway routes to it and to `other`."""
     await cluster.apply(spec)
-    endpoint, other = await cluster.ready("g"), await cluster.ready("other")
+    endpoint = await cluster.ready("g")
+    other = await cluster.ready("other")
     await routable(cluster, endpoint.launch, other.launch)
     return endpoint
 

@@ -41,7 +41,8 @@ class Site:
     """The page's machines, after its first step."""
 
     def __init__(self, network, machines, folder):
-        self.network, self.machines = network, machines
+        self.network = network
+        self.machines = machines
         self.home = folder / "home"
         self.config = self.home / ".config/infctl"
         (self.home / "bin").mkdir(parents=True)
@@ -210,7 +211,8 @@ def test_a_stream_is_unbroken_when_its_rank_is_killed(site):
         assert end == "[DONE]"
         text = "".join(json.loads(chunk)["choices"][0]["text"] for chunk in chunks)
         assert text == expected.result().json()["choices"][0]["text"]
-    request, gateway = response.headers["x-infctl-request-id"], site.machines["gpu-1"]
+    request = response.headers["x-infctl-request-id"]
+    gateway = site.machines["gpu-1"]
 
     def resumed():
         return [line for line in gateway.journal("infctl-gateway").splitlines() if "stream.resumed" in line]

@@ -22,7 +22,8 @@ async def test_a_launch_with_a_process_in_state_d_is_stuck_until_it_is_gone(
     kind: str, freezer: Freezer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kills: list[object] = []
-    whole, single = cgroupfs.kill, signal.pidfd_send_signal
+    whole = cgroupfs.kill
+    single = signal.pidfd_send_signal
     monkeypatch.setattr(cgroupfs, "kill", lambda group: (kills.append(group), whole(group))[1])
     driver = await cases.driver(kind, tmp_path)
     container = await driver.start(cases.order(tmp_path, ["/bin/sh", "-c", "sleep 600 & sleep 600 & wait"]))

@@ -20,8 +20,10 @@ from tests.support.real_systemd import PROJECT, RealSystemd
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(240)]
 
-NODED, GATEWAY = "infctl-noded.service", "infctl-gateway.service"
-NODE_YAML, GATEWAY_YAML = "/etc/infctl/node.yaml", "/etc/infctl/gateway.yaml"
+NODED = "infctl-noded.service"
+GATEWAY = "infctl-gateway.service"
+NODE_YAML = "/etc/infctl/node.yaml"
+GATEWAY_YAML = "/etc/infctl/gateway.yaml"
 
 
 def configured(systemd: RealSystemd, path: str, endpoint: str, **more: str) -> None:

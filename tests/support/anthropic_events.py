@@ -16,7 +16,8 @@ def events_of(stream):
 def content_of(events):
     """Return the content blocks of the events from `message_start` to the end of the last block."""
     assert events[0]["type"] == "message_start"
-    blocks, block = [], None
+    blocks = []
+    block = None
     for event in events[1:]:
         assert event["index"] == len(blocks) and (block is None) == (event["type"] == "content_block_start"), event
         if event["type"] == "content_block_start":
@@ -28,7 +29,8 @@ def content_of(events):
         else:
             if "partial_json" in block:
                 block["input"] = json.loads(block.pop("partial_json"))
-            blocks, block = [*blocks, block], None
+            blocks = [*blocks, block]
+            block = None
     assert block is None
     return blocks
 

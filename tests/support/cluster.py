@@ -164,7 +164,8 @@ class Cluster:
             elif "hosts" in body:
                 del body["node"]
             if body["engine"] == "sim":
-                body["engineArgs"], body["env"] = [*arguments, "--sim-named-memory"], ENGINE_ENV
+                body["engineArgs"] = [*arguments, "--sim-named-memory"]
+                body["env"] = ENGINE_ENV
                 body.setdefault("health", {"warmup": False})  # it would add two seconds to every launch
             if name in self.ports:
                 body["port"] = self.ports[name]
@@ -258,7 +259,8 @@ class Cluster:
         """Return the processes of the group's launch, main first. The status may lag the endpoint."""
 
         async def told() -> GroupStatus | None:
-            status, endpoint = await self.status(group), await self.endpoint(group)
+            status = await self.status(group)
+            endpoint = await self.endpoint(group)
             return status if status.pid and (endpoint is None or endpoint.launch == status.launch) else None
 
         main = psutil.Process((await until(told, 20, f"the status tells of the processes of {group}")).pid)

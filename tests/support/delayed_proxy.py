@@ -77,7 +77,9 @@ class LateProxy:
                 if self._held is pair:
                     continue
                 if self._marker and self._marker in data:
-                    self._marker, self._kept, self._held = b"", data, pair
+                    self._marker = b""
+                    self._kept = data
+                    self._held = pair
                     self.holding.set()
                     continue
                 pair[1].write(data)

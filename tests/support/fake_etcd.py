@@ -23,7 +23,8 @@ class FakeMember:
         self.calls: Counter[str] = Counter()
         self.metadata: dict[str, list[Any]] = {}
         self.answer: Callable[[str, Any], Any] = self.plain
-        self.revision, self.cluster_id = 5, 77
+        self.revision = 5
+        self.cluster_id = 77
 
     def header(self) -> Any:
         return message("Header")(cluster_id=self.cluster_id, member_id=1, revision=self.revision)

@@ -31,7 +31,9 @@ class Host:
     """One of them; it has power until `Hosts.power_off`."""
 
     def __init__(self, name: str, namespace: str, address: str) -> None:
-        self.name, self.namespace, self.address = name, namespace, address
+        self.name = name
+        self.namespace = namespace
+        self.address = address
 
     def command(self, argv: Sequence[str]) -> list[str]:
         """The words that run `argv` there; the process is the one that was started (nsenter becomes it)."""
@@ -61,7 +63,8 @@ class Hosts:
 
     def __init__(self, *names: str) -> None:
         prefix = netns.fresh_prefix()
-        x, y = secrets.randbelow(250) + 1, secrets.randbelow(250) + 1
+        x = secrets.randbelow(250) + 1
+        y = secrets.randbelow(250) + 1
         self.router = prefix + _ROUTER
         self.gateway_address = f"10.{x}.{y}.254"
         self.all = {
@@ -119,7 +122,8 @@ class Hosts:
         netns.ip([f"netns add {space}" for space in spaces])
         netns.within(self.router, _forward)
         for name, host in self.all.items():
-            port, inner = self._port(name), host.namespace
+            port = self._port(name)
+            inner = host.namespace
             there = [f"link add name {port} type veth peer name eth0 netns {inner}"]
             there += [f"address add {self.gateway_address}/32 dev {port}", f"link set dev {port} up", self._route(name)]
             netns.ip(there, self.router)

@@ -29,7 +29,10 @@ from tests.support.noded import model, until
 
 BIN = Path(sys.executable).parent
 STORE = "store"
-ETCD, GATEWAY, ADMIN, READ_API = 2379, 8080, 8081, 8070
+ETCD = 2379
+GATEWAY = 8080
+ADMIN = 8081
+READ_API = 8070
 TOKEN = "the-token-of-these-tests"
 
 
@@ -37,7 +40,8 @@ class HostedCluster(HostsCluster):
     """`cluster.hosts` is what can be cut; `cluster.daemons` are its daemons by host, `cluster.noded` is that of `a`."""
 
     def __init__(self, folder: Path, made: Hosts, names: tuple[str, ...]) -> None:
-        self.folder, self.hosts = folder, made
+        self.folder = folder
+        self.hosts = made
         self.endpoint_of_etcd = f"{made[STORE].address}:{ETCD}"
         self.env = {**os.environ, "INFCTL_ENDPOINTS": self.endpoint_of_etcd, "HOME": str(folder / "home")}
         self.env["XDG_STATE_HOME"] = self.env["XDG_CONFIG_HOME"] = str(folder / "home")
@@ -68,7 +72,8 @@ class HostedCluster(HostsCluster):
     async def start_etcd(self) -> None:
         """Answering when this returns. A second start goes on with the same data."""
         address = self.hosts[STORE].address
-        client, peer = f"http://{address}:{ETCD}", f"http://{address}:{ETCD + 1}"
+        client = f"http://{address}:{ETCD}"
+        peer = f"http://{address}:{ETCD + 1}"
         argv = command(
             BINARIES[0],
             name="infctl",

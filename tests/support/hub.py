@@ -57,7 +57,8 @@ class Hub:
         return web.json_response([{"type": "file", "path": n, "size": len(data), "oid": n} for n, data in files])
 
     async def _file(self, request: web.Request) -> web.StreamResponse:
-        commit, name = self._commit(request), request.match_info["file"]
+        commit = self._commit(request)
+        name = request.match_info["file"]
         data = self.commits[commit][name]
         response = web.StreamResponse(headers={"x-repo-commit": commit, "etag": hashlib.sha1(data).hexdigest()})
         response.content_length = len(data)

@@ -14,7 +14,8 @@ _FIELDS = {"gi": "gi", "ci": "ci", "by": "caused_by", "link": "link", "inj": "in
 
 def samples() -> list[tuple[str, dict[str, object]]]:
     """(line, its parts by the names of `KernelLine`; `kind` None where it does not concern a GPU)."""
-    found, line = [], ""
+    found = []
+    line = ""
     for text in PATH.read_text().splitlines():
         if text.startswith("L: "):
             line = text[3:]

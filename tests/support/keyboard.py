@@ -15,7 +15,8 @@ import termios
 import time
 from collections.abc import Sequence
 
-_HOME, _END = "\x01", "\x05"
+_HOME = "\x01"
+_END = "\x05"
 _ESCAPES = re.compile(r"\x1b\[[0-9;?]*[a-zA-Z]|\x1b[=>()][0-9A-B]?|\r")
 
 

@@ -51,7 +51,8 @@ async def published(cluster: Cluster, path: Path, group: str, prompt: list[int])
 
 
 async def to_engine(cluster: Cluster, group: str, route: str, request: object = None) -> aiohttp.ClientResponse:
-    endpoint, secret = await cluster.endpoint(group), await cluster.one(cluster.keys.secret(group), Secret)
+    endpoint = await cluster.endpoint(group)
+    secret = await cluster.one(cluster.keys.secret(group), Secret)
     assert endpoint is not None and isinstance(secret, Secret)
     async with aiohttp.ClientSession(headers={"authorization": f"Bearer {secret.api_key}"}) as http:
         response = await http.post(endpoint.url + route, json=request)

@@ -7,7 +7,9 @@ import json
 from collections.abc import Iterator
 from pathlib import Path
 
-MOST, WIDTH, TAIL = 24, 240, 64 * 1024
+MOST = 24
+WIDTH = 240
+TAIL = 64 * 1024
 LEFT_OUT = {"event", "level", "logged_at", "process", "cluster", "state_dir", "endpoints"}
 
 

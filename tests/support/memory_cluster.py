@@ -157,7 +157,9 @@ class MemoryCluster:
         await self.store.put(K.pool_spec("p"), encode(self.pool))
 
     def is_complete(self) -> bool:
-        status, groups, wanted = self.status, self.groups, template_hash(self.pool)
+        status = self.status
+        groups = self.groups
+        wanted = template_hash(self.pool)
         hashes = [group.template_hash for group in groups.values()]
         whole = hashes == [wanted] * self.pool.roles["unified"].replicas and self.ready == groups.keys()
         return whole and status is not None and (status.state, status.stable) == ("complete", wanted)
@@ -186,12 +188,14 @@ class MemoryCluster:
         await self.until(lambda: planned() >= goal, "more plans")
 
     async def _run_groups(self) -> None:
-        endpoints, holds = self.all(EndpointRecord, K.endpoints), self.all(Hold, K.groups, "/hold")
+        endpoints = self.all(EndpointRecord, K.endpoints)
+        holds = self.all(Hold, K.groups, "/hold")
         for name, spec in self.groups.items():
             if name in endpoints or name in holds or not self.starts or not await self._lives(spec.node):
                 continue
             number = self.all(Generation, K.groups, "/generation").get(name, Generation(generation=0, launch=""))
-            generation, launch = number.generation + 1, f"{name}-{number.generation + 1}"
+            generation = number.generation + 1
+            launch = f"{name}-{number.generation + 1}"
             endpoint = EndpointRecord(
                 group=name, pool=spec.pool, node=spec.node, generation=generation, launch=launch, url="", model="m",
                 revision="", tokenizer="", tokenizer_digest="", context_length=1, vocab_size=1, max_running=1,

@@ -63,7 +63,8 @@ class ModelCluster:
         self.nodes = {one.name: one for one in nodes}
         self.groups: dict[str, Group] = {}
         self.pools: dict[str, Pool] = {}
-        self.memory, self.now = Memory(), 0.0
+        self.memory = Memory()
+        self.now = 0.0
         self.load_ticks = 1
         self.bad_hosts: set[str] = set()
         self.load: Callable[[Group], Load] = lambda group: Load()
@@ -127,7 +128,8 @@ class ModelCluster:
         groups = [replace(group, load=self.load(group)) if group.ready else group for group in self.groups.values()]
         cluster = Cluster(list(self.nodes.values()), groups, list(self.pools.values()))
         result = plan(cluster, self.memory, self.now, f"t{self.now:g}")
-        self.memory, self.blocked = result.memory, result.blocked
+        self.memory = result.memory
+        self.blocked = result.blocked
         return result
 
     def store(self, result: Plan) -> None:

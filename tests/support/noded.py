@@ -80,7 +80,9 @@ class Noded:
     """One daemon process; its files survive it."""
 
     def __init__(self, folder: Path, endpoint: str, node: str = "n1", limits: dict[str, float] | None = None) -> None:
-        self.folder, self.endpoint, self.node = folder, endpoint, node
+        self.folder = folder
+        self.endpoint = endpoint
+        self.node = node
         self.limits = {**LIMITS, **(limits or {})}
         self.state = StateFile(folder / "state")
         self.log = folder / "noded.log"
@@ -159,7 +161,10 @@ class Cluster:
     """Etcd, one daemon and our own view of the store."""
 
     def __init__(self, etcd: LiveEtcd, store: EtcdStore, noded: Noded, model_path: Path) -> None:
-        self.etcd, self.store, self.noded, self.model_path = etcd, store, noded, model_path
+        self.etcd = etcd
+        self.store = store
+        self.noded = noded
+        self.model_path = model_path
         self.keys = Keys("default")
 
     def spec(self, name: str = "a", **other: Any) -> GroupSpec:

@@ -110,7 +110,8 @@ class Scenario:
 
     def instance(self, index: int, uuid: str, **facts: str | int) -> int:
         """Add a MIG instance to a GPU, and return the index by which `gpu` changes it."""
-        at, self._instances = self._instances, self._instances + 1
+        at = self._instances
+        self._instances = self._instances + 1
         self._more.append(f"gpu {index} instance {at}")
         self.gpu(index, mig=1)
         self.gpu(at, **{"uuid": uuid, "used": 0, **facts})

@@ -68,7 +68,8 @@ async def complete(
         stream_options={"include_usage": True}, extra_body={"ignore_eos": True},
         extra_headers={"connection": "close"} if close else {},
     )  # fmt: skip
-    text, received = "", 0
+    text = ""
+    received = 0
     async for chunk in stream:
         text += "".join(choice.text for choice in chunk.choices)
         received = chunk.usage.completion_tokens if chunk.usage else received

@@ -8,8 +8,12 @@ import random
 from collections.abc import Callable
 from typing import Any
 
-CHAT, COMPLETION, GENERATE = "/v1/chat/completions", "/v1/completions", "/generate"
-CONTEXT, BODY, FIELD = "context_length_exceeded", "body_too_large", "field_too_large"
+CHAT = "/v1/chat/completions"
+COMPLETION = "/v1/completions"
+GENERATE = "/generate"
+CONTEXT = "context_length_exceeded"
+BODY = "body_too_large"
+FIELD = "field_too_large"
 TEXT = "the lease holds "
 MB = 1_000_000
 

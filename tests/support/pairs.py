@@ -45,8 +45,12 @@ class Pairs:
     def __init__(self, cluster: LocalCluster, store: EtcdStore, url: str, admin: str, roles: dict[str, str]) -> None:
         self.prefills, self.decodes = ([g for g in roles if roles[g] == role] for role in ("prefill", "decode"))
         self.groups = list(roles)
-        self.cluster, self.store, self.url, self.admin = cluster, store, url, admin
-        self.layout, self.keys = cluster.layout, cluster.keys
+        self.cluster = cluster
+        self.store = store
+        self.url = url
+        self.admin = admin
+        self.layout = cluster.layout
+        self.keys = cluster.keys
         self.target = DrillTarget(store, cluster.keys, "a test cluster", cluster)
         self.expected: list[int] = []
 
@@ -273,7 +277,8 @@ async def a_dead_prefill_workers_kv_comes_from_the_store(pairs: Pairs) -> None:
     before = blocks()
     expected = await watch(pairs.url, pairs.request(prompt, cache_salt="reference"))
     await until(lambda: blocks() >= before + PAGES, 60, "the reference is published")
-    before, earlier = blocks(), {group: await computed(group) for group in PREFILLS}
+    before = blocks()
+    earlier = {group: await computed(group) for group in PREFILLS}
     _, task, first = await pairs.held(prompt=prompt)
     await until(lambda: blocks() >= before + PAGES, 60, "the prompt is published")
     await pairs.kill(first.transfer.group)
@@ -333,7 +338,8 @@ async def a_decode_worker_dies_in_the_transfer(pairs: Pairs) -> None:
 
 async def a_new_pair_with_wrong_answers_gets_no_requests(pairs: Pairs) -> None:
     """The first prefill group comes back with transfers that succeed and deliver other bytes."""
-    broken, before = PREFILLS[0], await pairs.counted("pair_canaries", "wrong")
+    broken = PREFILLS[0]
+    before = await pairs.counted("pair_canaries", "wrong")
     cut_transfers(pairs.layout, broken, "corrupt")
     await pairs.kill(broken)
 

@@ -46,7 +46,8 @@ def main(database, stop_at, body, *gateways):
     for chunk in client.chat(**json.loads(body), idempotency_key=database, headers=headers):
         for delta in chunk.body["choices"][0]["delta"].get("tool_calls", ()):
             if "id" in delta:
-                call, key = delta, delta.get("idempotency_key", delta["id"])
+                call = delta
+                key = delta.get("idempotency_key", delta["id"])
                 reached("streaming", key)
             else:
                 call["function"]["arguments"] += delta["function"]["arguments"]

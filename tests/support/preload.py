@@ -40,7 +40,10 @@ _NOT_PRELOADED = ("infctl.tui", "infctl_daemon.gpu.checks", "_child", "__main__"
 _READ_AT_START = ("LD_", "PYTHON", "SSL_", "INFCTL_CRASH_AT")
 _HARMLESS = ("PYTHONUNBUFFERED", "PYTHONDONTWRITEBYTECODE")
 _SYS_CLONE = {"x86_64": 56, "aarch64": 220}.get(os.uname().machine)
-_CLONE_PARENT, _PR_SET_NAME, _PR_SET_MM, _PR_SET_MM_MAP = 0x8000, 15, 35, 14
+_CLONE_PARENT = 0x8000
+_PR_SET_NAME = 15
+_PR_SET_MM = 35
+_PR_SET_MM_MAP = 14
 _MAIN = f"import sys; sys.path.append({str(Path(__file__).parents[2])!r}); import {__name__} as it; it.main()"
 _DEADLINE = 120.0  # for a reply; the first one waits for the imports
 
@@ -58,7 +61,8 @@ enabled = True
 def install() -> None:
     """Route this process's subprocesses through the server, which starts on first use."""
     if _SYS_CLONE and os.environ.get("INFCTL_TEST_PRELOAD") != "0":
-        subprocess._fork_exec, subprocess._USE_POSIX_SPAWN = _fork_exec, False
+        subprocess._fork_exec = _fork_exec
+        subprocess._USE_POSIX_SPAWN = False
 
 
 def _starts_as_usual(env: dict[str, str]) -> bool:
@@ -121,7 +125,8 @@ def _socket_pair() -> tuple[socket.socket, socket.socket]:
 def _start_server() -> socket.socket:
     ours, theirs = _socket_pair()
     with theirs:
-        argv, actions = [sys.executable, "-c", _MAIN], [(os.POSIX_SPAWN_DUP2, theirs.fileno(), 0)]
+        argv = [sys.executable, "-c", _MAIN]
+        actions = [(os.POSIX_SPAWN_DUP2, theirs.fileno(), 0)]
         os.posix_spawn(argv[0], argv, _first_env, file_actions=actions)
     atexit.register(ours.close)
     return ours
@@ -182,7 +187,8 @@ def _show_in_proc(argv: list[str], env: dict[str, str]) -> None:
 
 def _exec(file, args, env, real=os.execvpe) -> None:
     """Replace `os.execvpe` for enter.py, which puts an engine into its cgroup."""
-    argv, environ = [*map(os.fsdecode, args)], {os.fsdecode(k): os.fsdecode(v) for k, v in env.items()}
+    argv = [*map(os.fsdecode, args)]
+    environ = {os.fsdecode(k): os.fsdecode(v) for k, v in env.items()}
     if _program(argv) and _starts_as_usual(environ):
         _run(argv, environ)
     real(file, args, env)

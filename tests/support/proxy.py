@@ -15,7 +15,8 @@ class Proxy:
     """Forwards to `target` (host:port) until `cut()`, which refuses and resets, or `swallow()`, which says nothing."""
 
     def __init__(self, target: str, host: str = "127.0.0.1") -> None:
-        self.target, self.host = target, host
+        self.target = target
+        self.host = host
         self._server: asyncio.Server | None = None
         self._writers: set[asyncio.StreamWriter] = set()
         self._tasks: set[asyncio.Task[None]] = set()

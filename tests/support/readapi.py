@@ -57,8 +57,10 @@ async def follow(url: str, into: list[str]) -> None:
             into.append(line.decode())
 
 
-LAUNCH, OLD = "a-abcdefgh", "a-bcdefgh2"
-KEY, OLD_KEY = "k" + "1" * 48, "k" + "2" * 48
+LAUNCH = "a-abcdefgh"
+OLD = "a-bcdefgh2"
+KEY = "k" + "1" * 48
+OLD_KEY = "k" + "2" * 48
 
 
 class Loop:
@@ -94,7 +96,8 @@ class Daemon:
         self.server = ReadApiServer(api, self.facts, log.get("test"), self._reached, *engines)
 
     def _reached(self, url: str, for_gateways: str) -> None:
-        self.url, self.for_gateways = url, for_gateways
+        self.url = url
+        self.for_gateways = for_gateways
 
     @property
     def port(self) -> int:

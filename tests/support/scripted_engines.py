@@ -35,7 +35,8 @@ def write_tokenizer(folder: Path, *, reverse: bool = False, **settings: Any) -> 
     path = folder / "tokenizer.json"
     content = json.loads(path.read_text()) | settings
     if reverse:
-        vocab, special = content["model"]["vocab"], len(content["added_tokens"])
+        vocab = content["model"]["vocab"]
+        special = len(content["added_tokens"])
         content["model"]["vocab"] = {k: v if v < special else len(vocab) + special - 1 - v for k, v in vocab.items()}
     path.write_text(json.dumps(content))
     return path
@@ -51,7 +52,9 @@ class Engine:
         self.tokenizer.no_padding()
         self.generated: list[dict[str, Any]] = []
         self.rendered: list[dict[str, Any]] = []
-        self.flowing, self.rendering, self.reporting = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self.flowing = asyncio.Event()
+        self.rendering = asyncio.Event()
+        self.reporting = asyncio.Event()
         for event in (self.flowing, self.rendering, self.reporting):
             event.set()
         self.polls = 0
@@ -106,7 +109,8 @@ class Engine:
         carried = body["sampling_params"].get("custom_params", {}).get("infctl_k")
         more = self.meta | ({"infctl_ack": [carried]} if carried and self.receipts else {})
         wanted = body["sampling_params"]["max_new_tokens"]
-        count, token = min(wanted, 20), self.tokenizer.encode(WORD).ids
+        count = min(wanted, 20)
+        token = self.tokenizer.encode(WORD).ids
         for done in range(1, count + 1):
             if done > self.pause_after:
                 await self.flowing.wait()
@@ -167,7 +171,8 @@ class Stage:
 
     async def publish(self, engine: Engine, **changes: Any) -> None:
         engine.record = record = replace(engine.record, **changes)
-        store, keys = self.cluster.store, self.cluster.keys
+        store = self.cluster.store
+        keys = self.cluster.keys
         await store.put(keys.secret(record.group), encode(Secret(launch=record.launch, api_key=f"key-{record.launch}")))
         await store.put(keys.endpoint(record.group), encode(record))
         if not changes:
@@ -184,7 +189,9 @@ class Stage:
 
     async def kill(self, engine: Engine) -> None:
         """Write the fault notice that ends the launch."""
-        group, launch, keys = engine.record.group, engine.record.launch, self.cluster.keys
+        group = engine.record.group
+        launch = engine.record.launch
+        keys = self.cluster.keys
         notice = FaultNotice(fault_id=f"f-{launch}", group=group, launch=launch, generation=1, reason="drained")
         await self.cluster.store.put(keys.fault(group, launch), encode(notice))
         await self.cluster.store.txn([], [Delete(keys.endpoint(group))])

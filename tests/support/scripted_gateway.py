@@ -37,7 +37,8 @@ class Said:
         turn = 0
         while any(at < len(ids) for at, ids in zip(seen, self.answers, strict=True)):
             index = turn % len(self.answers)
-            size, ids = groups[turn % len(groups)], self.answers[index]
+            size = groups[turn % len(groups)]
+            ids = self.answers[index]
             turn += 1
             if seen[index] < len(ids):
                 new = ids[seen[index] : seen[index] + size]

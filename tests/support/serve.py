@@ -30,7 +30,8 @@ class Home:
         self.launcher: tuple[str, ...] = ()  # a command that runs every other, such as nsenter
 
     def run(self, *words: str, stdin: str = "", **env: str) -> subprocess.CompletedProcess[str]:
-        argv, env = [*self.launcher, *INFCTL, *words], self.env | env
+        argv = [*self.launcher, *INFCTL, *words]
+        env = self.env | env
         return subprocess.run(argv, capture_output=True, text=True, timeout=1200, env=env, input=stdin, cwd=self.folder)
 
     def infctl(self, *words: str, stdin: str = "", **env: str) -> str:

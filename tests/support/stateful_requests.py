@@ -120,7 +120,8 @@ async def ask(url, kind, group, holds=()):
 
 def _read(frame, response):
     if "meta_info" in frame:
-        response.text, response.finish = frame["text"], (frame["meta_info"]["finish_reason"] or {}).get("type")
+        response.text = frame["text"]
+        response.finish = (frame["meta_info"]["finish_reason"] or {}).get("type")
     for choice in frame.get("choices", ()):
         delta = choice.get("delta", {})
         calls = []

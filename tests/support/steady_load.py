@@ -38,7 +38,9 @@ class Operator:
     """Keeps the document of `pool/tiny`. `outputs` holds an uninterrupted answer to each prompt, by model path."""
 
     def __init__(self, cluster: Cluster, tokens: int = 80, streams: int = 6) -> None:
-        self.cluster, self.tokens, self.streams = cluster, tokens, streams
+        self.cluster = cluster
+        self.tokens = tokens
+        self.streams = streams
         self.outputs: dict[str, dict[str, list[int]]] = {}
         self.template: dict[str, Any] = {
             "engine": "sim",
@@ -110,7 +112,8 @@ class Operator:
     @contextlib.asynccontextmanager
     async def load(self) -> AsyncIterator[Load]:
         """Keep `streams` long streams and short requests going. Then check that each got the whole, right answer."""
-        load, stop = Load(), asyncio.Event()
+        load = Load()
+        stop = asyncio.Event()
 
         async def client(prompt: str, tokens: int, first: int, pause: float = 0.0) -> None:
             wanted = first

@@ -55,10 +55,8 @@ class TemplatedCluster(Cluster):
 
     async def pool_status(self) -> PoolStatus | None:
         """Return the controller's status, if it is that of the current spec."""
-        spec, kv = (
-            await self.store.get(self.keys.pool_spec("tiny")),
-            await self.store.get(self.keys.pool_status("tiny")),
-        )
+        spec = await self.store.get(self.keys.pool_spec("tiny"))
+        kv = await self.store.get(self.keys.pool_status("tiny"))
         status = decode(PoolStatus, kv.value) if kv else None
         return status if spec and status and status.spec_revision == spec.mod_revision else None
 
@@ -93,7 +91,8 @@ class TemplatedCluster(Cluster):
 async def ready_counts(cluster: Cluster) -> AsyncIterator[list[int]]:
     """Afterwards, the list holds the number of ready endpoints at every revision during the block."""
     counts: list[int] = []
-    store, prefix = cluster.store, cluster.keys.endpoints
+    store = cluster.store
+    prefix = cluster.keys.endpoints
     first = (await store.range(prefix)).revision
     yield counts
     for revision in range(first, (await store.range(prefix)).revision + 1):

@@ -9,7 +9,8 @@ from tokenizers import Tokenizer
 
 from tests.support.tiny_model import CONTEXT, write_tokenizer
 
-WIDTH, INNER = 64, 128
+WIDTH = 64
+INNER = 128
 MEDIA = {
     "vision_start_token_id": "<|vision_start|>",
     "vision_end_token_id": "<|vision_end|>",
@@ -85,7 +86,8 @@ def _shapes(vocab):
         shapes.update({f"{name}.bias": shape[:1]} if bias else {})
 
     for number in range(2):
-        block, layer = f"visual.blocks.{number}", f"model.layers.{number}"
+        block = f"visual.blocks.{number}"
+        layer = f"model.layers.{number}"
         for name in (
             f"{block}.norm1",
             f"{block}.norm2",
@@ -111,9 +113,12 @@ def _shapes(vocab):
 
 def _write_weights(path, shapes):
     """Write a safetensors file. The scale is wide, because with a narrow one the output repeats itself."""
-    draw, header, values = random.Random(0), {}, array("f")
+    draw = random.Random(0)
+    header = {}
+    values = array("f")
     for name, shape in shapes.items():
-        start, is_norm = 4 * len(values), len(shape) == 1 and name.endswith("weight")
+        start = 4 * len(values)
+        is_norm = len(shape) == 1 and name.endswith("weight")
         values.extend(1.0 if is_norm else draw.uniform(-0.6, 0.6) for _ in range(math.prod(shape)))
         header[name] = {"dtype": "F32", "shape": shape, "data_offsets": [start, 4 * len(values)]}
     head = json.dumps(header).encode()

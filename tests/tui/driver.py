@@ -22,7 +22,8 @@ class Driver:
     """Keys go in, what can be read comes out."""
 
     def __init__(self, app: Dashboard, pilot: Pilot[str]) -> None:
-        self.app, self.pilot = app, pilot
+        self.app = app
+        self.pilot = pilot
 
     async def press(self, *keys: str) -> str:
         """What the screen says when they have been worked off."""

@@ -34,7 +34,9 @@ from infctl.view.state.snapshot import Snapshot
 NOW = datetime(2026, 1, 2, 9, 30, tzinfo=UTC)
 K = Keys("prod")
 TEMPLATES = {"qwen-a": "3f9c20ab71", "qwen-b": "c81d5e04f6"}  # pool qwen is rolling out
-DAY, HOUR, MINUTE = 86400.0, 3600.0, 60.0
+DAY = 86400.0
+HOUR = 3600.0
+MINUTE = 60.0
 
 
 def ago(seconds: float) -> str:
@@ -67,7 +69,12 @@ class _Group:
     """What the records of one group have in common."""
 
     def __init__(self, name: str, node: str, phase: str, generation: int, pool: str, gpus: range, **more: str) -> None:
-        self.name, self.node, self.phase, self.pool, self.gpus, self.more = name, node, phase, pool, gpus, more
+        self.name = name
+        self.node = node
+        self.phase = phase
+        self.pool = pool
+        self.gpus = gpus
+        self.more = more
         self.generation = generation
         self.launch = f"{name}-{'kq3fh7wz'[: 8 - generation % 3]}{'abc'[: generation % 3]}"
 
@@ -108,7 +115,8 @@ def _nodes() -> dict[str, Record]:
     found: dict[str, Record] = {}
     used = {1: ["llama-a"] * 8, 2: ["llama-b"] * 4 + ["qwen-a"] * 4, 3: ["llama-c"] * 8, 4: ["qwen-b"] * 4 + [""] * 4}
     for n, groups in used.items():
-        name, gpus = f"gpu-{n:02}", _gpus(n, groups)
+        name = f"gpu-{n:02}"
+        gpus = _gpus(n, groups)
         if n == 3:
             gpus[2] = _lost(gpus[2])
         found[K.node_status(name)] = NodeStatus(node=name, cpus=192, memory_bytes=2 * 2**40, gpus=gpus,
@@ -149,7 +157,8 @@ def _streams() -> dict[str, Record]:
     found: dict[str, Record] = {}
     running = [group for group in GROUPS if group.name in ("llama-a", "llama-b", "qwen-a")]
     for n in range(24):
-        name, group = f"r{'0123456789abcdefghijklmn'[n]}7k2m5q8t1w4z6b9d3f0g2h5j8", running[n % 3]
+        name = f"r{'0123456789abcdefghijklmn'[n]}7k2m5q8t1w4z6b9d3f0g2h5j8"
+        group = running[n % 3]
         found[K.stream(name)] = StreamRecord(
             stream=name, owner="gw-1" if n % 2 else "gw-2", term=1, attempt=2 if n % 7 == 3 else 1, model=group.pool,
             state="PREFILLING" if n % 11 == 5 else "DECODING", contract="none" if n % 8 == 6 else "continuable",

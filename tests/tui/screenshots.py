@@ -44,5 +44,6 @@ def compare(made: str, path: Path) -> None:
         return
     wanted = path.read_text()
     if path.suffix == ".svg" and f"Textual {textual.__version__}," not in wanted:
-        made, wanted = _words(made), _words(wanted)
+        made = _words(made)
+        wanted = _words(wanted)
     assert made == wanted, f"{path.name} is another picture now; INFCTL_UPDATE_GOLDEN=1 writes it anew"

@@ -13,7 +13,8 @@ from tests.tui.screenshots import compare, picture
 
 DOCS = Path(__file__).parents[2] / "docs" / "pictures"
 GOLDEN = Path(__file__).parent / "golden"
-SMALL, LARGE = (80, 24), (200, 60)
+SMALL = (80, 24)
+LARGE = (200, 60)
 
 
 @pytest.mark.parametrize(

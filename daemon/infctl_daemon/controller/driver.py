@@ -102,7 +102,8 @@ class Driver:
         return _Decision(planned, statuses(s, cluster, planned), frozenset(cluster.unreadable_pools))
 
     async def _apply(self, s: Snapshot, decision: _Decision) -> None:
-        writes, planned = Writes(self._store, self._leadership, s, self._log), decision.plan
+        writes = Writes(self._store, self._leadership, s, self._log)
+        planned = decision.plan
         self._memory = planned.memory
         until = time.monotonic() + WRITE_FOR
         for action in planned.actions:
@@ -124,7 +125,8 @@ class Driver:
         await self._announce(s, writes, planned.blocked)
 
     async def _act(self, s: Snapshot, writes: Writes, action: Action) -> None:
-        now, name = time.monotonic(), ""
+        now = time.monotonic()
+        name = ""
         if isinstance(action, Drain):
             self._drained_at = {group: at for group, at in self._drained_at.items() if now - at < DRAIN_AGAIN}
             if (name := f"{action.group} {s.groups[action.group].created_at}") in self._drained_at:

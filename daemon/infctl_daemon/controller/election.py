@@ -71,7 +71,9 @@ class Leadership:
         done = await self._store.txn([Compare.held_by(self._key, lease)], [Put(self._key, encode(record), lease)])
         if not done.succeeded:
             raise Deposed
-        self._record, self._revision, self._unsure = record, done.revision, False
+        self._record = record
+        self._revision = done.revision
+        self._unsure = False
 
     async def until_deposed(self) -> None:
         """Raise Deposed once the key is gone or another daemon's."""

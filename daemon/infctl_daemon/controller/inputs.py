@@ -75,7 +75,8 @@ def is_too_old(s: Snapshot, node: str) -> bool:
 
 
 def _node(s: Snapshot, name: str, draining: bool) -> Node:
-    spec, status = s.node_specs.get(name, NodeSpec()), s.node_status.get(name, NodeStatus(node=name))
+    spec = s.node_specs.get(name, NodeSpec())
+    status = s.node_status.get(name, NodeStatus(node=name))
     unknown = name not in s.node_status or s.keys.node_spec(name) in s.unreadable
     return Node(
         name=name,
@@ -90,10 +91,13 @@ def _node(s: Snapshot, name: str, draining: bool) -> Node:
 
 def _group(s: Snapshot, spec: GroupSpec, drains: dict[str, Intent], loads: dict[str, list[LaunchLoad]]) -> Group:
     name = spec.name
-    status, endpoint, hold = s.group_status.get(name), s.endpoints.get(name), s.holds.get(name)
+    status = s.group_status.get(name)
+    endpoint = s.endpoints.get(name)
+    hold = s.holds.get(name)
     if status and (status.node != spec.node or status.spec_revision < s.kvs[s.keys.group_spec(name)].create_revision):
         status = None
-    generation, target = s.generations.get(name), s.fence_target(name)
+    generation = s.generations.get(name)
+    target = s.fence_target(name)
     return Group(
         name=name,
         pool=spec.pool,
@@ -145,7 +149,8 @@ def _load(reports: Sequence[LaunchLoad]) -> Load:
 
 
 def _pool(s: Snapshot, spec: PoolSpec) -> Pool:
-    control, status = s.controls.get(spec.name), s.pool_status.get(spec.name)
+    control = s.controls.get(spec.name)
+    status = s.pool_status.get(spec.name)
     # during and after the rollout of a new name, groups serve another one than the spec's
     models = {spec.model} | {endpoint.model for endpoint in s.endpoints.values() if endpoint.pool == spec.name}
     gateways = s.gateways.values()

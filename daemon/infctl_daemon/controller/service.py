@@ -108,7 +108,8 @@ class Controller:
 
     async def _until_needed(self) -> int:
         """Wait until a pool has a template or something is left of one that had; return a revision of that time."""
-        store, keys = self._store, self._keys
+        store = self._store
+        keys = self._keys
         pools = await store.range(keys.pools)
         self._last_problem = ""
         if any(map(self._is_work, pools.kvs)) or any(map(self._is_work, (await store.range(keys.groups)).kvs)):

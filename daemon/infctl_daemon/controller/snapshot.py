@@ -158,7 +158,8 @@ class ClusterReader:
     async def read(self, *, gateways: bool) -> list[KeyValue]:
         """List all keys, and the gateways' only on request. Raises StoreError."""
         self.changed.clear()
-        revision, found = 0, list[KeyValue]()
+        revision = 0
+        found = list[KeyValue]()
         for prefix, known in self._known.items():
             listed = await self._store.range(prefix, revision=revision, keys_only=True)
             revision = revision or listed.revision

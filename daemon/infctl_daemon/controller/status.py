@@ -25,7 +25,8 @@ def statuses(s: Snapshot, cluster: Cluster, plan: Plan) -> dict[str, PoolStatus]
     found = {}
     served_models = {endpoint.model for endpoint in s.endpoints.values()}
     for name, planned in plan.statuses.items():
-        status, before = convert(planned, PoolStatus), s.pool_status.get(name)
+        status = convert(planned, PoolStatus)
+        before = s.pool_status.get(name)
         # the planner acts on a new goal only once that is stored
         acting = before is not None and _goal(before) == _goal(status)
         found[name] = replace(

@@ -50,31 +50,38 @@ class Writes:
         self._lease = self._uses = 0
 
     async def apply(self, action: Action) -> bool:
-        s, keys, name = self._s, self._keys, action.group
+        s = self._s
+        keys = self._keys
+        name = action.group
         spec = _spec_of(action) if isinstance(action, Create) else s.groups[name]
         where = ", ".join(f"node/{host.node}" for host in spec.placement)
         compares: list[Compare] = []
         match action:
             case Create():
-                kind, message = "created", f"on {where}: {action.reason}"
+                kind = "created"
+                message = f"on {where}: {action.reason}"
                 compares = [Compare.absent(keys.group_spec(name))]
                 compares += s.unchanged(*(keys.node_spec(host.node) for host in spec.placement))
                 ops: list[Op] = [Put(keys.group_spec(name), encode(spec)), Delete(keys.group_hold(name))]
                 ops += notify_hosts(keys, spec)
             case Update():
-                kind, message = "updated", "restart and drain settings from the pool's template"
+                kind = "updated"
+                message = "restart and drain settings from the pool's template"
                 template = cast("GroupSpec", action.template)
                 stored = decode_stored(GroupSpec, s.kvs[keys.group_spec(name)].value)
                 updated = replace(spec, restart=template.restart, drain=template.drain, standby=template.standby)
                 ops = [Put(keys.group_spec(name), stored.encode(updated))]
             case Drain():
-                kind, message = "draining", action.reason
+                kind = "draining"
+                message = action.reason
                 ops = await self._drain(spec, action)
             case Fence():
-                kind, message = "fenced", action.reason
+                kind = "fenced"
+                message = action.reason
                 compares, ops = await self._fence(name, action.reason, end=False)
             case Remove():
-                kind, message = "removed", f"from {where}: {action.reason}"
+                kind = "removed"
+                message = f"from {where}: {action.reason}"
                 compares, ops = await self._fence(name, action.reason, end=True) if action.fence else ([], [])
                 compares += s.unchanged(keys.endpoint(name), keys.group_generation(name))
                 ops += await self._remove(name, fenced=bool(ops))
@@ -149,7 +156,8 @@ class Writes:
 
     async def _remove(self, group: str, *, fenced: bool) -> list[Op]:
         """Delete the group's keys except its generation (R1), and close its intents: the name will be used again."""
-        s, keys = self._s, self._keys
+        s = self._s
+        keys = self._keys
         ops: list[Op] = [Delete(keys.group_spec(group)), Delete(keys.group_hold(group))]
         if not s.has_processes(group):
             ops.append(Delete(keys.group_status(group)))
@@ -157,7 +165,8 @@ class Writes:
             ops.append(Delete(f"{keys.group(group)}launches/", prefix=True))
         for intent in s.open_intents():
             if intent.target == f"group/{group}" and intent.kind in FOR_DAEMONS:
-                name, lease = intent.intent, await self._retention_lease()
+                name = intent.intent
+                lease = await self._retention_lease()
                 closed = IntentStatus(
                     intent=name, executor=CONTROLLER, state=str(State.EXPIRED), outcome="expired",
                     message="the controller removed the group", updated_at=now_text(),

@@ -113,7 +113,8 @@ class Canary:
 
     @property
     def _question(self) -> CanaryRequest:
-        model, ids = self.model, tuple(self.input_ids or ())
+        model = self.model
+        ids = tuple(self.input_ids or ())
         if self.arithmetic or self.engine.task:
             revision = f"{model.published}+{self.arithmetic}{self.engine.task}"
             if operator_ids := self._operators():
@@ -164,7 +165,9 @@ class Canary:
         self._known = (store, keys.pool_answer(self.pool.name, self.role))
 
     def _adopt(self, answers: Quorum) -> None:
-        self.expected, self.confirmed, self.source = answers.ids, answers.confirmed, answers.source
+        self.expected = answers.ids
+        self.confirmed = answers.confirmed
+        self.source = answers.source
 
     def _differs(self, ids: tuple[int, ...], known: tuple[int, ...], source: str) -> str:
         who = f"group/{self.group} " if self.group else ""

@@ -36,7 +36,8 @@ class _Probes:
     """The replays for one launch. Each method returns whether it passed, or raises as `EngineClient.generate`."""
 
     def __init__(self, engine: EngineClient, spec: GroupSpec) -> None:
-        self._engine, self._spec = engine, spec
+        self._engine = engine
+        self._spec = spec
         self._decode = spec.role == Role.DECODE  # on its own, it makes up the first token
         self._numbers = itertools.count()
         self.prefix = f"probe-{os.urandom(8).hex()}"
@@ -69,7 +70,8 @@ class _Probes:
     async def penalties(self) -> bool:
         """A token with a bias of -64 wins only if each of its carried repeats adds 2."""
         token = PROMPT[0]
-        prompt, bias = [*PROMPT, *[token] * _REPEATS], {str(token): -_REPEATS}
+        prompt = [*PROMPT, *[token] * _REPEATS]
+        bias = {str(token): -_REPEATS}
         return (await self._replay(prompt, _REPEATS, frequency_penalty=-2, logit_bias=bias)).ids[-1] == token
 
     async def grammar(self) -> bool:
@@ -108,7 +110,9 @@ class CapabilityCheck:
         if seconds < 1:
             return [], "not checked, because the load deadline was near"
         self._suspect = spec
-        probes, proved, problems = _Probes(engine, spec), [], []
+        probes = _Probes(engine, spec)
+        proved = []
+        problems = []
         wanted: list[tuple[str, Callable[[], Awaitable[bool]], str]] = [
             ("stop_regex", probes.stop_regex, ""),
             (FRAMES, probes.frames, ""),

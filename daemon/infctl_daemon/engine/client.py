@@ -299,7 +299,8 @@ def _requests(rank: dict[str, Any]) -> int:
 
     `queues.waiting` duplicates `num_waiting_reqs`.
     """
-    queues, pair = rank.get("queues"), rank.get("disaggregation")
+    queues = rank.get("queues")
+    pair = rank.get("disaggregation")
     others = [n for name, n in queues.items() if name != "waiting"] if isinstance(queues, dict) else []
     unfetched = pair.get("prefill_inflight_queue_reqs") if isinstance(pair, dict) else 0
     counts = [rank.get("num_running_reqs"), rank.get("num_waiting_reqs"), unfetched, *others]

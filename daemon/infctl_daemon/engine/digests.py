@@ -130,7 +130,8 @@ def content_at(path: Path, since: float, load_format: str = "") -> str:
         if path.is_dir():
             digest, files = content_revision(path, load_format), sum(_content_files(path, load_format), [path])
         else:
-            digest, files = file_digest(path), [path]
+            digest = file_digest(path)
+            files = [path]
         files += [parent for parent in path.parents if parent.is_symlink()]
         return digest if all(max(file.stat().st_ctime, file.lstat().st_ctime) <= since for file in files) else ""
     except OSError:

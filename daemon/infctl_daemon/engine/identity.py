@@ -141,7 +141,8 @@ def identify(
     if not (model / "config.json").is_file():
         what = "has no config.json" if model.is_dir() else "does not exist"
         raise StartFailed(f"model path {model} {what}", reason="ModelMissing")
-    tokens, label = tokenizer_path(model, tokenizer), stated if _is_label(stated) else ""
+    tokens = tokenizer_path(model, tokenizer)
+    label = stated if _is_label(stated) else ""
     try:
         digest = digests.file_digest(tokens)
         content = digests.content_revision(model, load_format)
@@ -151,7 +152,8 @@ def identify(
         legacy = label or (digests.legacy_revision(model) if need_legacy else content)
     except OSError as error:
         raise StartFailed(f"model files cannot be read: {error}", reason="ModelMissing") from None
-    config, generation = _json(model / "config.json"), _json(model / "generation_config.json")
+    config = _json(model / "config.json")
+    generation = _json(model / "generation_config.json")
     found = ModelIdentity(
         revision=label or content,
         tokenizer=str(tokens),

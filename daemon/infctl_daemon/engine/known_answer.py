@@ -116,7 +116,8 @@ async def record_vote(
         verdict = count_vote(known, vote, operator)
         if own and verdict.answers == known:
             return verdict
-        by_then, at = by, now_text()
+        by_then = by
+        at = now_text()
         if before and tuple(before.output_ids) == verdict.answers.ids:
             by_then, at = before.recorded_by, before.recorded_at  # the answer is unchanged
         entry = to_record(verdict.answers, question, by_then, at)

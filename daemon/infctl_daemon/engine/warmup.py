@@ -60,7 +60,8 @@ class Warmup:
     def plan(self, spec: GroupSpec) -> tuple[WarmupStep, ...]:
         """Begin a launch and return the steps that it skips because an earlier launch failed."""
         if spec != self._spec:
-            self._spec, self._safe = spec, len(STEPS)
+            self._spec = spec
+            self._safe = len(STEPS)
         elif self._fallback is not None:
             self._safe = self._fallback
         self._fallback = None

@@ -139,7 +139,8 @@ class Gateway:
         self._log = logging.get("gateway", gateway=settings.name)
         self._sessions: list[aiohttp.ClientSession] = []
         self._exporter: OtlpExporter | None = None
-        self._opened, self._replaced = asyncio.Event(), asyncio.Event()
+        self._opened = asyncio.Event()
+        self._replaced = asyncio.Event()
         self._build_routing(tokenizers)
         self._build_journal()
         self._build_scheduler()
@@ -160,7 +161,9 @@ class Gateway:
         return self._sessions[-1]
 
     def _build_routing(self, tokenizers: TokenizerCache) -> None:
-        settings, context, ca = self.settings, self.context, self.settings.access.engine_ca
+        settings = self.settings
+        context = self.context
+        ca = self.settings.access.engine_ca
         self._engine_tls = ClientTls(TlsFiles(ca=ca), self._log, "engines") if ca else None
         self._engine_ssl = self._engine_tls.context if self._engine_tls else None
         http = self._session(256, tls=self._engine_ssl)
@@ -183,7 +186,8 @@ class Gateway:
         self.requests = RequestRegistry(lambda: context.limits.resume_window)
 
     def _build_journal(self) -> None:
-        context, store = self.context, self.store
+        context = self.context
+        store = self.store
         self._valkey: ValkeyBackend | None = None
         if (target := self.settings.request_store) is not None:
             self._valkey = ValkeyBackend(*target, etcd=store, keys=context.keys, ttl=_retention(context.limits))
@@ -232,7 +236,9 @@ class Gateway:
 
     def _build_scheduler(self) -> None:
         """Build what starts, watches and observes attempts."""
-        context, table, registry = self.context, self.table, self.registry
+        context = self.context
+        table = self.table
+        registry = self.registry
         self.replays = ReplayQueue(context, table, registry, self.records)
         slot_queue = SlotQueue(table, Slots(table, self.replays.count_delayed))
         self.admission = Admission(
@@ -289,8 +295,14 @@ class Gateway:
 
     def _build_ports(self) -> None:
         """Build the peer port, the client port and the admin port."""
-        settings, context, store, table, registry = self.settings, self.context, self.store, self.table, self.registry
-        access, bounds, requests = settings.access, settings.access.bounds, self.requests
+        settings = self.settings
+        context = self.context
+        store = self.store
+        table = self.table
+        registry = self.registry
+        access = settings.access
+        bounds = settings.access.bounds
+        requests = self.requests
         space = LedgerSpace(store, context.keys, settings.tools, self._etcd_budget)
         guard = RewindGuard(store, context.keys, space)
         responder = Responder(
@@ -425,7 +437,8 @@ class Gateway:
         self.table.endpoints_changed.set()  # publishes our record
 
     async def _listen(self, flag: str, address: Address, inherited: Sequence[socket.socket] = ()) -> None:
-        at, context = (address.host, address.port), self.context
+        at = (address.host, address.port)
+        context = self.context
         url = await self._ports[flag][0].open(at, flag, share=address.share, inherited=inherited)
         setattr(context, {"--listen": "url", "--peer": "peer", "--admin": "admin"}[flag], url)
 

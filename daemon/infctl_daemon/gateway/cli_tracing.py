@@ -19,7 +19,8 @@ if TYPE_CHECKING:
 FLAGS = {"traces.endpoint": "traces_endpoint", "traces.ratio": "traces_ratio"}
 PATH = "/v1/traces"
 OFF = "off"
-TRACES_VARIABLE, BASE_VARIABLE = "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"
+TRACES_VARIABLE = "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"
+BASE_VARIABLE = "OTEL_EXPORTER_OTLP_ENDPOINT"
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +51,8 @@ def find_traces(arguments: argparse.Namespace, config: GatewayConfig | None) -> 
     if endpoint is None:
         endpoint, origin = _from_environment()
     if not endpoint and config is not None:
-        endpoint, origin = config.traces.endpoint, "traces.endpoint"
+        endpoint = config.traces.endpoint
+        origin = "traces.endpoint"
     ratio = arguments.traces_ratio
     if ratio is None:
         ratio = config.traces.ratio if config is not None else 1.0

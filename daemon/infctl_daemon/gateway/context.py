@@ -16,7 +16,8 @@ from infctl_daemon.proc.procfs import loopback_id
 from infctl_daemon.runtime.metrics import MetricStore
 from infctl_daemon.runtime.recorder import Recorder
 
-CAP, NO_PROGRESS = "limits.requestDeadlineSeconds", "limits.noProgressSeconds"
+CAP = "limits.requestDeadlineSeconds"
+NO_PROGRESS = "limits.noProgressSeconds"
 LONGEST = 365 * 86400.0  # keeps a deadline within what timers and dates can hold
 
 

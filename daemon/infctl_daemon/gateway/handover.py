@@ -187,7 +187,8 @@ def shorten_path(path: Path) -> Iterator[str]:
 
 
 async def wait_readable(sock: socket.socket) -> None:
-    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    readable = asyncio.Event()
     loop.add_reader(sock.fileno(), readable.set)
     try:
         await readable.wait()

@@ -12,7 +12,9 @@ _KINDS = (*(kind for kind in Kind if kind is not Kind.START), GATEWAY_LOST)
 _ENDS = ("completed", "cancelled", "handed-over", *(error for error in ErrorType if error is not ErrorType.CANCELLED))
 
 GATEWAY = Catalogue("infctl_gateway_")
-_counter, _gauge, _seconds = GATEWAY.counter, GATEWAY.gauge, GATEWAY.seconds
+_counter = GATEWAY.counter
+_gauge = GATEWAY.gauge
+_seconds = GATEWAY.seconds
 
 # traffic
 STREAMS = _gauge("streams", "Running streams, by recovery contract.", contract=Contract)

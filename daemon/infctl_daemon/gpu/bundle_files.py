@@ -17,8 +17,13 @@ from infctl.domain.redaction import Redactor
 from infctl.store.gpu_records import GpuRecord
 
 FIRST = "incident.json"  # comes first, so that listing need not unpack the rest
-KERNEL_BYTES, LOG_BYTES, LOGS_BYTES, PART_BYTES = 1 << 20, 2 << 20, 6 << 20, 1 << 20
-MAX_GROUPS, MAX_PROCESSES, MAX_OWNERS = 64, 512, 64
+KERNEL_BYTES = 1 << 20
+LOG_BYTES = 2 << 20
+LOGS_BYTES = 6 << 20
+PART_BYTES = 1 << 20
+MAX_GROUPS = 64
+MAX_PROCESSES = 512
+MAX_OWNERS = 64
 _LINKS = ("nvlinks", "nvlinks_up", "nvlink_errors", "fabric_state", "fabric_status", "fabric_health")
 
 

@@ -162,7 +162,8 @@ async def _check(
     verdict, phase = _parse(ended.out)
     answer, why, devices = _judge(ended, verdict, phase, deadline if _imported(ended.out) else setup)
     if ended.left and answer is not CheckResult.BAD:
-        answer, why = CheckResult.BAD, f"its processes survived SIGKILL: {ended.stuck or 'no evidence'}"
+        answer = CheckResult.BAD
+        why = f"its processes survived SIGKILL: {ended.stuck or 'no evidence'}"
     bad = gpus if answer is CheckResult.BAD else ()
     # NCCL also hangs where the host forbids peer-to-peer access, and mismatched libraries crash as CUDA starts
     silent = verdict.get("crashed", not verdict) and (level == 3 or phase == "context")

@@ -37,7 +37,8 @@ from infctl_daemon.gpu.doctor_checks import BAD, OK, UNKNOWN, DoctorCheck, gpu_c
 from infctl_daemon.gpu.doctor_host import HostFacts, HostRoots
 from infctl_daemon.gpu.doctor_sample import CHILD, NoSample, take_sample
 
-DEADLINE, CANARY_DEADLINE = 30.0, 120.0
+DEADLINE = 30.0
+CANARY_DEADLINE = 120.0
 REPORTED_LINES = 500
 STATE_DIR = Path("/var/lib/infctl/node")
 
@@ -123,12 +124,14 @@ def _log(options: DoctorOptions, sample: NodeSample | None, raw: list[str]) -> l
                 last.append(line[:1024])
                 yield line
 
-    path, doubt = options.kernel_log, ""
+    path = options.kernel_log
+    doubt = ""
     try:
         if path.is_file():
             with path.open("rb") as file:
                 saved = SavedKernelLog(file, str(path))
-                tallies, doubt = doctor_log.count_lines(remember_gpu_lines(saved), parse), saved.warning
+                tallies = doctor_log.count_lines(remember_gpu_lines(saved), parse)
+                doubt = saved.warning
         else:
             tallies = doctor_log.count_lines(
                 remember_gpu_lines(doctor_log.kernel_lines(path, time.monotonic() + options.deadline)), parse

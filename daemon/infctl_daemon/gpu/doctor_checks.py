@@ -14,10 +14,16 @@ from infctl.domain.gpu.sample import NOT_SUPPORTED, CheckResult, GpuSample, Node
 from infctl.domain.gpu.start_check import DEFAULTS, occupied
 from infctl.domain.gpu.types import FaultClass, RecoveryAction, class_of_action
 
-OK, BAD, UNKNOWN = CheckResult.OK, CheckResult.BAD, CheckResult.UNKNOWN
+OK = CheckResult.OK
+BAD = CheckResult.BAD
+UNKNOWN = CheckResult.UNKNOWN
 
 # NVML return codes
-NO_DRIVER, NO_LIBRARY, LOST, RESET_REQUIRED, MISMATCH = 9, 12, 15, 16, 18
+NO_DRIVER = 9
+NO_LIBRARY = 12
+LOST = 15
+RESET_REQUIRED = 16
+MISMATCH = 18
 
 SLOWED = {0x08: "hardware slowdown", 0x40: "hardware thermal slowdown", 0x80: "power brake"}
 FABRIC_COMPLETE = 3

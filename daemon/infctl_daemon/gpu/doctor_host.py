@@ -19,7 +19,8 @@ from infctl_daemon.gpu.doctor_checks import BAD, FABRIC_COMPLETE, OK, UNKNOWN, D
 from infctl_daemon.proc import procfs, stuck
 
 NVIDIA = "0x10de"
-FEW_FILES, LITTLE_DISK = 4096, 2**30
+FEW_FILES = 4096
+LITTLE_DISK = 2**30
 _VERSION = re.compile(r"\b([0-9]{3,4}\.[0-9]{1,3}(?:\.[0-9]{1,3})?)\b")
 _MANAGER = "nv-fabricmanager"[:15]  # the kernel truncates names
 
@@ -83,7 +84,8 @@ def on_bus(roots: HostRoots) -> PciDevices:
     for name in sorted(_names(folder)):
         if _text(folder / name / "vendor") != NVIDIA:
             continue
-        kind, address = _text(folder / name / "class"), normal_pci(name)
+        kind = _text(folder / name / "class")
+        address = normal_pci(name)
         if kind.startswith("0x03"):
             try:
                 driver = os.path.basename(os.readlink(folder / name / "driver"))

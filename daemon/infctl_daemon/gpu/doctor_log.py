@@ -20,7 +20,8 @@ from infctl_daemon.gpu.doctor_checks import BAD, OK, UNKNOWN, DoctorCheck
 
 KMSG = Path("/dev/kmsg")
 _RECORD = 8192
-_MAX_LINES, _MAX_KEYS = 2_000_000, 512
+_MAX_LINES = 2_000_000
+_MAX_KEYS = 512
 
 Parse = Callable[[str], KernelLine | None]
 Explain = Callable[[KernelLine], XidMeaning]
@@ -96,15 +97,20 @@ def _settled(pci: str, sample: NodeSample | None) -> bool:
 
 
 def _check(entry: LineCount, settled: bool, explain: Explain) -> DoctorCheck:
-    line, times = entry.line, "once" if entry.count == 1 else f"{entry.count} times"
+    line = entry.line
+    times = "once" if entry.count == 1 else f"{entry.count} times"
     if line.kind in (LineKind.XID, LineKind.SXID):
         meaning = explain(line)
         name = f"{'SXid' if line.kind is LineKind.SXID else 'Xid'} {line.xid}"
         message = f"{name} {times}: {meaning.name or 'not known'}" if meaning.name else f"{name} {times}"
-        grave, known, hint = meaning.fault_class.holds, meaning.origin != "unknown", meaning.advice
+        grave = meaning.fault_class.holds
+        known = meaning.origin != "unknown"
+        hint = meaning.advice
     else:
-        message, hint = f"{_WORDS.get(line.kind, str(line.kind))}, {times}", ""
-        grave, known = line.kind in _GRAVE, line.kind not in (LineKind.NVLINK_HINT, LineKind.SUPPRESSED)
+        message = f"{_WORDS.get(line.kind, str(line.kind))}, {times}"
+        hint = ""
+        grave = line.kind in _GRAVE
+        known = line.kind not in (LineKind.NVLINK_HINT, LineKind.SUPPRESSED)
         if line.kind is LineKind.API_MISMATCH:
             known = False  # the NVML check decides
     answer = OK if known and not grave else UNKNOWN

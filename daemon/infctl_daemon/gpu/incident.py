@@ -20,10 +20,13 @@ import msgspec
 from infctl.domain.errors import InfctlError, NotFound
 from infctl_daemon.gpu.bundle_files import FIRST, Incident, files_of
 
-MAX_BYTES, MAX_BUNDLES, MAX_TOTAL = 10 << 20, 50, 256 << 20
+MAX_BYTES = 10 << 20
+MAX_BUNDLES = 50
+MAX_TOTAL = 256 << 20
 _MAX_FACTS = 1 << 20
 _ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:+-]{0,126}")
-_END, _ASIDE = ".tar.gz", ".new"
+_END = ".tar.gz"
+_ASIDE = ".new"
 
 
 class BundleTooBig(InfctlError):
@@ -109,7 +112,9 @@ def _packed(files: list[tuple[str, bytes]], at: float) -> bytes:
     with tarfile.open(fileobj=packed, mode="w:gz", compresslevel=6, format=tarfile.USTAR_FORMAT) as tar:
         for name, content in files:
             member = tarfile.TarInfo(name)
-            member.size, member.mode, member.mtime = len(content), 0o600, max(0, int(at))
+            member.size = len(content)
+            member.mode = 0o600
+            member.mtime = max(0, int(at))
             tar.addfile(member, io.BytesIO(content))
     return packed.getvalue()
 

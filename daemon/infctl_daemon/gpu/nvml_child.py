@@ -33,7 +33,9 @@ from infctl_daemon.gpu.nvml.sampler import HostSampler
 
 INTERVAL = 5.0
 _NO_LIBRARY = 12
-EXIT_PARENT_GONE, EXIT_INIT, EXIT_NEW_PROCESS = 0, 3, 4
+EXIT_PARENT_GONE = 0
+EXIT_INIT = 3
+EXIT_NEW_PROCESS = 4
 _MAX_WAITING = 256  # commands
 
 
@@ -89,7 +91,10 @@ class CommandQueue:
         with self._changed:
             self._changed.wait_for(lambda: self.asks > self._seen, max(seconds, 0.0))
             self._seen = self.asks
-            named, quiet, self.named, self.quiet = self.named, self.quiet, set(), {}
+            named = self.named
+            quiet = self.quiet
+            self.named = set()
+            self.quiet = {}
             return self.asks, named, quiet
 
 
@@ -119,7 +124,9 @@ def _failed(code: int, text: str) -> NvmlCallError:
 
 def watch(host: HostSampler, inbox: CommandQueue, out: LineWriter, interval: float) -> int:
     """Sample repeatedly. Return when a new process is needed."""
-    due, events, stalled = time.monotonic(), None, False
+    due = time.monotonic()
+    events = None
+    stalled = False
     while True:
         asks, named, quiet = inbox.wait(due - time.monotonic())
         for pci, seconds in quiet.items():

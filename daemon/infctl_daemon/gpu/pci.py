@@ -8,8 +8,11 @@ from pathlib import Path
 from infctl.domain.gpu.types import normal_pci
 
 DEVICES = Path("/sys/bus/pci/devices")
-_NVIDIA, _AMD = "0x10de", "0x1002"
-_DISPLAY, _BRIDGE, _ACCELERATOR = "0x03", "0x0680", "0x12"
+_NVIDIA = "0x10de"
+_AMD = "0x1002"
+_DISPLAY = "0x03"
+_BRIDGE = "0x0680"
+_ACCELERATOR = "0x12"
 
 
 def nvidia_gpus(root: Path = DEVICES) -> list[str]:

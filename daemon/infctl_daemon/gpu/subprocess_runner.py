@@ -101,7 +101,8 @@ async def run(
     finally:
         if hold_stdin:
             os.close(stdin)
-    stop, ready = asyncio.Event(), asyncio.Event()
+    stop = asyncio.Event()
+    ready = asyncio.Event()
 
     def printed(data: bytes) -> None:
         for event, reached in ((stop, enough), (ready, begun)):

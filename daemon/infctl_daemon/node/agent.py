@@ -119,10 +119,13 @@ class Agent:
         self.synced = asyncio.Event()
 
     async def run(self) -> None:
-        s, keys, store = self._settings, self._keys, self._store
+        s = self._settings
+        keys = self._keys
+        store = self._store
         for folder in (s.state_dir, s.run_dir):
             folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-        state, parts = StateFile(s.state_dir), StateFile(s.state_dir / "parts")
+        state = StateFile(s.state_dir)
+        parts = StateFile(s.state_dir / "parts")
         containers = await drivers.choose(s.state_dir, s.run_dir, [s.container] if s.container else drivers.KINDS)
         self._log.info("process container selected", container=containers.text)
         states = [file.read(group) for file in (state, parts) for group in file.groups()]
@@ -205,7 +208,8 @@ class Agent:
             if (earlier := context.state.read(group)).unfinished or standbys.read(group).unfinished:
                 self._loop(group, recorded_policy(earlier.spec))  # adopt or kill it, even without the store
         self._members.remember()
-        store, keys = self._store, self._keys
+        store = self._store
+        keys = self._keys
         observer = NodeWatcher(store, keys, context.node, self._log, self._intake.changed, self._running)
         context.world.watched = observer.groups
         self._start(spare.maintain(), context.events.run(), context.status.run(), self._membership.run())
@@ -291,7 +295,8 @@ class Agent:
 
     def _end_unwanted(self) -> None:
         """Stop adopted groups that the store no longer assigns to this node."""
-        keys, specs = self._keys, self._context.world.specs
+        keys = self._keys
+        specs = self._context.world.specs
         for group, loop in self._loops.items():
             if group not in specs and keys.group_spec(group) not in self._intake.unreadable:
                 loop.post(ev.SpecDeleted(Cause.DELETED))

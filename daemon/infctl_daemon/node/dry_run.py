@@ -61,7 +61,8 @@ def main(args: argparse.Namespace) -> int:
         seen = asyncio.run(_read_cluster(chosen))
     except InfctlError as error:
         return print_error(error)
-    groups, parts = plan(seen), seen.parts.findings(supervised=seen.supervised)
+    groups = plan(seen)
+    parts = seen.parts.findings(supervised=seen.supervised)
     findings = [*groups, *parts]
     running = "daemon running" if seen.supervised else "no daemon running"
     others = f" and {len(parts)} parts of other nodes' groups" if parts else ""
@@ -130,7 +131,9 @@ def plan(seen: Observation) -> list[PlannedAction]:
 
 
 def _finding(name: str, seen: Observation) -> PlannedAction:
-    spec, record, alive = seen.specs.get(name), seen.recorded.get(name), seen.alive.get(name, 0)
+    spec = seen.specs.get(name)
+    record = seen.recorded.get(name)
+    alive = seen.alive.get(name, 0)
     if record is None:
         state = "not running"
     else:

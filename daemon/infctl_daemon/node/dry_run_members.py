@@ -68,7 +68,8 @@ class MemberObservation:
         return [self._finding(group, supervised) for group in sorted({*self.plans, *left})]
 
     def _finding(self, group: str, supervised: bool) -> PlannedAction:
-        known, plan = self.recorded.get(group), self.plans.get(group)
+        known = self.recorded.get(group)
+        plan = self.plans.get(group)
         if known is None or not known.unfinished:
             state = f"part of {plan.owner}'s launch {plan.launch}, not running" if plan else "not running"
         else:

@@ -30,7 +30,8 @@ def mounts(table: Path = Path("/proc/self/mountinfo")) -> list[Mount]:
     found = []
     for line in lines:
         left, _, right = line.partition(" - ")
-        before, after = left.split(), right.split()
+        before = left.split()
+        after = right.split()
         if len(before) < 6 or len(after) < 3 or before[3] != "/":
             continue
         unified = after[0] == "cgroup2"

@@ -28,7 +28,8 @@ def main(path: str) -> None:
     os.unlink(path)
     gate = os.open(fields[0], os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     log, procs, ids, cwd, count, *rest = fields[1:]
-    argv, env = rest[: int(count)], dict(one.split(b"=", 1) for one in rest[int(count) :])
+    argv = rest[: int(count)]
+    env = dict(one.split(b"=", 1) for one in rest[int(count) :])
     try:
         out = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)  # systemd 239 cannot append to a file
         os.dup2(out, 1)

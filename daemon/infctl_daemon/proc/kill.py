@@ -95,8 +95,10 @@ async def end_recorded(
 ) -> frozenset[int]:
     """Kill a previous run's launch until no process is alive, and return all of its pids."""
     loop = asyncio.get_running_loop()
-    began, said = loop.time(), ""
-    known, killed = recorded, frozenset[ProcessId]()
+    began = loop.time()
+    said = ""
+    known = recorded
+    killed = frozenset[ProcessId]()
     while left := await asyncio.to_thread(kill_recorded, main, known, killed, container):
         killed |= frozenset(left)
         known |= killed

@@ -14,7 +14,9 @@ from collections.abc import Callable, Collection
 
 from infctl.config.host_address import LOOPBACK
 
-FIRST, LAST, STEP = 12000, 21999, 300
+FIRST = 12000
+LAST = 21999
+STEP = 300
 
 
 def is_free(port: int, host: str = LOOPBACK) -> bool:

@@ -195,7 +195,8 @@ def promised_ports() -> frozenset[int]:
 
     An engine binds its port minutes after it starts, and has no reservation if its daemon is gone.
     """
-    own, found = _network("self"), set()
+    own = _network("self")
+    found = set()
     for name in os.listdir(_PROC):
         if not name.isdigit():
             continue

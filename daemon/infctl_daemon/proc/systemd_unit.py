@@ -25,7 +25,8 @@ from infctl_daemon.proc.procfs import ProcessId
 PREFIX: Final = "systemd:"
 SLICE: Final = "infctl.slice"
 DEADLINE = 10.0
-OLDEST, _OOM_POLICY_SINCE = 239, 243
+OLDEST = 239
+_OOM_POLICY_SINCE = 243
 _ASKED = "LoadState,ActiveState,ExecMainPID,ExecMainCode,ExecMainStatus,Result,ControlGroup"
 _PROPERTIES = (
     # not "exec", which reports an early exit as a failed start without an exit code; the gate confirms the exec
@@ -40,7 +41,9 @@ _PROPERTIES = (
     "LimitNOFILE=1048576",
     "StandardInput=null",
 )
-_EXITED, _KILLED, _DUMPED = "1", "2", "3"
+_EXITED = "1"
+_KILLED = "2"
+_DUMPED = "3"
 
 
 @cache
@@ -90,7 +93,8 @@ async def show(unit: str) -> dict[str, str]:
 
 def status_of(shown: Mapping[str, str]) -> ExitStatus:
     """Return the exit status of a unit's main process; unknown while it runs."""
-    code, number = shown.get("ExecMainCode"), shown.get("ExecMainStatus", "")
+    code = shown.get("ExecMainCode")
+    number = shown.get("ExecMainStatus", "")
     if not number.isdigit():
         return UNKNOWN
     if code == _EXITED:

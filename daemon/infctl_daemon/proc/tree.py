@@ -229,7 +229,8 @@ class ProcessTree:
         for ident, title in seen.titles.items():
             # an exited process has no title; keep the last one
             if title and ident in self.watched and self.watched[ident].title != title:
-                self.watched[ident].title, retitled = title, True
+                self.watched[ident].title = title
+                retitled = True
         mapped = seen.shm - self.shm
         self.shm |= seen.shm
         self.stopped = {s.ident: seen.titles[s.ident] for s in seen.stats if s.state == "T"}
@@ -267,7 +268,8 @@ class ProcessTree:
             return
         every = round(SLOW_SCAN / CONTAINER_POLL)
         # stagger the launches, because their scan threads contend with each other
-        beats, self._staggered = (every if self._staggered else 1 + self.main.pid % every), True
+        beats = every if self._staggered else 1 + self.main.pid % every
+        self._staggered = True
         for _ in range(beats):
             await next_tick(CONTAINER_POLL)
             if (self.container.pids() or frozenset()) - {w.ident.pid for w in self.living}:

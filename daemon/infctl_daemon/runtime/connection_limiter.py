@@ -82,7 +82,8 @@ class ConnectionLimiter:
 
     def _expire(self) -> None:
         """Close the connections past their deadline, and schedule the next check."""
-        now, deadlines = time.monotonic(), self._deadlines
+        now = time.monotonic()
+        deadlines = self._deadlines
         for protocol in list(takewhile(lambda one: deadlines[one][0] <= now, deadlines)):
             deadlines.pop(protocol)[1].abort()
         self._timer_running = bool(deadlines)

@@ -35,7 +35,9 @@ async def metrics_response(request: web.Request, families: Iterable[Family]) -> 
 
 def written(families: Iterable[Family], *, openmetrics: bool, most: int = MOST_SERIES) -> Iterator[str]:
     """Yield the text in slices. `families` is read lazily; series beyond `most` are dropped from the end."""
-    room, left_out, held = most - 1, 0, 0
+    room = most - 1
+    left_out = 0
+    held = 0
     lines: list[str] = []
     for metric, rows in families:
         lines.append(_head(metric, openmetrics=openmetrics))
@@ -49,7 +51,8 @@ def written(families: Iterable[Family], *, openmetrics: bool, most: int = MOST_S
             lines.append(_lines(metric, labels, value))
             if held >= SLICE:
                 yield "".join(lines)
-                lines, held = [], 0
+                lines = []
+                held = 0
     lines.append(_head(LEFT_OUT, openmetrics=openmetrics) + _lines(LEFT_OUT, (), left_out))
     yield "".join(lines) + ("# EOF\n" if openmetrics else "")
 
@@ -64,8 +67,11 @@ def _lines(metric: Metric, labels: tuple[str, ...], value: Value) -> str:
     named = _named(metric.labels, labels) if labels else ""
     if not isinstance(value, Histogram):
         return f"{metric.shown}{{{named}}} {value}\n" if named else f"{metric.shown} {value}\n"
-    name, before, among = metric.name, f"{named}," if named else "", f"{{{named}}}" if named else ""
-    lines, count = [], 0
+    name = metric.name
+    before = f"{named}," if named else ""
+    among = f"{{{named}}}" if named else ""
+    lines = []
+    count = 0
     for bound, more in zip((*value.bounds, "+Inf"), value.counts, strict=True):
         count += more
         lines.append(f'{name}_bucket{{{before}le="{bound}"}} {count}\n')

@@ -28,7 +28,8 @@ EVERY = 1000.0  # ms
 LAST_WORDS = 2.0  # seconds to flush at shutdown
 _SAMPLED = TraceFlags(TraceFlags.SAMPLED)
 _SCOPE = InstrumentationScope("infctl", __version__)
-_GOOD, _BAD = Status(StatusCode.UNSET), StatusCode.ERROR
+_GOOD = Status(StatusCode.UNSET)
+_BAD = StatusCode.ERROR
 log = structlog.get_logger()
 
 
@@ -144,7 +145,8 @@ class OtlpExporter:
 
     async def close(self) -> None:
         """Flush queued spans, with a deadline so that a hung collector cannot block shutdown."""
-        loop, done = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        done = asyncio.Event()
 
         def last() -> None:
             self._processor.shutdown()  # type: ignore[no-untyped-call]

@@ -25,7 +25,8 @@ class Notifier:
     @classmethod
     def from_environment(cls, environ: MutableMapping[str, str] = os.environ) -> Notifier:
         address = environ.pop("NOTIFY_SOCKET", "")
-        usec, pid = environ.pop("WATCHDOG_USEC", ""), environ.pop("WATCHDOG_PID", "")
+        usec = environ.pop("WATCHDOG_USEC", "")
+        pid = environ.pop("WATCHDOG_PID", "")
         ours = not pid or pid == str(os.getpid())
         return cls(address, int(usec) / 1e6 if usec.isdecimal() and ours else 0.0)
 

@@ -55,7 +55,8 @@ def check_settings(
             config, document, wrong = examine(kind, Path(file))
             problems += [str(one) for one in sorted(wrong, key=lambda p: p.line)]
         except ConfigError as error:
-            config, problems = None, [error.message]
+            config = None
+            problems = [error.message]
     sound = config is not None
     base = config if config is not None else _endpoints_only(kind, document)
     for check in checks:

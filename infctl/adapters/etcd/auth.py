@@ -8,7 +8,8 @@ from infctl.adapters.etcd.client import EtcdStore
 from infctl.adapters.etcd.convert import key_range
 from infctl.adapters.etcd.messages import message
 
-READ, READ_WRITE = 0, 2
+READ = 0
+READ_WRITE = 2
 
 
 @dataclass(frozen=True, slots=True)

@@ -47,7 +47,8 @@ class Member:
     def __init__(self, endpoint: str, tls: TlsFiles | None, session: Session | None = None) -> None:
         scheme, separator, rest = endpoint.partition("://")
         if not separator:
-            scheme, rest = ("http" if tls is None or endpoint.startswith("unix:") else "https"), endpoint
+            scheme = "http" if tls is None or endpoint.startswith("unix:") else "https"
+            rest = endpoint
         self.target = rest if rest.startswith("unix:") else rest.rstrip("/")
         if scheme not in ("http", "https") or ":" not in self.target:
             raise ConfigError(f"not an etcd endpoint: {endpoint!r}", hint="host:port, http(s)://host:port, unix:/path")
@@ -148,7 +149,8 @@ class Member:
             task.add_done_callback(self._closing.discard)
 
     async def close(self, grace: float | None = None) -> None:
-        channel, self._channel = self._channel, None
+        channel = self._channel
+        self._channel = None
         self._stubs.clear()
         if channel is not None:
             await channel.close(grace)

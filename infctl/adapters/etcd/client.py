@@ -268,11 +268,13 @@ class EtcdStore:
             share = max(_MIN_TRY_S, left / max(1, len(self._members) - failures)) if read else left
             linear = rpc in _LINEARIZABLE and (rpc != "Txn" or bool(request.success or request.failure))
             floor = self._revision if linear else 0
-            code, text = "", ""
+            code = ""
+            text = ""
             try:
                 response = await member.unary(rpc, request, min(left, share), require_leader=rpc != "Status")
             except grpc.aio.AioRpcError as error:
-                code, text = error.code().name, error.details() or ""
+                code = error.code().name
+                text = error.details() or ""
                 failure = member.failure(code, text)
             except asyncio.CancelledError:
                 self._raise_if_closed()
@@ -286,7 +288,8 @@ class EtcdStore:
                 self.check_header(member, response.header)
                 if not fell:
                     return response
-                old, failure = member, replaced(floor, revision)
+                old = member
+                failure = replaced(floor, revision)
                 _log.warning("%s responded with revision %d after %d: retrying", member.target, revision, floor)
             if isinstance(failure, LeaseLost):
                 await self._vouch(member, floor, deadline)

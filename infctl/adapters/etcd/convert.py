@@ -90,7 +90,9 @@ def txn_request(compares: Sequence[Compare], then: Sequence[Op], orelse: Sequenc
         if type(op) is Put and not op.keep_lease:
             # nearly all gateway writes: building them in place is five times cheaper
             put = add().put
-            put.key, put.value, put.lease = op.key.encode(), op.value, op.lease
+            put.key = op.key.encode()
+            put.value = op.value
+            put.lease = op.lease
         else:
             add().CopyFrom(_op(op))
     return request

@@ -50,7 +50,8 @@ class Liveness:
             self._set(soon)
 
     def stop(self) -> None:
-        timer, self._timer = self._timer, None
+        timer = self._timer
+        self._timer = None
         if timer is not None:
             timer.cancel()
 

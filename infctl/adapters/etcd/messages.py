@@ -102,7 +102,9 @@ def _build() -> dict[str, Any]:
         for field in filter(None, fields.split(", ")):
             name, rest = field.split("=")
             number, kind = rest.split(" ")
-            repeated, present, kind = kind.endswith("*"), kind.endswith("?"), kind.rstrip("*?")
+            repeated = kind.endswith("*")
+            present = kind.endswith("?")
+            kind = kind.rstrip("*?")
             label = FieldDescriptorProto.LABEL_REPEATED if repeated else FieldDescriptorProto.LABEL_OPTIONAL
             added = message.field.add(name=name, number=int(number), label=label)
             if present:

@@ -28,7 +28,8 @@ async def version_and_sizes(member: Member, timeout: float) -> tuple[str, list[i
 
 
 async def _page(member: Member, timeout: float) -> str:
-    tls, context = member.tls, ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    tls = member.tls
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     if tls is not None:
         context = ssl.create_default_context(cafile=tls.ca)
         if tls.cert and tls.key:

@@ -15,7 +15,11 @@ import grpc
 from infctl.domain.errors import ConfigError
 from infctl.ports.tls import TlsFiles
 
-_SEQUENCE, _EXPLICIT_0, _INTEGER, _UTC_TIME, _GENERALIZED_TIME = 0x30, 0xA0, 0x02, 0x17, 0x18
+_SEQUENCE = 0x30
+_EXPLICIT_0 = 0xA0
+_INTEGER = 0x02
+_UTC_TIME = 0x17
+_GENERALIZED_TIME = 0x18
 
 
 def credentials(files: TlsFiles) -> Any:
@@ -49,7 +53,8 @@ def own_fault(files: TlsFiles, now: datetime) -> str:
 
 def validity(pem: str) -> tuple[datetime, datetime]:
     """Return the validity period of the first certificate. Raises ValueError."""
-    begin, end = pem.find("-----BEGIN CERTIFICATE"), pem.find("-----END CERTIFICATE-----")
+    begin = pem.find("-----BEGIN CERTIFICATE")
+    end = pem.find("-----END CERTIFICATE-----")
     der = ssl.PEM_cert_to_DER_cert(pem[begin : end + 25].strip() if begin >= 0 else pem)
     certificate = _value(der, 0, _SEQUENCE)
     at, _ = _value(der, certificate[0], _SEQUENCE)  # TBSCertificate
@@ -75,10 +80,12 @@ def _value(der: bytes, at: int, kind: int) -> tuple[int, int]:
     try:
         if der[at] != kind:
             raise ValueError(f"not a certificate: {der[at]:#x} instead of {kind:#x}")
-        length, begins = der[at + 1], at + 2
+        length = der[at + 1]
+        begins = at + 2
         if length & 0x80:
             size = length & 0x7F
-            length, begins = int.from_bytes(der[begins : begins + size], "big"), begins + size
+            length = int.from_bytes(der[begins : begins + size], "big")
+            begins = begins + size
         return begins, begins + length
     except IndexError:
         raise ValueError("truncated certificate") from None

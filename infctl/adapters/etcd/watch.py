@@ -153,7 +153,8 @@ class EtcdWatch:
         """Verify that no event since our position was compacted or replaced. Raises Compacted."""
         if self._next <= 1:
             return
-        known, last = self._store.revision, self._last
+        known = self._store.revision
+        last = self._last
         request = range_request(last.key if last else self._prefix or "\0", prefix=False, revision=self._next - 1)
         request.keys_only = True
         try:
@@ -177,7 +178,8 @@ class EtcdWatch:
             listed = await self._store.range(self._prefix, timeout=_LIST_S)
         except StoreError:
             return False
-        self._next, self._last = listed.revision + 1, None
+        self._next = listed.revision + 1
+        self._last = None
         self._interrupted = False
         await self._items.put(Relist(listed.kvs, listed.revision))
         return True
@@ -199,7 +201,8 @@ class EtcdWatch:
 
         liveness = Liveness(PATIENCE_S, ask=request_progress, end=end)
         member.on_doubt.add(liveness.ping_now)
-        created, fresh = False, Fresh.NO
+        created = False
+        fresh = Fresh.NO
         try:
             while True:
                 try:
@@ -240,7 +243,8 @@ class EtcdWatch:
             raise ended_watch(response.cancel_reason)
         events = tuple(watch_event(e) for e in response.events if e.kv.mod_revision >= self._next)
         if events:
-            self._next, self._last = events[-1].mod_revision + 1, events[-1]
+            self._next = events[-1].mod_revision + 1
+            self._last = events[-1]
             self._recovered()
             await self._items.put(Events(events, events[-1].mod_revision))
         if response.events:

@@ -117,7 +117,8 @@ def init(
     from infctl.client.connect import find_cluster
     from infctl.client.ops.auth_init import roles_wanted
 
-    wanted, place = roles_wanted(users or []), find_cluster(endpoints, context, cluster)
+    wanted = roles_wanted(users or [])
+    place = find_cluster(endpoints, context, cluster)
     if not dry_run:
         confirm_change("Write roles into etcd?", Risk.LOW, place.cluster, ConfirmFlags(yes=yes), place, why=False)
     run_async(_init(place, wanted, dry_run))

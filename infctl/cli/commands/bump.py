@@ -68,7 +68,8 @@ async def _bump(group: str, fence_only: bool, given: ConfirmFlags, wait: bool, *
     place = find_cluster(*find_by)
     async with open_cluster(place) as (store, keys):
         seen = await read_launch(store, keys, group)
-        node, launch = seen.spec.node, seen.generation.launch
+        node = seen.spec.node
+        launch = seen.generation.launch
         away = bool(await unheard(store, keys, [node]))
         io.err(f"bump group/{group}: generation {seen.generation.generation}, launch {launch} on node/{node}")
         if fence_only:

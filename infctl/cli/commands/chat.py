@@ -85,7 +85,8 @@ def _read(interactive: bool) -> str | None:
 
 def _answer(client: Client, **body: Any) -> str:
     """Print one answer as it arrives, and return its text. Raises GatewayError."""
-    text, tokens = "", 0
+    text = ""
+    tokens = 0
     with client.chat(deadline=3600.0, **body) as stream:
         try:
             for chunk in stream:

@@ -43,7 +43,8 @@ def delete(
     from infctl.cli.progress import target_of
     from infctl.cli.runner import run_async
 
-    address, given = target_of(target, "group", "pool"), ConfirmFlags(reason, yes, confirm)
+    address = target_of(target, "group", "pool")
+    given = ConfirmFlags(reason, yes, confirm)
     run_async(_delete(address, force, given, endpoints, context, cluster))
 
 

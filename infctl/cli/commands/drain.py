@@ -70,7 +70,8 @@ def drain(
     from infctl.cli.progress import seconds_of
     from infctl.cli.runner import run_async
 
-    targets, seconds = targets_of(what or [], "group", "node", "gateway"), seconds_of(deadline) if deadline else 0.0
+    targets = targets_of(what or [], "group", "node", "gateway")
+    seconds = seconds_of(deadline) if deadline else 0.0
     if monitor:
         run_async(_monitor(targets, labels, endpoints, context, cluster))
         return

@@ -218,7 +218,8 @@ async def _fetch(node: str, *find_by: str) -> tuple[IncidentResults, dict[str, N
     from infctl.client.diagnose.incidents import fetch_all
     from infctl.client.state.read import read_prefixes
 
-    place, here = find_cluster(*find_by), node.removeprefix("node/")
+    place = find_cluster(*find_by)
+    here = node.removeprefix("node/")
     async with open_cluster(place) as (store, keys):
         snapshot = await read_prefixes(store, keys, ("nodes",))
     leases = snapshot.node_leases

@@ -57,7 +57,8 @@ def restart(
     from infctl.cli.progress import seconds_of
     from infctl.cli.runner import run_async
 
-    targets, seconds = targets_of(target, "group"), seconds_of(deadline) if deadline else 0.0
+    targets = targets_of(target, "group")
+    seconds = seconds_of(deadline) if deadline else 0.0
     given = ConfirmFlags(reason, yes, confirm)
     run_async(_restart(targets, seconds, given, now, below_min, wait, endpoints, context, cluster))
 

@@ -268,7 +268,10 @@ def restart(
 
     async def run() -> None:
         async with open_pool(target, output, endpoints, context, cluster) as pool:
-            s, store, keys, why = pool.snapshot, pool.store, pool.keys, ""
+            s = pool.snapshot
+            store = pool.store
+            keys = pool.keys
+            why = ""
             change = pool_changes.restart(s, pool.name) if pool.pool.roles and not outdated else None
             groups = pool_changes.restarted_in_place(s, pool.name, outdated=outdated)
             plans = await plan_restarts(store, keys, groups, below_min=below_min, wait=wait, later=bool(change))

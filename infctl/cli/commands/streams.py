@@ -153,7 +153,8 @@ async def _ls(chosen: StreamFilter, sort_by: str, output: Output, no_headers: bo
     from infctl.view.kinds import Kind
 
     gc.disable()  # as in `get`
-    place, now = find_cluster(*find_by), datetime.now().astimezone()
+    place = find_cluster(*find_by)
+    now = datetime.now().astimezone()
     async with open_cluster(place) as (store, keys):
         snapshot = await read_prefixes(store, keys, ("streams", "gateways", *(("groups",) if chosen.nodes else ())))
     for note in await update_positions(snapshot, place):
@@ -242,7 +243,9 @@ async def _tail(stream: str, tokens: bool, *find_by: str) -> None:
     from infctl.client.connect import find_cluster, open_cluster
     from infctl.client.query.streams import follow
 
-    place, before, write = find_cluster(*find_by), "", io.err if tokens else io.out
+    place = find_cluster(*find_by)
+    before = ""
+    write = io.err if tokens else io.out
     async with (
         open_cluster(place) as (store, keys),
         aclosing(follow(store, keys, place, stream, content=tokens)) as changes,

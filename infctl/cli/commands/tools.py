@@ -104,7 +104,8 @@ async def _ls(state: State | None, client: str, output: str, no_headers: bool, *
     from infctl.view.humanize import age
     from infctl.view.reports.tools import as_documents
 
-    place, now = find_cluster(*find_by), datetime.now().astimezone()
+    place = find_cluster(*find_by)
+    now = datetime.now().astimezone()
     async with open_cluster(place) as (store, keys):
         entries, revision = await list_calls(store, keys, lambda key: io.err(unreadable_warning(key)))
     entries = [one for one in entries if state in (None, one.state) and client in ("", one.principal)]
@@ -145,7 +146,8 @@ async def _show(key: str, client: str, output: str, *find_by: str) -> None:
     from infctl.view.reports.tools import as_documents, describe
 
     async with open_cluster(find_cluster(*find_by)) as (store, keys):
-        entry, data = await find_call(store, keys, key, client), None
+        entry = await find_call(store, keys, key, client)
+        data = None
         with suppress(StoreDenied):  # a viewer
             data = await read_data(store, keys, entry)
     if output == "text":
@@ -206,9 +208,11 @@ async def _resolve(key: str, client: str, outcome: State, result: Any, given: Co
             io.out(f"{entry.key} unchanged")
             return
         resolved(entry, outcome)  # refuse before asking
-        question, risk = f"Record {entry.key} as {outcome}?", Risk.MEDIUM
+        question = f"Record {entry.key} as {outcome}?"
+        risk = Risk.MEDIUM
         if outcome is State.RELEASED:
-            question, risk = f"Let {entry.key} run again? If it took effect, it does so twice.", Risk.HIGH
+            question = f"Let {entry.key} run again? If it took effect, it does so twice."
+            risk = Risk.HIGH
         reason = confirm_change(question, risk, str(entry.key), given, place)
         error = (reason or "an operator recorded it as failed") if outcome is State.FAILED else ""
         data = ToolData(arguments=data.arguments, result=result, error=error)

@@ -68,7 +68,8 @@ async def _top(word: str, watch: bool, output: Output, no_headers: bool, *find_b
     from infctl.client.query.top import rounds
     from infctl.view.top.loads import TopKind
 
-    place, what = find_cluster(*find_by), TopKind(word)
+    place = find_cluster(*find_by)
+    what = TopKind(word)
     said: set[str] = set()
     in_place = watch and io.is_tty(sys.stdout) and output in (Output.TABLE, Output.WIDE)
     async with open_cluster(place) as (store, keys), aclosing(rounds(store, keys, place, what, EVERY)) as found:

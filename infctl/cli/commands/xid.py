@@ -86,7 +86,8 @@ def parse(
     from infctl.cli import io
     from infctl.client.diagnose.xid_log import Summary, read_log
 
-    summary, name = Summary(), "the input" if file == "-" else file
+    summary = Summary()
+    name = "the input" if file == "-" else file
     try:
         with _open(file) as stream:
             log = SavedKernelLog(stream, name)
@@ -201,7 +202,8 @@ def _print_summary(summary: Summary) -> None:
 
 
 def _cells(row: SummaryRow) -> list[str]:
-    line, meaning = row.first.line, row.first.meaning
+    line = row.first.line
+    meaning = row.first.meaning
     number = "-" if line.xid is None else f"{'SXid ' if meaning.switch else ''}{line.xid}"
     pids = ",".join(map(str, list(row.pids)[:_SHOWN_PIDS]))
     more = len(row.pids) - _SHOWN_PIDS

@@ -21,7 +21,8 @@ from infctl.config.security.tls_files import check_files
 from infctl.domain.errors import InfctlError, NotFound, PermissionDenied
 from infctl.domain.tls_failure import TlsFailure, explain
 
-CONNECT_S, ANSWER_S = 3.0, 15.0
+CONNECT_S = 3.0
+ANSWER_S = 15.0
 MAX_BYTES = 16 << 20
 
 T = TypeVar("T")
@@ -71,7 +72,8 @@ class ReadApi:
         except (httpx.HTTPError, httpx.InvalidURL, httpx.StreamError, OSError) as error:
             if not heard and self.url.startswith("https://") and (known := self._tls_failure(error)) is not None:
                 problem = self.unreachable(f"cannot be queried: {known.message}")
-                problem.reason, problem.hint = known.reason, known.hint
+                problem.reason = known.reason
+                problem.hint = known.hint
                 raise problem from None
             raise self.unreachable(f"is not responding: {str(error) or type(error).__name__}") from None
 

@@ -143,7 +143,8 @@ class Demo:
             ) from None
         finally:
             await observer.stop()
-        seen.events, seen.noticed = observer.events, observer.noticed
+        seen.events = observer.events
+        seen.noticed = observer.noticed
         seen.tally = tally
         return assemble(self.options.engine.value, self.options.fault.value, self.options.tokens, seen)
 
@@ -179,7 +180,8 @@ class Demo:
         endpoint = await store.get(cluster.keys.endpoint(group))
         secret = await store.get(cluster.keys.secret(group))
         if endpoint is not None and secret is not None:
-            url, key = decode(EndpointRecord, endpoint.value).url, decode(Secret, secret.value).api_key
+            url = decode(EndpointRecord, endpoint.value).url
+            key = decode(Secret, secret.value).api_key
             if await flush_cache(url, key):
                 return
         self._on_progress(f"could not flush the cache of group/{group}: prefill_ms will be too low")

@@ -41,9 +41,11 @@ def assemble(engine: str, fault: str, tokens: int, seen: Observations) -> DemoOu
     report = DemoReport(engine, fault)
     outcome = DemoOutcome(report)
     _count(outcome, tokens, seen)
-    report.launch_before, report.generation_before = seen.before.launch, seen.before.generation
+    report.launch_before = seen.before.launch
+    report.generation_before = seen.before.generation
     if seen.after is not None:
-        report.launch_after, report.generation_after = seen.after.launch, seen.after.generation
+        report.launch_after = seen.after.launch
+        report.generation_after = seen.after.generation
     if seen.struck is not None:
         _measure(outcome, seen, seen.struck)
         outcome.timeline = _timeline(seen, seen.struck)
@@ -51,7 +53,8 @@ def assemble(engine: str, fault: str, tokens: int, seen: Observations) -> DemoOu
 
 
 def _count(outcome: DemoOutcome, tokens: int, seen: Observations) -> None:
-    report, problems = outcome.report, outcome.problems
+    report = outcome.report
+    problems = outcome.problems
     many = len(seen.arrivals) > 1
     report.exact = bool(seen.verdict)
     for n, count in enumerate(seen.verdict):
@@ -88,15 +91,18 @@ def _measure(outcome: DemoOutcome, seen: Observations, struck: InjectedFault) ->
             continue
         moved += 1
         committed = int(number(migrating, "committed") or 0)
-        gap, prefill = arrivals.gap_ms(struck.at, committed), number(resumed, "prefill_ms")
+        gap = arrivals.gap_ms(struck.at, committed)
+        prefill = number(resumed, "prefill_ms")
         at_ms = number(migrating, "at_ms")
         gaps.append(gap)
         prefills.append(prefill)
         nets.append(gap - prefill if gap is not None and prefill is not None else None)
         detects.append(at_ms - struck.at_ms if at_ms is not None else None)
         report.replayed_tokens += int(number(resumed, "replayed_tokens") or 0)
-    report.gap_ms, report.net_gap_ms = worst(gaps), worst(nets)
-    report.prefill_ms, report.detect_ms = worst(prefills), worst(detects)
+    report.gap_ms = worst(gaps)
+    report.net_gap_ms = worst(nets)
+    report.prefill_ms = worst(prefills)
+    report.detect_ms = worst(detects)
     if not moved:
         outcome.problems.append("no stream migrated: the fault came too late or was not detected")
     notice = seen.noticed.get(seen.before.launch)
@@ -118,7 +124,8 @@ def _timeline(seen: Observations, struck: InjectedFault) -> list[str]:
         notice = found[0]
         rows.append((notice.at_ms - struck.at_ms, f"fault notice for launch {notice.launch}: {notice.reason}"))
     if migrating is not None and (at := number(migrating, "at_ms")) is not None:
-        term, attempt = migrating.fields.get("term"), migrating.fields.get("attempt")
+        term = migrating.fields.get("term")
+        attempt = migrating.fields.get("attempt")
         rows.append(
             (at - struck.at_ms, f"gateway froze the stream: new epoch ({term}, {attempt}); {migrating.message}")
         )

@@ -79,7 +79,8 @@ class Witness:
                     text = (await response.aread()).decode(errors="replace")
                     return self._end(stream, f"status {response.status_code}: {text[:300]}")
                 self._emit(kind="opened", stream=stream, id=response.headers.get("x-infctl-request-id", ""))
-                data, event_id = "", ""
+                data = ""
+                event_id = ""
                 async for line in response.aiter_lines():
                     now = time.monotonic()
                     if line.startswith("data:"):
@@ -96,7 +97,8 @@ class Witness:
                             choice = (frame.get("choices") or [{}])[0]
                             finish = choice.get("finish_reason") or finish
                             self._frame(stream, choice, event_id, now)
-                        data, event_id = "", ""
+                        data = ""
+                        event_id = ""
         except (httpx.HTTPError, ValueError) as error:
             return self._end(stream, f"{type(error).__name__}: {error}")
         if not done:

@@ -72,14 +72,17 @@ async def examine_cluster(place: ClusterTarget) -> ClusterDiagnosis:
 async def _examine(
     place: ClusterTarget, files: TlsFiles | None, looks: list[store_side.MemberProbe], store: ClusterStore
 ) -> list[Check]:
-    admin, keys = EtcdAdmin(store), Keys(place.cluster)
+    admin = EtcdAdmin(store)
+    keys = Keys(place.cluster)
     try:
         members = len(await admin.members(timeout=TIMEOUT))
         alarms = [store_side.check_alarms([alarm.name for alarm in await admin.alarms(timeout=TIMEOUT)])]
     except StoreDenied:  # a few releases reserve both calls for root
-        members, alarms = 0, [Check("alarms", "warn", "this etcd release shows them only to root", "upgrade etcd")]
+        members = 0
+        alarms = [Check("alarms", "warn", "this etcd release shows them only to root", "upgrade etcd")]
     except StoreError as error:
-        members, alarms = 0, [Check("alarms", "warn", f"cannot be queried: {error.message}", error.hint)]
+        members = 0
+        alarms = [Check("alarms", "warn", f"cannot be queried: {error.message}", error.hint)]
     checks = [*store_side.check_members(looks, members), *alarms]
     try:
         s = await read_available(store, keys, _PREFIXES)
@@ -142,7 +145,9 @@ async def _member(endpoint: str, files: TlsFiles | None, login: PasswordLogin | 
 
 async def _leases(store: EtcdStore, keys: Keys) -> tuple[list[state.LeaseSample], list[str]]:
     """Return the leases of nodes and gateways, and the keys that lack a required lease."""
-    admin, unleased, asked = EtcdAdmin(store), [], []
+    admin = EtcdAdmin(store)
+    unleased = []
+    asked = []
     for prefix in (keys.nodes, keys.gateways, keys.endpoints):
         for kv in (await store.range(prefix, keys_only=True)).kvs:
             kind, name, *rest = keys.parts(kv.key)
@@ -168,7 +173,8 @@ async def _node_clocks(s: Snapshot, files: TlsFiles | None) -> list[state.ClockS
     async with httpx.AsyncClient(verify=_trusting(files), trust_env=False, timeout=TIMEOUT) as http:
 
         async def sample(node: str, url: str) -> state.ClockSample | None:
-            began, at = time.time(), time.monotonic()
+            began = time.time()
+            at = time.monotonic()
             try:
                 answer = await http.get(f"{url}/health")
                 told = parsedate_to_datetime(answer.headers["date"]).timestamp() + 0.5

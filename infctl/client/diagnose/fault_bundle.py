@@ -62,7 +62,8 @@ async def _logs(
 def _nodes(s: Snapshot, group: str, launch: str) -> list[str]:
     if (plan := s.plans.get(launch)) is not None:
         return [host.node for host in plan.spec.placement]
-    spec, status = s.groups.get(group), s.group_status.get(group)
+    spec = s.groups.get(group)
+    status = s.group_status.get(group)
     owner = (status.node if status else "") or (spec.node if spec else "")
     return [owner] if owner else []
 

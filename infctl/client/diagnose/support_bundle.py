@@ -74,5 +74,7 @@ def write(files: Mapping[str, Any], folder: str, into: BinaryIO) -> None:
                 text = value if isinstance(value, str) else json.dumps(value, indent=2, ensure_ascii=False)
                 body = text.encode("utf-8", "replace")
             info = tarfile.TarInfo(f"{folder}/{name}")
-            info.size, info.mtime, info.mode = len(body), int(time.time()), 0o600
+            info.size = len(body)
+            info.mtime = int(time.time())
+            info.mode = 0o600
             tar.addfile(info, io.BytesIO(body))

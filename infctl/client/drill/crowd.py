@@ -82,7 +82,8 @@ class LoadGenerator:
             await asyncio.sleep(max(0.0, due - time.monotonic()))
 
     def _begin(self, sender: Sender = Sender.USUAL) -> None:
-        number, self._number = self._number, self._number + 1
+        number = self._number
+        self._number = self._number + 1
         client = LoadClient(self._wish, number, _prompt(number % PROMPTS), self._count, sender)
         task = asyncio.create_task(self._serve(client, self._references[number % PROMPTS]))
         self._running[task] = client

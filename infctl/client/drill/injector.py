@@ -151,7 +151,8 @@ class FaultInjector:
 
 async def _wait_for_expiry(groups: frozenset[str], standing: EndpointWatcher, seconds: float) -> str:
     """Wait at least `seconds` and until the groups' endpoints expire; describe the delay, or "" on a timeout."""
-    began, took = time.monotonic(), None
+    began = time.monotonic()
+    took = None
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(seconds + LEASE_SLACK_S):
             await standing.until(lambda: not standing.launches.keys() & groups)

@@ -83,7 +83,8 @@ def _pool(s: Snapshot, name: str) -> Pool | None:
 
 
 def _group(s: Snapshot, name: str, on: Counter[str]) -> Group:
-    status, endpoint = s.group_status.get(name), s.endpoints.get(name)
+    status = s.group_status.get(name)
+    endpoint = s.endpoints.get(name)
     launch = status.launch if status else ""
     ready = endpoint is not None and endpoint.state == "ready" and endpoint.launch == launch
     gpus = [Gpu(gpu.name, gpu.node, gpu.record.pci) for gpu in every_gpu(s) if name in gpu.record.groups]

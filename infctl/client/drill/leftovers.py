@@ -24,7 +24,8 @@ KV_TOKENS = ("num_used_tokens",)  # without the prefix cache, which may be evict
 
 async def left_of(processes: Sequence[Process]) -> tuple[str, ...]:
     """Return the processes that are still alive after `LEFT_S`."""
-    boot, until = boot_id(), asyncio.get_running_loop().time() + LEFT_S
+    boot = boot_id()
+    until = asyncio.get_running_loop().time() + LEFT_S
     while True:
         left = [p for p in processes if ProcessRecord(p.title, p.pid, p.start, boot).alive]
         if not left or asyncio.get_running_loop().time() > until:
@@ -35,7 +36,8 @@ async def left_of(processes: Sequence[Process]) -> tuple[str, ...]:
 async def busy(store: Store, keys: Keys, patience: float, fields: Sequence[str] = REQUESTS) -> int | None:
     """Wait up to `patience` seconds for the engines to go idle; return their sum of `fields`, or None if unknown."""
     loop = asyncio.get_running_loop()
-    until, count = loop.time() + patience, None
+    until = loop.time() + patience
+    count = None
     async with httpx.AsyncClient(timeout=5.0, trust_env=False) as http:
         while count != 0 and loop.time() < until:
             try:

@@ -63,7 +63,8 @@ class _Ended(Exception):
 
     def __init__(self, how: str, kind: str = "") -> None:
         super().__init__(how)
-        self.how, self.kind = how, kind
+        self.how = how
+        self.kind = kind
 
 
 class LoadClient:
@@ -104,11 +105,13 @@ class LoadClient:
 
     async def run(self, http: httpx.AsyncClient, reference: Sequence[int] | None) -> RequestResult:
         """Run until the response ends or the task is cancelled."""
-        how, kind = "cut", ""
+        how = "cut"
+        kind = ""
         try:
             await self._follow(http)
         except _Ended as end:
-            how, kind = end.how, end.kind
+            how = end.how
+            kind = end.kind
         except asyncio.CancelledError:
             how = "left" if self._leaves else "cut"
         return self._answer(how, kind, reference)
@@ -129,7 +132,8 @@ class LoadClient:
 
     async def _connect(self, http: httpx.AsyncClient) -> None:
         """Read from one connection until it breaks, or raise _Ended when the response ends."""
-        options, address = self._options, self._options.gateways[self._at]
+        options = self._options
+        address = self._options.gateways[self._at]
         headers = options.headers | {"x-infctl-stream-ids": "on"}
         if self._sender is Sender.INTERACTIVE:
             headers["x-infctl-priority"] = "interactive"
@@ -169,7 +173,9 @@ class LoadClient:
             error = json.loads(body)["error"]
             kind, code, again = str(error["type"]), str(error.get("code") or ""), bool(error.get("retryable"))
         except (ValueError, KeyError, TypeError):
-            kind, code, again = f"status-{status}", "", False
+            kind = f"status-{status}"
+            code = ""
+            again = False
         if self._stream and (again or status == 404):
             return  # the old owner's lease has not expired yet
         if not self._stream and again and kind == "unavailable" and len(self._options.gateways) > 1:
@@ -196,13 +202,15 @@ class LoadClient:
     def _paused(self, now: float) -> None:
         if not self._times:
             return
-        last, began = self._times[-1], self._options.began
+        last = self._times[-1]
+        began = self._options.began
         self._pause = max(self._pause, now - last)
         if now - last >= MIN_PAUSE_S:
             self._pauses.append((round(last - began, 3), round(now - began, 3)))
 
     def _answer(self, how: str, kind: str, reference: Sequence[int] | None) -> RequestResult:
-        received, began = self._received, self._options.began
+        received = self._received
+        began = self._options.began
         whole = how == "done"
         # after a disconnect or an error, compare only the received prefix
         count = compare(received, reference[: None if whole else len(received.ids)]) if reference else None

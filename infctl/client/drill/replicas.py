@@ -46,7 +46,8 @@ async def roll_out(store: Store, keys: Keys, pool: str, reason: str) -> str:
 
 async def pause(store: Store, keys: Keys, pool: str, seconds: float, reason: str) -> str:
     """Pause the controller for `seconds`. Return the evidence that it left work undone meanwhile, or ""."""
-    key, lease = keys.controller_pause, await store.grant(seconds + PAUSE_SLACK_S)
+    key = keys.controller_pause
+    lease = await store.grant(seconds + PAUSE_SLACK_S)
     try:
         record = encode(ControllerPause(actor=actor(), reason=reason, at=now_text()))
         if not (await store.txn([Compare.absent(key)], [Put(key, record, lease.id)])).succeeded:

@@ -51,7 +51,8 @@ class DrillRun:
         self._began = 0.0
         self._answers: list[RequestResult] = []
         self._marks: list[Mark] = []
-        self._flowing, self._counted = asyncio.Event(), asyncio.Event()
+        self._flowing = asyncio.Event()
+        self._counted = asyncio.Event()
         self._unauthorized = False
         self._summary: dict[str, Any] = {}
         self._observer = Observer(target.store, target.keys)
@@ -67,7 +68,8 @@ class DrillRun:
         scene = await self._settled()
         for fault in self._faults:
             self._injector.aimed(fault, scene)
-        epoch, self._began = time.time(), time.monotonic()
+        epoch = time.time()
+        self._began = time.monotonic()
         await self._observer.start()
         await self._standing.start()
         try:
@@ -93,7 +95,8 @@ class DrillRun:
 
     async def _settled(self) -> ClusterLayout:
         """Wait up to `SETTLE_S` for the cluster to be ready, so that drills can run back to back."""
-        target, until = self._target, time.monotonic() + SETTLE_S
+        target = self._target
+        until = time.monotonic() + SETTLE_S
         while True:
             scene = await read_inventory(target)
             wanted = len(target.cluster.gateways) if target.cluster else 1
@@ -105,7 +108,9 @@ class DrillRun:
     async def _act(self, before: dict[str, str]) -> tuple[float | None, str, bool]:
         """Run traffic and faults; return (seconds until ready, reason for a stop, whether it was interrupted)."""
         injector = self._injector
-        ready_after, stopped, interrupted = None, "", False
+        ready_after = None
+        stopped = ""
+        interrupted = False
         async with (
             companion("the keeper", "infctl.client.drill.keeper", injector.on_message, 60.0) as keeper,
             companion("the load generator", "infctl.client.drill.crowd", self._on_message, 5.0) as crowd,
@@ -125,7 +130,8 @@ class DrillRun:
                 else:
                     stopped = watch.result()
             except asyncio.CancelledError:
-                stopped, interrupted = "stopped by the operator", True
+                stopped = "stopped by the operator"
+                interrupted = True
             finally:
                 for task in (work, watch):
                     task.cancel()
@@ -139,7 +145,8 @@ class DrillRun:
         return ready_after, stopped, interrupted
 
     async def _send_clients(self, crowd: ChildProcess) -> None:
-        traffic, target = self._drill.traffic, self._target
+        traffic = self._drill.traffic
+        target = self._target
         s = await read_prefixes(target.store, target.keys, ("gateways",))
         names = target.cluster.gateways.values() if target.cluster else sorted(s.gateways)
         wish = {
@@ -179,7 +186,8 @@ class DrillRun:
 
         After a daemon was killed, endpoints must also be republished, since the old ones outlive it by a lease.
         """
-        now, standing = self._standing.launches, self._standing.written
+        now = self._standing.launches
+        standing = self._standing.written
         renewed = not any(hit.renews for hit in self._injector.hits) or all(standing[g] > written[g] for g in before)
         return not self._away(before) and not self._injector.expected & set(now.values()) and renewed
 
@@ -190,12 +198,14 @@ class DrillRun:
 
     async def _watch(self, before: dict[str, str]) -> str:
         """Wait for a stop condition and return its description."""
-        spent, asked = "", 0.0
+        spent = ""
+        asked = 0.0
         while True:
             await self._standing.change(POLL_S)
             noticed = self._observer.noticed
             if self._target.cluster is None and time.monotonic() >= asked + BURN_S:
-                spent, asked = await self._exhausted_budget(), time.monotonic()
+                spent = await self._exhausted_budget()
+                asked = time.monotonic()
             course = DrillState(
                 spent=spent,
                 seconds=time.monotonic() - self._began,
@@ -238,7 +248,9 @@ class DrillRun:
         # a failed launch may itself have started during the drill
         replaced = (frozenset(before.values()) | self._injector.expected) - now
         ended = [process for group in scene.groups if group.launch in replaced for process in group.processes]
-        store, keys, local = self._target.store, self._target.keys, None if stopped else self._target.cluster
+        store = self._target.store
+        keys = self._target.keys
+        local = None if stopped else self._target.cluster
         return Observations(
             answers=sorted(self._answers, key=lambda answer: answer.number),
             hits=tuple(self._injector.hits),

@@ -58,7 +58,9 @@ from infctl.store.keys import Keys
 OnProgress = Callable[[str], None]
 
 _POLL = 0.1
-NODED, GATEWAYD, RELAY = "noded", "gateway", "relay"
+NODED = "noded"
+GATEWAYD = "gateway"
+RELAY = "relay"
 
 
 @dataclass(frozen=True, slots=True)
@@ -367,10 +369,12 @@ def free_or_any(port: int) -> str:
 
 async def _ready(url: str) -> bool:
     """Return whether GET /ready returns 200."""
-    parts, tls = urlsplit(url), None
+    parts = urlsplit(url)
+    tls = None
     if parts.scheme == "https":  # our own child, whose certificate names its public address; nothing secret is sent
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
+        tls.check_hostname = False
+        tls.verify_mode = ssl.CERT_NONE
     try:
         async with asyncio.timeout(2.0):
             reader, writer = await asyncio.open_connection(parts.hostname, parts.port, ssl=tls)

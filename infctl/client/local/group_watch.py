@@ -48,8 +48,12 @@ class GroupWatch:
         retries: bool = True,
         pool: PoolSpec | None = None,
     ) -> None:
-        self._store, self._keys, self._layout, self._on_progress = store, keys, layout, on_progress
-        self._deadline, self._retries = deadline, retries
+        self._store = store
+        self._keys = keys
+        self._layout = layout
+        self._on_progress = on_progress
+        self._deadline = deadline
+        self._retries = retries
         self._since = now_text()
         self._began = self._reported = time.monotonic()
         self._shown = dict.fromkeys(groups, "")  # each group's last reported state
@@ -68,7 +72,8 @@ class GroupWatch:
                 state, now = await self._read(group), time.monotonic()
                 downloading = all("downloading" in text or "pulling" in text for text in (before, state))
                 if state != before and not (downloading and now - self._reported < _DOWNLOAD_EVERY):
-                    self._shown[group], self._reported = state, now
+                    self._shown[group] = state
+                    self._reported = now
                     self._on_progress(f"group/{group} {state} ({now - self._began:.1f} s)")
             return not (self._pending() or self._missing)
         return False
@@ -96,7 +101,9 @@ class GroupWatch:
                     f"group/{group} did not start: {status.message}" + (f"\n{redact(log)}" if log else ""),
                     hint=f"full log: {self._log(group)}" if log else _HINTS.get(status.reason, status.hint),
                 )
-        now, pending, others = time.monotonic(), self._pending(), self._missing or "the gateway"
+        now = time.monotonic()
+        pending = self._pending()
+        others = self._missing or "the gateway"
         if now - self._began > self._deadline:
             waiting = ", ".join(f"group/{group} {self._shown[group]}" for group in pending) or others
             raise DeadlineExceeded(

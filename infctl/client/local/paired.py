@@ -30,9 +30,11 @@ def paired_documents(profile: Profile, layout: Layout) -> list[dict[str, Any]]:
     pool, group, *_ = documents(profile)
     made = [pool]
     for name, role in ROLES.items():
-        args, env = profile.args, profile.env | {"KV_TRANSFER_FAULTS": str(_folder(layout))}
+        args = profile.args
+        env = profile.env | {"KV_TRANSFER_FAULTS": str(_folder(layout))}
         if profile.engine is Engine.SGLANG:
-            args, env = (*args, *_MOONCAKE_ARGS, *(_DECODE_ARGS if role == "decode" else ())), env | _MOONCAKE_ENV
+            args = (*args, *_MOONCAKE_ARGS, *(_DECODE_ARGS if role == "decode" else ()))
+            env = env | _MOONCAKE_ENV
         spec = group["spec"] | {"role": role, "tensorParallel": 1, "engineArgs": list(args), "env": env}
         made.append(group | {"metadata": {"name": name}, "spec": spec})
     return made

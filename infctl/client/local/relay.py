@@ -52,7 +52,8 @@ class End(asyncio.Protocol):
         self._pair.apply_state()
 
     def connection_lost(self, error: Exception | None) -> None:
-        self.gone, self.reset = True, error is not None
+        self.gone = True
+        self.reset = error is not None
         self._pair.apply_state()
 
 

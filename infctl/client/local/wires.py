@@ -16,8 +16,10 @@ from infctl.adapters.free_port import free_engine_port, free_ports
 from infctl.config.replace_file import replace_file
 from infctl.domain.errors import InfctlError
 
-FILE, CONTROL = "lines.json", "relay.sock"
-NEAR, FAR = "127.0.0.1", "127.0.0.2"
+FILE = "lines.json"
+CONTROL = "relay.sock"
+NEAR = "127.0.0.1"
+FAR = "127.0.0.2"
 ANSWER_S = 10.0
 
 

@@ -135,7 +135,8 @@ def _is_current(cert: x509.Certificate, holder: Holder, key: Key, ca: x509.Certi
 
 
 def _create_ca(folder: Path, now: datetime) -> None:
-    key, name = _create_key(folder / "ca.key"), _subject("infctl CA")
+    key = _create_key(folder / "ca.key")
+    name = _subject("infctl CA")
     builder = _builder(name, name, key, now, now + timedelta(_CA_DAYS), ca=True)
     _write_certificate(folder / "ca.pem", builder.sign(key, hashes.SHA256()))
 

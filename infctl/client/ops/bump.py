@@ -31,7 +31,8 @@ async def read_launch(store: Store, keys: Keys, group: str) -> FenceTarget:
         raise NotFound(f"group/{group} not found", hint="infctl get groups")
     if not seen.gets[1]:
         raise Conflict(f"group/{group} has never run: there is nothing to fence", reason="NothingToFence")
-    generation, at = decode(Generation, seen.gets[1][0].value), seen.gets[1][0].mod_revision
+    generation = decode(Generation, seen.gets[1][0].value)
+    at = seen.gets[1][0].mod_revision
     found = await store.txn(
         [Compare.unchanged(keys.group_generation(group), at)],
         [Get(keys.group_launch(group, generation.launch)), Get(keys.fault(group, generation.launch))],
@@ -51,7 +52,9 @@ async def read_launch(store: Store, keys: Keys, group: str) -> FenceTarget:
 
 async def bump(store: Store, keys: Keys, seen: FenceTarget, *, fence_only: bool, reason: str = "") -> int:
     """Raise the generation and return the new one. Raises Conflict on a concurrent change, or StoreError."""
-    who, at, group = actor(), now_text(), seen.group
+    who = actor()
+    at = now_text()
+    group = seen.group
     new = seen.generation.generation + 1
     outcome = "fenced" if fence_only else "bumped"
     intent = Intent(

@@ -12,7 +12,8 @@ from infctl.store.keys import Keys
 
 async def set_paused(store: Store, keys: Keys, *, paused: bool, reason: str) -> bool:
     """Return whether that changed anything. Raises StoreError."""
-    key, outcome = keys.controller_pause, "paused" if paused else "resumed"
+    key = keys.controller_pause
+    outcome = "paused" if paused else "resumed"
     kv = await store.get(key)
     if (kv is not None) == paused:
         return False

@@ -50,7 +50,8 @@ async def read_object(store: Store, keys: Keys, address: str) -> DeleteTarget:
     s = await read_prefixes(store, keys, ("endpoints", "gateways"))
     endpoint = s.endpoints.get(name)
     loads = [gateway.launches.get(endpoint.launch) for gateway in s.gateways.values()] if endpoint else []
-    streams, pool = sum(load.streams for load in loads if load), ""
+    streams = sum(load.streams for load in loads if load)
+    pool = ""
     with contextlib.suppress(BadRecord):
         spec = decode(GroupSpec, kv.value)
         pool = spec.pool if spec.template_hash else ""

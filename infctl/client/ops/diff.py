@@ -74,11 +74,14 @@ def changes(before: Spec | None, after: Spec) -> tuple[FieldChange, ...]:
         return ()
     moved = getattr(before, "node", "") != getattr(after, "node", "")
     templated = any(isinstance(spec, PoolSpec) and spec.roles for spec in (before, after))
-    first, second = canonical(before)["spec"], canonical(after)["spec"]
-    old, new = dict(_leaves(first, second)), dict(_leaves(second, first))
+    first = canonical(before)["spec"]
+    second = canonical(after)["spec"]
+    old = dict(_leaves(first, second))
+    new = dict(_leaves(second, first))
     found = []
     for field in [*new, *(f for f in old if f not in new)]:
-        was, is_ = old.get(field, _ABSENT), new.get(field, _ABSENT)
+        was = old.get(field, _ABSENT)
+        is_ = new.get(field, _ABSENT)
         if was != is_:
             when = TakesEffect.ROLLOUT if templated and _ROLLS_OUT.fullmatch(field) else _when(field, moved)
             found.append(FieldChange(field, _plain(was), _plain(is_), when))
@@ -109,7 +112,8 @@ def _leaves(value: dict[str, Any], other: dict[str, Any], path: str = "") -> Ite
 def unified(before: Spec | None, after: Spec) -> list[str]:
     """Return a unified diff of the canonical YAML, without newlines."""
     name = address(after)
-    old, new = (_lines(before) if before is not None else []), _lines(after)
+    old = _lines(before) if before is not None else []
+    new = _lines(after)
     lines = difflib.unified_diff(old, new, f"{name} (in the cluster)", f"{name} (as written)", lineterm="")
     return list(lines)
 

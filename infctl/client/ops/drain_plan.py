@@ -82,11 +82,13 @@ async def make_plan(
     if kind == "group":
         if name not in s.groups:
             raise NotFound(f"{target} not found", hint="infctl get groups")
-        nodes, names = [s.groups[name].node], [name]
+        nodes = [s.groups[name].node]
+        names = [name]
     else:
         if name not in s.node_leases and name not in s.node_specs and name not in s.node_status:
             raise NotFound(f"{target} not found", hint="infctl get nodes")
-        nodes, names = executors(s, name), groups_on(s, name)
+        nodes = executors(s, name)
+        names = groups_on(s, name)
     timers = [s.groups[group].drain for group in names] or [Drain()]
     instants = DrainSchedule.of(
         deadline or max(t.deadline for t in timers),
@@ -128,7 +130,9 @@ def _group(
     leaving: frozenset[str],
     by_node: bool,
 ) -> GroupPlan:
-    spec, status, endpoint = s.groups[name], s.group_status.get(name), s.endpoints.get(name)
+    spec = s.groups[name]
+    status = s.group_status.get(name)
+    endpoint = s.endpoints.get(name)
     pool = s.pools.get(spec.pool)
     ready = {
         e.group

@@ -47,7 +47,8 @@ async def write_gateway_intent(
         intent=intent_id(), kind=str(kind), target=target, actor=actor(), reason=reason, at=now_text(),
         executors=[name], parameters={"deadline_s": deadline} if deadline else {},
     )  # fmt: skip
-    intent, lease = await with_timer(store, intent), await store.grant(deadline + KEPT)
+    intent = await with_timer(store, intent)
+    lease = await store.grant(deadline + KEPT)
     with uncertain_write(f"the {kind} of {target} may have started", f"infctl describe {target}"):
         revision = await store.put(keys.intent(intent.intent), encode(intent), lease=lease.id)
     return WrittenIntent(intent, (name,), revision)

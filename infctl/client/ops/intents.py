@@ -50,7 +50,8 @@ async def write_intent(
 ) -> WrittenIntent:
     """Write an intent for `group/x` or `node/n`. Raises NotFound or StoreError."""
     what, _, name = target.partition("/")
-    generation, nodes = 0, [name]
+    generation = 0
+    nodes = [name]
     if what == "group":
         seen = await store.txn([], [Get(keys.group_spec(name)), Get(keys.group_generation(name))])
         if not seen.gets[0]:

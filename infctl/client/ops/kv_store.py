@@ -36,7 +36,9 @@ async def examine(
     s: Snapshot, cluster: str, pool: str, store: KvStore, seconds: float, **order: Any
 ) -> KvStoreReportView:
     """Carry out an order of `infctl_engine.kv_sweep` on the pool's folder, and report on the store."""
-    folder, contents, problem = folder_of(store.path, cluster, pool), None, None
+    folder = folder_of(store.path, cluster, pool)
+    contents = None
+    problem = None
     launches = {group: status.launch for group, status in s.group_status.items()}
     try:
         found = await sweep(folder, seconds, size=store.size, max_age=store.max_age, launches=launches, **order)

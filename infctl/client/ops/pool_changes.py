@@ -101,7 +101,8 @@ def pause(s: Snapshot, name: str) -> PoolChange:
 def resume(s: Snapshot, name: str) -> PoolChange:
     """End a pause, or else retry a failed rollout: ending a pause alone never brings a bad template back."""
     templated(s, name)
-    control, status = s.rollouts.get(name, RolloutControl()), s.pool_status.get(name)
+    control = s.rollouts.get(name, RolloutControl())
+    status = s.pool_status.get(name)
     if control.paused:
         return PoolChange("rollout resumed", "rollout.resumed", control={"paused": False})
     if status is not None and status.state in FAILED:
@@ -111,7 +112,8 @@ def resume(s: Snapshot, name: str) -> PoolChange:
 
 def promote(s: Snapshot, name: str) -> PoolChange:
     """Accept the canaries of the current template, even before they are ready. Raises Conflict if they failed."""
-    pool, status = templated(s, name), s.pool_status.get(name)
+    pool = templated(s, name)
+    status = s.pool_status.get(name)
     wanted = template_hash(pool)
     if status is None or status.stable == wanted or not (pool.rollout.canary or status.on_trial):
         return PoolChange("has no canaries to promote")
@@ -149,7 +151,8 @@ def undo(s: Snapshot, name: str, number: int) -> PoolChange:
 
     Raises NotFound, or ConfigError if the templates do not fit the pool's current placement.
     """
-    pool, status = templated(s, name), s.pool_status.get(name)
+    pool = templated(s, name)
+    status = s.pool_status.get(name)
     history = status.history if status else []
     if number:
         found = [one for one in history if one.number == number]
@@ -178,7 +181,8 @@ def _runs_differently(pool: PoolSpec, revision: PoolRevision) -> bool:
 def _restore(pool: PoolSpec, revision: PoolRevision) -> PoolSpec:
     roles = dict(revision.roles)
     for name in roles.keys() & pool.roles.keys():
-        then, now = roles[name], pool.roles[name]
+        then = roles[name]
+        now = pool.roles[name]
         roles[name] = replace(now, template=then.template, placement=replace(now.placement, hosts=then.placement.hosts))
     if revision.template_hash != template_hash(pool):
         pool = apply_settings(pool, revision.settings)

@@ -70,7 +70,10 @@ def policy(document: PolicyDocument) -> Policy:
 
 
 def _slo(part: SloPart) -> SloPolicy:
-    service, request, tokens, goodput = part.service_rto, part.request_rto, part.token_rpo, part.recovery_goodput
+    service = part.service_rto
+    request = part.request_rto
+    tokens = part.token_rpo
+    goodput = part.recovery_goodput
     return SloPolicy(
         service_rto=ObjectiveRecord(
             target=service.target, window=service.window_seconds, within=service.within_seconds
@@ -84,7 +87,8 @@ def _slo(part: SloPart) -> SloPolicy:
 
 
 def pool_spec(document: PoolDocument) -> PoolSpec:
-    spec, rollout = document.spec, document.spec.rollout
+    spec = document.spec
+    rollout = document.spec.rollout
     return PoolSpec(
         name=document.metadata.name,
         model=spec.model,
@@ -119,7 +123,8 @@ def _kv_store(kv: KvStorePart) -> KvStore:
 
 def _role(name: str, role: RolePart) -> RoleSpec:
     assert role.template is not None
-    placement, scale = role.placement, role.autoscale
+    placement = role.placement
+    scale = role.autoscale
     return RoleSpec(
         replicas=role.count,
         spares=role.spares,
@@ -161,7 +166,8 @@ def group_spec(document: GroupDocument) -> GroupSpec:
 
 
 def _template(spec: WorkerPart, role: str) -> GroupSpec:
-    restart, drain = spec.restart, spec.drain
+    restart = spec.restart
+    drain = spec.drain
     return GroupSpec(
         name="",
         pool="",

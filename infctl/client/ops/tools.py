@@ -22,7 +22,8 @@ from infctl.store.tool_records import RECORD, ToolData, ToolEntry, calls_in, dec
 
 async def list_calls(store: Store, keys: Keys, unreadable: Callable[[str], None]) -> tuple[list[ToolEntry], int]:
     """Return all calls, newest first, and the revision. Raises StoreError."""
-    listed, entries = await store.range(keys.tool_calls, timeout=60.0), []
+    listed = await store.range(keys.tool_calls, timeout=60.0)
+    entries = []
     for call in calls_in(keys, listed.kvs):
         try:
             entries.append(decode_entry(*call))
@@ -62,7 +63,8 @@ def resolved(entry: ToolEntry, outcome: State) -> bytes:
 
 async def resolve_call(store: Store, keys: Keys, entry: ToolEntry, outcome: State, data: ToolData, reason: str) -> None:
     """Record the verdict, unless the call has changed since `entry` was read. Raises Conflict and StoreError."""
-    place, look = keys.tool_call(entry.key, entry.principal) + RECORD, f"infctl tools show {entry.key}"
+    place = keys.tool_call(entry.key, entry.principal) + RECORD
+    look = f"infctl tools show {entry.key}"
     event = EventRecord(
         at=now_text(),
         kind="tool.resolved",

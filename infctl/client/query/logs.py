@@ -68,7 +68,8 @@ async def find_source(store: Store, keys: Keys, group: str, host: str = "") -> L
     record = await _read(store, keys.group_launch(group, launch), LaunchRecord) if launch else None
     plan = await _read(store, keys.launch_plan(group, launch), LaunchPlan) if launch and host else None
     placed = plan.spec if plan else spec
-    node, hosts = host or owner, tuple(h.node for h in placed.placement) if host and placed else ()
+    node = host or owner
+    hosts = tuple(h.node for h in placed.placement) if host and placed else ()
     return LogSource(group, node, launch, await _read(store, keys.node_lease(node), NodeLease), record, hosts)
 
 

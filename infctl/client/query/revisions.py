@@ -17,7 +17,8 @@ from infctl.view.state.snapshot import Snapshot
 
 def revisions(s: Snapshot, name: str) -> list[RevisionView]:
     """Return the revisions, oldest first. Raises NotFound or UsageError."""
-    pool, status = templated(s, name), s.pool_status.get(name)
+    pool = templated(s, name)
+    status = s.pool_status.get(name)
     if status is None:
         return []
     history = sorted(status.history, key=lambda one: one.number)

@@ -30,7 +30,8 @@ async def follow_pool(
 
     Raises DeadlineExceeded after `timeout` seconds, or InfctlError if that failed or someone has changed the goal.
     """
-    address, judge = f"pool/{pool.name}", scale_progress if scaling else rollout_progress
+    address = f"pool/{pool.name}"
+    judge = scale_progress if scaling else rollout_progress
     until = asyncio.get_running_loop().time() + timeout
     said: list[str] = []
     async with following(store, keys, ("pools", "nodes")) as live:

@@ -85,7 +85,8 @@ def read_arguments(words: Sequence[str]) -> SglangArguments:
         filed, more = _split(list(_from_file(Path(taken.pop("--config")))))
         if "--config" in filed:
             raise ConfigError("a --config file cannot name another one")
-        taken, rest = filed | taken, more + rest
+        taken = filed | taken
+        rest = more + rest
     problems = [
         f"{flag} cannot be honoured: {instead}"
         for flag, (default, instead) in _ONLY_DEFAULT.items()
@@ -108,7 +109,8 @@ def _split(words: Sequence[str]) -> tuple[dict[str, str], list[str]]:
     taken: dict[str, str] = {}
     rest: list[str] = []
     models: list[str] = []
-    left, in_values = list(words), False
+    left = list(words)
+    in_values = False
     while left:
         word = left.pop(0)
         name, equals, value = word.partition("=")

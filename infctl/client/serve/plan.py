@@ -76,9 +76,11 @@ def make_plan(
 
     A dry run may be meant for another machine, so what this one lacks is only noted.
     """
-    port, listen = port_of(arguments), arguments.taken.get("--host", LOOPBACK).strip("[]") or "0.0.0.0"
+    port = port_of(arguments)
+    listen = arguments.taken.get("--host", LOOPBACK).strip("[]") or "0.0.0.0"
     model, path = _model(arguments, engine, layout_of(port), dry_run)
-    keys, tls = _keys(arguments), _tls(arguments)
+    keys = _keys(arguments)
+    tls = _tls(arguments)
     env, skipped = _environment(os.environ)
     notes = [*arguments.notes, *skipped]
     device = value_of(arguments.rest, "--device") or ("cpu" if env.get("SGLANG_USE_CPU_ENGINE") == "1" else "")
@@ -170,11 +172,14 @@ def _model(arguments: SglangArguments, engine: Engine, layout: Layout, dry_run: 
 
 def _sizes(arguments: SglangArguments, *, cpu: bool, shares_memory: bool) -> dict[str, Any]:
     """Return the keys of a group that come from SGLang's flags. Raises UsageError."""
-    number, rest = arguments.number, list(arguments.rest)
+    number = arguments.number
+    rest = list(arguments.rest)
     dp = number("--dp-size", 1)
     attention = attention_ranks(rest)
     if "--enable-dp-attention" in arguments.taken and dp > 1 and attention == 1:
-        rest, attention, dp = [*rest, "--attn-dp-size", str(dp)], dp, 1
+        rest = [*rest, "--attn-dp-size", str(dp)]
+        attention = dp
+        dp = 1
     if cpu:
         defaults = {"--device": ["cpu"], "--sleep-on-idle": []}  # an idle engine would spin on its cores
         if shares_memory:  # one engine would claim most of the free memory
@@ -208,7 +213,8 @@ def _placement(
     """Return the pool's placement: which devices the replicas use. Raises ConfigError."""
     if engine is Engine.SIM or device == "cpu":
         return {"useGpus": False}
-    first, step = arguments.number("--base-gpu-id", 0, least=0), arguments.number("--gpu-id-step", 1)
+    first = arguments.number("--base-gpu-id", 0, least=0)
+    step = arguments.number("--gpu-id-step", 1)
     if device in ("", "cuda"):
         sample = host.sample_gpus()
         if sample.gpus:
@@ -234,7 +240,8 @@ def _placement(
 
 def _environment(variables: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
     """Return the variables that the engine would have read if started from this shell, and notes on those left out."""
-    env, notes = {}, []
+    env = {}
+    notes = []
     for name, value in sorted(variables.items()):
         if value and name.lower() in ("http_proxy", "https_proxy", "all_proxy"):
             notes.append(f"{name} is not passed to the engine: download a draft model or an adapter first")
@@ -254,7 +261,8 @@ def _keys(arguments: SglangArguments) -> dict[str, str]:
 
 def _tls(arguments: SglangArguments) -> tuple[str, str] | None:
     """Raises UsageError unless both files or neither are given."""
-    cert, key = arguments.text("--ssl-certfile"), arguments.text("--ssl-keyfile")
+    cert = arguments.text("--ssl-certfile")
+    key = arguments.text("--ssl-keyfile")
     if bool(cert) != bool(key):
         raise UsageError("--ssl-certfile and --ssl-keyfile must be given together")
     return (os.path.abspath(cert), os.path.abspath(key)) if cert else None

@@ -39,7 +39,8 @@ _START_DEADLINE = 24 * 3600.0  # for a download of any size; the daemon ends a l
 _STOP_DEADLINE = 60.0
 _POLL = 0.5
 _OPS_PER_TXN = 100  # etcd allows 128
-_RESTARTS, _RESTART_WINDOW = 5, 60.0
+_RESTARTS = 5
+_RESTART_WINDOW = 60.0
 
 
 def context_of(port: int) -> str:
@@ -170,7 +171,8 @@ async def _stop(port: int) -> list[str]:
     if not layout.root.exists():
         return []
     stopped = await LocalCluster(layout, lambda _: None).stop()
-    contexts, before = load_contexts(), read_facts(layout).get("context")
+    contexts = load_contexts()
+    before = read_facts(layout).get("context")
     remove_context(context_of(port))
     if contexts.current == context_of(port) != before and before in contexts.contexts:
         use_context(before)

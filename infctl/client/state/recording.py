@@ -85,7 +85,9 @@ class Recorder:
                 put=put,
             )
         )
-        self._put, self._gone, self._cleared = {}, {}, {}
+        self._put = {}
+        self._gone = {}
+        self._cleared = {}
 
     def close(self) -> None:
         self._file.close()

@@ -20,7 +20,8 @@ class StoreLiveness:
 
     def take(self, item: WatchItem) -> None:
         """Update the state from the next watch item."""
-        before, self.away = self.away, item.reason if isinstance(item, Interrupted) else ""
+        before = self.away
+        self.away = item.reason if isinstance(item, Interrupted) else ""
         if self.away and not before:
             self._on_progress(f"etcd is unreachable ({self.away}); operations already started continue")
         elif before and not self.away:

@@ -62,7 +62,8 @@ class LiveSnapshot:
         self._updated.clear()
         if self._error is not None:
             raise self._error
-        changed, self._changed = frozenset(self._changed), set()
+        changed = frozenset(self._changed)
+        self._changed = set()
         return changed
 
     async def gather(self, store: Store, keys: Keys, name: str) -> None:
@@ -123,7 +124,8 @@ class LiveSnapshot:
             self.request_store_away = ""
             self._updated.set()
         if not isinstance(item, Interrupted):
-            heard, self._synced_at[name] = self._away.pop(name, ""), time.monotonic()
+            heard = self._away.pop(name, "")
+            self._synced_at[name] = time.monotonic()
         match item:
             case Events(events, revision):
                 for event in events:

@@ -137,10 +137,12 @@ def _standby(given: RawGroup) -> Iterator[Violation]:
 
 
 def _ranks(given: RawGroup) -> Iterator[Violation]:
-    tp, ep = given.size("tensorParallel"), given.size("expertParallel")
+    tp = given.size("tensorParallel")
+    ep = given.size("expertParallel")
     if tp and ep and tp % ep:
         yield ("expertParallel",), f"expertParallel ({ep}) must divide tensorParallel ({tp})", ""
-    hosts, dp = len(given.hosts()), given.size("dataParallel")
+    hosts = len(given.hosts())
+    dp = given.size("dataParallel")
     for key in ("maxRunning", "maxQueued"):
         cap = given.number(key)
         if cap is not None and dp and cap % dp:
@@ -162,7 +164,8 @@ def rank_count(given: RawGroup) -> int | None:
 
 
 def _gpus(given: RawGroup) -> Iterator[Violation]:
-    hosts, ranks = given.hosts(), rank_count(given)
+    hosts = given.hosts()
+    ranks = rank_count(given)
     named = [bool(gpus) for _, gpus in hosts]
     for i, (_, gpus) in enumerate(hosts):
         key = ("hosts", i, "gpus")
@@ -179,7 +182,8 @@ def _gpus(given: RawGroup) -> Iterator[Violation]:
 
 
 def _restart(given: RawGroup) -> Iterator[Violation]:
-    first, most = given.number("restart", "firstDelaySeconds"), given.number("restart", "maxDelaySeconds")
+    first = given.number("restart", "firstDelaySeconds")
+    most = given.number("restart", "maxDelaySeconds")
     interval = given.number("restart", "intervalSeconds")
     if first is not None and most is not None and first > most:
         yield (
@@ -196,7 +200,8 @@ def _restart(given: RawGroup) -> Iterator[Violation]:
 
 
 def _drain(given: RawGroup) -> Iterator[Violation]:
-    hand_over, deadline = given.number("drain", "handOverSeconds"), given.number("drain", "deadlineSeconds")
+    hand_over = given.number("drain", "handOverSeconds")
+    deadline = given.number("drain", "deadlineSeconds")
     grace = given.number("drain", "killGraceSeconds")
     if grace is not None and deadline is not None and grace >= deadline:
         yield (

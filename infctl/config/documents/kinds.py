@@ -65,7 +65,8 @@ def problems_between(read: Sequence[ParsedDocument]) -> list[Problem]:
     fixed: list[tuple[str, int, str]] = []
     for one in read:
         if isinstance(one.document, GroupDocument) and (port := one.document.spec.port):
-            node, name = owner(one.document), one.document.metadata.name
+            node = owner(one.document)
+            name = one.document.metadata.name
             for other_node, other, other_name in fixed:
                 if node == other_node and abs(port - other) < PORT_STEP:
                     message = f"{port} is less than {PORT_STEP} from {other} of group {other_name} on the same node"
@@ -121,7 +122,8 @@ def _replica_notes(pool: PoolDocument, source: Document, written: Sequence[str])
         message = "0 allows no drain, so rollouts and scaling down will wait"
         yield source.problem(("spec", "budgets", "disruptions"), message)
     for name, role in spec.roles.items():
-        path, count = ROLE_PATHS[name], role.autoscale.max_replicas if role.autoscale else role.count
+        path = ROLE_PATHS[name]
+        count = role.autoscale.max_replicas if role.autoscale else role.count
         key = ("autoscale", "maxReplicas") if role.autoscale else ("replicas",)
         groups = count + role.spares + written.count(name)
         if groups < spec.min_ready:

@@ -80,5 +80,6 @@ def _whole(error: ConfigError, file: str) -> Problem:
     text = error.message.removeprefix(file)
     line = 0
     if text.startswith(":") and (head := text[1:].split(":", 1))[0].isdigit():
-        line, text = int(head[0]), head[1]
+        line = int(head[0])
+        text = head[1]
     return Problem(file, line, "", text.lstrip(": "))

@@ -74,7 +74,8 @@ def policy_problems(document: Document) -> list[Problem]:
     rules = _at(_at(document.data, "spec"), "xids")
     seen: dict[tuple[int, bool], int] = {}
     for i, rule in enumerate(rules if isinstance(rules, list) else []):
-        number, switch = _at(rule, "number"), _at(rule, "switch") is True
+        number = _at(rule, "number")
+        switch = _at(rule, "switch") is True
         if not isinstance(number, int) or isinstance(number, bool):
             continue
         if (first := seen.setdefault((number, switch), i)) != i:

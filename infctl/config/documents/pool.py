@@ -87,7 +87,8 @@ def _canary_problems(document: Document) -> list[Problem]:
         data = data.get(key) if isinstance(data, dict) else None
     if not isinstance(data, dict):
         return []
-    answer, tokens = data.get("answer"), data.get("tokens")
+    answer = data.get("answer")
+    tokens = data.get("tokens")
     found = []
     if isinstance(answer, list) and answer and isinstance(tokens, int) and len(answer) != tokens:
         message = f"has {len(answer)} token ids, but the canary requests {tokens}"

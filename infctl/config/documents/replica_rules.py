@@ -35,7 +35,8 @@ def _role(name: str, role: RawSection) -> Iterator[Violation]:
         yield ("replicas",), "required with a template", "or autoscale, with minReplicas and maxReplicas"
     if isinstance(role("template"), dict):
         yield from _template(name, role)
-    least, most = role.number("autoscale", "minReplicas"), role.number("autoscale", "maxReplicas")
+    least = role.number("autoscale", "minReplicas")
+    most = role.number("autoscale", "maxReplicas")
     if least is None or most is None:
         return
     if least > most:
@@ -49,7 +50,8 @@ def _role(name: str, role: RawSection) -> Iterator[Violation]:
 
 
 def _template(name: str, role: RawSection) -> Iterator[Violation]:
-    template, hosts = role("template"), min(role.size("placement", "hostsPerGroup") or 1, 64)
+    template = role("template")
+    hosts = min(role.size("placement", "hostsPerGroup") or 1, 64)
     if template.get("role") in [other for other in ROLE_PATHS if other != name]:
         yield ("template", "role"), f"this template is for the role {name}", "use spec.prefill and spec.decode"
     group = RawGroup({**template, "role": name, "hosts": [{}] * hosts})
@@ -64,7 +66,8 @@ def _template(name: str, role: RawSection) -> Iterator[Violation]:
     for name in ("gpuModel", "minGpuMemory"):
         if role("placement", name) and role("placement", "useGpus") is False:
             yield ("placement", name), "has no effect with useGpus: false", "remove one of the two"
-    gpus, ranks = [str(gpu) for gpu in role.entries("placement", "gpus")], rank_count(group)
+    gpus = [str(gpu) for gpu in role.entries("placement", "gpus")]
+    ranks = rank_count(group)
     if gpus and role("placement", "useGpus") is False:
         yield ("placement", "gpus"), "has no effect with useGpus: false", "remove one of the two"
     elif len(set(gpus)) < len(gpus):
@@ -84,7 +87,8 @@ def _rollout(rollout: RawSection, roles: dict[str, RawSection]) -> Iterator[Viol
         )
     if rollout("autoPromote") is False and rollout.number("canary") == 0:
         yield ("autoPromote",), "has no effect without canary groups", "set rollout.canary to 1 or more"
-    healthy, deadline = rollout.number("minHealthySeconds"), rollout.number("progressDeadlineSeconds")
+    healthy = rollout.number("minHealthySeconds")
+    deadline = rollout.number("progressDeadlineSeconds")
     if healthy is not None and deadline is not None and 0 < deadline <= healthy:
         yield (
             ("minHealthySeconds",),
@@ -103,7 +107,8 @@ def _ports(roles: dict[str, RawSection]) -> Iterator[Violation]:
     """Find roles whose fixed port ranges overlap and whose selectors allow the same node."""
     fixed: list[tuple[str, int, dict[str, Any]]] = []
     for name, role in roles.items():
-        port, selector = role.size("template", "port"), role("placement", "nodeSelector")
+        port = role.size("template", "port")
+        selector = role("placement", "nodeSelector")
         if not port or not isinstance(selector, dict):
             continue
         for other, other_port, labels in fixed:

@@ -40,7 +40,8 @@ def try_files(files: TlsFiles, name: str, what: str, *, mutual: bool = False) ->
 
 def _shake_hands(server: ssl.SSLContext, client: ssl.SSLContext, name: str) -> None:
     """Run the handshake. Raises ssl.SSLError from whichever side rejects it."""
-    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    there = ssl.MemoryBIO()
+    back = ssl.MemoryBIO()
     open_ = [
         client.wrap_bio(back, there, server_hostname=name),
         server.wrap_bio(there, back, server_side=True),

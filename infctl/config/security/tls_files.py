@@ -58,7 +58,8 @@ def check_files(files: TlsFiles | None, origin: str, what: str = "TLS for etcd")
         ca = files.ca
         _try(lambda: context.load_verify_locations(ca), ca, where, "contains no PEM certificates")
     if files.cert and files.key:
-        cert, key = files.cert, files.key
+        cert = files.cert
+        key = files.key
         _try(
             lambda: context.load_cert_chain(cert, key, password=_refuse),
             cert,

@@ -73,7 +73,8 @@ def check(model: type[M], document: Document) -> tuple[M | None, list[Problem]]:
 
 def _as_meant(kind: Any, value: Any, path: Path_, document: Document) -> Any:
     """Read `value` as the type `kind` needs it: text as it was typed, and a section with no entries as empty."""
-    origin, inner = get_origin(kind), get_args(kind)
+    origin = get_origin(kind)
+    inner = get_args(kind)
     if origin is Annotated:
         converts = any(isinstance(one, BeforeValidator) for one in inner)
         return value if converts else _as_meant(inner[0], value, path, document)

@@ -165,7 +165,8 @@ def drawn(drill: Drill, seed: int) -> tuple[Fault, ...]:
     """Return the faults of one run: all of them, or a selection and order derived from the seed."""
     if not drill.draw:
         return drill.faults
-    left, chosen = list(drill.faults), []
+    left = list(drill.faults)
+    chosen = []
     for _ in range(min(drill.draw, len(left))):
         seed, at = divmod(seed, len(left))
         chosen.append(left.pop(at))
@@ -378,7 +379,8 @@ def _at_gateway(fault: Fault, scene: ClusterLayout) -> Hit | PlanRefusal:
     if len(scene.gateways) < 2:
         return PlanRefusal("there is no other gateway to take over the streams", "infctl dev up --gateways 2")
     gateway = max(scene.gateways, key=lambda one: (one.streams, one.name))
-    hit, name = (gateway.process,), gateway.name
+    hit = (gateway.process,)
+    name = gateway.name
     return Hit(fault, f"gateway/{name}", hit, (), (), (name,), True, gateway.streams, _undo(fault))
 
 

@@ -44,7 +44,8 @@ class Check:
 
 def judge(sample: GpuSample, before: GpuSample | None = None) -> tuple[Check, ...]:
     """Run all checks except those that the driver reports itself (lost, reset required, recovery action)."""
-    info, hw = FaultClass.INFO, FaultClass.HW
+    info = FaultClass.INFO
+    hw = FaultClass.HW
     return (
         _flag("rows-failed", sample, "rows_failed", hw, "a row of memory could not be remapped"),
         _flag("rows-pending", sample, "rows_pending", info, "remapped rows become active at the next reset"),
@@ -104,7 +105,8 @@ def _rising(
 
 def _links(sample: GpuSample, before: GpuSample | None) -> Check:
     """Check whether fewer NVLinks are up than before."""
-    key, info = "nvlink-down", FaultClass.INFO
+    key = "nvlink-down"
+    info = FaultClass.INFO
     if sample.nvlinks_up is None:
         return Check(key, _absent(sample, "nvlinks_up"), info)
     had = 0 if before is None else before.nvlinks_up or 0
@@ -146,8 +148,10 @@ def fabric_troubles(mask: int, summary: int | None = None) -> tuple[str, ...]:
 
 def _width(sample: GpuSample) -> Check:
     """Check only the link width: the speed drops whenever the GPU is idle."""
-    key, info = "pcie-width", FaultClass.INFO
-    now, most = sample.pcie_width, sample.pcie_width_max
+    key = "pcie-width"
+    info = FaultClass.INFO
+    now = sample.pcie_width
+    most = sample.pcie_width_max
     if now is None or most is None:
         return Check(key, _absent(sample, "pcie_width" if now is None else "pcie_width_max"), info)
     narrow = now < most and not sample.unified_memory  # such a GPU reaches the CPU over NVLink
@@ -155,7 +159,8 @@ def _width(sample: GpuSample) -> Check:
 
 
 def _throttled(sample: GpuSample) -> Check:
-    key, info = "throttled", FaultClass.INFO
+    key = "throttled"
+    info = FaultClass.INFO
     if sample.clock_reasons is None:
         return Check(key, _absent(sample, "clock_reasons"), info)
     words = [word for bit, word in _SLOW.items() if sample.clock_reasons & bit]

@@ -19,7 +19,10 @@ from infctl.domain.gpu.types import FaultClass, GpuState, normal_pci
 MIB = 1 << 20
 _UNREPORTED = 1024 * MIB  # assumed for a process if the driver reports no memory use at all
 _ABSENT = (9, 12)  # NVML return codes: no driver, no library
-NVML, FABRIC, CANARY, WATCH = "gpu.requireNvml: false", "gpu.requireFabric: false", "gpu.canary: off", "gpu.watch: off"
+NVML = "gpu.requireNvml: false"
+FABRIC = "gpu.requireFabric: false"
+CANARY = "gpu.canary: off"
+WATCH = "gpu.watch: off"
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +126,8 @@ def broken(gpu: GpuSample) -> str:
 def occupied(device: Device, rules: StartRules = DEFAULTS, ours: frozenset[int] = frozenset()) -> str:
     """Return what holds too much of the device's memory, or ""."""
     part = device.mig or device.gpu
-    owners, unified = part.owners or (), device.gpu.unified_memory
+    owners = part.owners or ()
+    unified = device.gpu.unified_memory
     # unified memory also holds the page cache, and pages that no process needs stay in use until one asks for them
     rest = None if part.memory_used is None or unified else part.memory_used - sum(one.memory or 0 for one in owners)
     strangers = [one for one in owners if one.pid not in ours]

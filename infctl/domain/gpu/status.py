@@ -95,13 +95,19 @@ def _view(findings: Findings, pci: str, now_epoch: float) -> GpuView:
     owed = findings.needs_canary.get(pci, 0)
     uuid = sample.uuid if sample else ""
     worst = mine[0] if mine and _ORDER[_state(mine[0])] > _ORDER[GpuState.OK] else None
-    reason, message, action = "", "", ""
+    reason = ""
+    message = ""
+    action = ""
     if worst is not None and (worst.blocks_start or _ORDER[_state(worst)] >= _ORDER[state]):
-        reason, message, action = worst.key, worst.evidence, advice(worst, uuid or pci, findings.node)
+        reason = worst.key
+        message = worst.evidence
+        action = advice(worst, uuid or pci, findings.node)
     elif state is GpuState.UNKNOWN:
-        reason, message = "no-fresh-sample", "this GPU has not been sampled for more than three intervals"
+        reason = "no-fresh-sample"
+        message = "this GPU has not been sampled for more than three intervals"
     elif owed:
-        reason, message = "canary-due", f"a level {owed} canary must pass first"
+        reason = "canary-due"
+        message = f"a level {owed} canary must pass first"
     holds = any(_holds(one) for one in mine)
     return GpuView(
         pci=pci,

@@ -75,7 +75,8 @@ def count_vote(known: Quorum | None, voice: Vote, operator: tuple[int, ...] = ()
     """Count a vote. `operator` is the answer in the pool spec, which overrides all votes."""
     new = False
     if operator and (known is None or not known.by_operator or known.ids != operator):
-        known, new = Quorum(operator, confirmed=True, by_operator=True), True
+        known = Quorum(operator, confirmed=True, by_operator=True)
+        new = True
     elif not operator and known is not None and known.by_operator:
         known = None  # the operator removed the answer
     if known is None:
@@ -103,7 +104,8 @@ def _differs(known: Quorum, voice: Vote) -> VoteResult:
     if any(v.group == voice.group and v.ids == voice.ids for v in known.refused):
         refused, heard = known.refused, VoteEffect.NOTHING  # a repeated vote
     else:
-        refused, heard = (*_without(known.refused, voice.group), voice)[-MOST_REFUSED:], VoteEffect.DIFFERS
+        refused = (*_without(known.refused, voice.group), voice)[-MOST_REFUSED:]
+        heard = VoteEffect.DIFFERS
     if known.confirmed:
         return VoteResult(replace(known, refused=refused), heard, False)
     same = tuple(v for v in refused if v.ids == voice.ids)

@@ -58,7 +58,8 @@ class HealthPolicy:
 
 def policy_of(limits: Limits, *, exact: bool, room: int, hang: float) -> HealthPolicy:
     """Derive intervals and timeouts from the cluster's poll interval and stall time."""
-    poll, stall = limits.loads_poll, limits.stall
+    poll = limits.loads_poll
+    stall = limits.stall
     default = HealthPolicy()
     return HealthPolicy(
         process=replace(default.process, interval=poll, timeout=limits.probe),
@@ -285,7 +286,8 @@ def _start_checks(health: Health, now: float, *layers: Layer) -> Step:
     """Start a check of each layer that has none in flight."""
     effects = []
     for layer in layers:
-        streak, timeout = _of(health, layer), health.policy.of(layer).timeout
+        streak = _of(health, layer)
+        timeout = health.policy.of(layer).timeout
         if streak.asking:
             continue
         if layer is Layer.CANARY and health.progress.suspect(now):
@@ -302,7 +304,8 @@ def _answered(health: Health, layer: Layer) -> Step:
 
 def _wait(health: Health, layer: Layer) -> ev.Wait:
     """Schedule the next check: with jitter, or soon if a failure needs confirming."""
-    policy, streak = health.policy.of(layer), _of(health, layer)
+    policy = health.policy.of(layer)
+    streak = _of(health, layer)
     if layer is not Layer.PROCESS and not streak.good:
         return ev.Wait(layer, health.policy.process.interval)
     spread = chance(f"{health.launch} {layer} {streak.turn}") - 0.5

@@ -345,7 +345,8 @@ def _ended(group: Group, now: float, reason: str, evidence: str) -> Group:
 
 def _device_end(group: Group, failed: ev.DeviceFailed, now: float) -> Step:
     """End the launch for a GPU fault. The group stays wanted; its GPUs are checked before the next claim."""
-    launch, why = group.launch, f"{failed.cause}: {failed.evidence}"
+    launch = group.launch
+    why = f"{failed.cause}: {failed.evidence}"
     end = ev.StopLaunch(launch, failed.grace) if failed.grace > 0 else ev.KillLaunch(launch, failed.cause)
     return _ended(group, now, failed.cause, failed.evidence), (
         end,
@@ -356,7 +357,8 @@ def _device_end(group: Group, failed: ev.DeviceFailed, now: float) -> Step:
 
 def _explained(group: Group, failed: ev.DeviceFailed) -> Step:
     """Correct the notice and the failure count when a GPU fault is reported after the exit that it caused (R8)."""
-    last, what = group.failures[-1:], traits(failed.cause)
+    last = group.failures[-1:]
+    what = traits(failed.cause)
     explained = replace(
         group,
         end_reason=failed.cause,

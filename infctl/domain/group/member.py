@@ -92,8 +92,10 @@ def step(member: Member, event: MemberEvent, now: float) -> Step:
 
 def _of_launch(member: Member, event: MemberEvent) -> Step:
     """Handle an event of the current launch."""
-    launch, phase = member.launch, member.phase
-    alive, there = phase in ALIVE, phase in ALIVE or phase is Phase.LEAVING
+    launch = member.launch
+    phase = member.phase
+    alive = phase in ALIVE
+    there = phase in ALIVE or phase is Phase.LEAVING
     match event:
         case ev.PartSpawned() if phase is Phase.SPAWNING:
             return replace(member, phase=Phase.LOADING), (ev.AwaitPart(launch), ev.SayPart(launch, "loading"))
@@ -210,7 +212,8 @@ def _probed(member: Member, reached: bool, why: str) -> Step:
 
 
 def _timer(member: Member, name: str) -> Step:
-    launch, phase = member.launch, member.phase
+    launch = member.launch
+    phase = member.phase
     if name == "load" and phase in (Phase.SPAWNING, Phase.LOADING):
         return _end(member, Cause.LOAD_TIMEOUT, describe_load_timeout(member.load))
     if name == "leave" and phase is Phase.LEAVING:
@@ -225,7 +228,8 @@ def _timer(member: Member, name: str) -> Step:
 def _end(member: Member, reason: str, evidence: str, fault: str = "") -> Step:
     """End the launch for a local failure: emit the kill and the notice in one step."""
     ended, effects = _kill(replace(member, end_evidence=evidence), reason)
-    kill, said = effects[0], ev.Announce("part.failed", member.launch, f"{reason}: {evidence}")
+    kill = effects[0]
+    said = ev.Announce("part.failed", member.launch, f"{reason}: {evidence}")
     return replace(ended, fault_pending=True), (kill, ev.WriteFault(member.launch, reason, evidence, fault), said)
 
 

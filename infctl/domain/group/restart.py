@@ -90,7 +90,8 @@ def verdict(policy: RestartPolicy, failures: Failures, launch: str, reason: str 
     vain = len(failures.vain)
     if vain > min(policy.attempts, policy.change_attempts):
         return GiveUp(f"{_describe(policy, failures.vain)} that a restart does not fix")
-    count, own = len(failures.at), len(failures.own)
+    count = len(failures.at)
+    own = len(failures.own)
     if count > policy.attempts:
         return GiveUp(_describe(policy, failures.at))
     if own > policy.own_attempts:

@@ -151,7 +151,8 @@ def measure(objectives: Sequence[Objective], damages: Sequence[FaultImpact], now
         within = [one for one in damages if one.at_ms >= now_ms - objective.window * 1000.0]
         counted = [(one, *_count(own, one)) for one in within]
         spent = sorted((Spent(one, bad) for one, _, bad in counted if bad), key=lambda s: (-s.bad, -s.damage.at_ms))
-        total, bad = sum(total for _, total, _ in counted), sum(bad for _, _, bad in counted)
+        total = sum(total for _, total, _ in counted)
+        bad = sum(bad for _, _, bad in counted)
         found.append(ObjectiveResult(own, total, bad, tuple(spent)))
     return found
 

@@ -131,7 +131,8 @@ class CallObject:
             self.done = char == "}"
             return True
         if self._next == "value" or (self._next == "key" and char == '"'):
-            self._value, self._word = JsonValue(), ""
+            self._value = JsonValue()
+            self._word = ""
             return False
         self.done = True
         return False
@@ -139,21 +140,24 @@ class CallObject:
     def _ended(self) -> None:
         """Finish a key or a value."""
         if self._next == "key":
-            self._key, self._next = _string(self._word), ":"
+            self._key = _string(self._word)
+            self._next = ":"
             self._in_arguments = not self._found and self._key in ("arguments", "parameters")
             self._found = self._found or self._in_arguments
             self.other = self.other or self._key not in ("name", "arguments", "parameters", "type", "id")
         else:
             if self._key == "name" and self.name is None:
                 self.name = _string(self._word)
-            self._next, self._in_arguments = "key", False
+            self._next = "key"
+            self._in_arguments = False
         self._value = None
 
     def arguments(self) -> str:
         """Return the new argument text verbatim, or `{}` at the end of a call without arguments."""
         if self.done and not self._found:
             return "{}"
-        fresh, self._fresh = self._fresh, ""
+        fresh = self._fresh
+        self._fresh = ""
         return fresh
 
 

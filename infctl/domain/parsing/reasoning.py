@@ -89,7 +89,8 @@ def opened_by(form: ReasoningFormat, prompt: str, continued: str = "") -> bool:
 
     `continued` is the start of the response, if the client supplied one.
     """
-    began, ended = continued.rfind(form.opening), continued.rfind(form.closing)
+    began = continued.rfind(form.opening)
+    ended = continued.rfind(form.closing)
     if began != ended:
         return began > ended
     end = prompt.rstrip()
@@ -130,7 +131,8 @@ class ReasoningParser:
             return "", ""
         if not self.thinking:
             return "", self._take_text()
-        text, form = self._text, self._form
+        text = self._text
+        form = self._form
         marks = [mark for mark in (form.closing, form.broken_off_by) if mark]
         found = min(((at, mark) for mark in marks if (at := text.find(mark)) >= 0), default=None)
         if found is None:
@@ -145,9 +147,11 @@ class ReasoningParser:
     def _begun(self) -> bool:
         """Decide whether reasoning has started; return False while the text may still become its opening marker."""
         while True:
-            text, opening = self._text.lstrip(), self._form.opening
+            text = self._text.lstrip()
+            opening = self._form.opening
             if text.startswith(opening):
-                self.opened, self._text = True, text[len(opening) :]
+                self.opened = True
+                self._text = text[len(opening) :]
             elif opening.startswith(text):
                 return False
             else:
@@ -160,5 +164,6 @@ class ReasoningParser:
         return (rest, "") if self.thinking or (self.thinking is None and self.opened) else ("", rest)
 
     def _take_text(self) -> str:
-        rest, self._text = self._text, ""
+        rest = self._text
+        self._text = ""
         return rest

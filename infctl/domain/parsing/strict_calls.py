@@ -29,7 +29,8 @@ class CallSyntax:
     style: str = "json"
 
 
-_NAME, _ARGUMENTS = '{"name":"', '", "arguments":'
+_NAME = '{"name":"'
+_ARGUMENTS = '", "arguments":'
 _QWEN = CallSyntax("<tool_call>", "\n" + _NAME, _ARGUMENTS, "}\n</tool_call>")
 _QWEN_XML = CallSyntax("<tool_call>\n<function=", "", ">\n", "\n</function>\n</tool_call>", style="qwen_xml")
 _DSML = CallSyntax('<｜DSML｜invoke name="', "", '">\n', "</｜DSML｜invoke>", style="deepseek_xml")

@@ -78,7 +78,8 @@ class ToolCallParser:
         return True
 
     def _plain(self, out: list[Delta]) -> bool:
-        text, marks = self._text, _marks(self._form)
+        text = self._text
+        marks = _marks(self._form)
         found = marks.search(text) if marks else None
         if found is None:
             keep = max((overlap(text, mark) for mark in self._form.openings + self._form.fillers), default=0)
@@ -89,7 +90,8 @@ class ToolCallParser:
         shown = text[: found.start()].rstrip()
         out.append(("text", shown))
         if found[0] in self._form.openings:
-            self._gap, self._unmarked = text[len(shown) : found.end()], False
+            self._gap = text[len(shown) : found.end()]
+            self._unmarked = False
             self._state = self._call if self._form.ours else self._defer
             if not self._form.ours:
                 self._text = text[found.start() :]
@@ -104,7 +106,8 @@ class ToolCallParser:
 
     def _call(self, out: list[Delta]) -> bool:
         """Parse the start of a call."""
-        text, form = self._text.lstrip(), self._form
+        text = self._text.lstrip()
+        form = self._form
         if not text:
             return False
         if form.separator == "," and text[0] in "[]":
@@ -117,7 +120,8 @@ class ToolCallParser:
         if text[0] == "{":
             self._gap += self._text[: len(self._text) - len(text)]
             self._text = text
-            self._object, self._shown = CallObject(), False
+            self._object = CallObject()
+            self._shown = False
             self._state = self._in_object
             return True
         end = text.find(form.after_name) if form.after_name else -1
@@ -156,7 +160,8 @@ class ToolCallParser:
         return True
 
     def _in_value(self, out: list[Delta]) -> bool:
-        value, before = self._value, self._value.held
+        value = self._value
+        before = self._value.held
         end = value.take(self._text, 0)
         fresh = before + self._text[:end]
         if self._shown:

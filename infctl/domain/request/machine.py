@@ -181,7 +181,9 @@ def _dequeue(request: Request, now: float) -> Step:
 
 
 def _chosen(request: Request, event: ev.WorkerChosen, now: float) -> Step:
-    epoch, launch, prefill = event.epoch, event.launch, event.prefill
+    epoch = event.epoch
+    launch = event.launch
+    prefill = event.prefill
     if not _searching(request, epoch):
         if _live(request, epoch, launch):
             return request, ()

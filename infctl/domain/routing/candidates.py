@@ -107,7 +107,9 @@ class Candidates:
             )
             named = [e for e in self.endpoints if pin in ("", e.group)]
             known = _remember(self._able, key, able(named, alike, last_resort=last_resort))
-        launches, groups, length = wanted.exclude_launches, wanted.exclude_groups, wanted.context_length
+        launches = wanted.exclude_launches
+        groups = wanted.exclude_groups
+        length = wanted.context_length
         if isinstance(known, NoRoute) or not (launches or groups or length > self.shortest):
             return known
         left = [e for e in known if e.launch not in launches and e.group not in groups and e.context_length >= length]

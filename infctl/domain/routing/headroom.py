@@ -37,7 +37,8 @@ def headroom(carriers: Iterable[GroupUsage]) -> Headroom:
     by_model: dict[str, list[GroupUsage]] = defaultdict(list)
     for one in carriers:
         by_model[one.model].append(one)
-    survives, longest = True, 0.0
+    survives = True
+    longest = 0.0
     for groups in by_model.values():
         lost = max(groups, key=lambda one: (one.tokens, one.streams, one.places))
         left = list(groups)

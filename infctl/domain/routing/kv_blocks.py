@@ -50,7 +50,8 @@ class KvBlocks:
         self, pages: Sequence[int], parent: int | None, ids: Sequence[int], page_size: int, space: int, tier: str
     ) -> list[int] | None:
         """Add pages and return the blocks that are new; None if their `parent` is unknown."""
-        block, lead = 0, array("q")
+        block = 0
+        lead = array("q")
         if parent is not None:
             if (found := self._anchors.get(parent) or self._search(parent)) is None:
                 return None
@@ -62,7 +63,8 @@ class KvBlocks:
         runs[pages[0]] = run
         self.tokens += len(every)
         self._anchor(pages[-1], run, len(pages))
-        ends, added = self._ends.setdefault(tier, {}), []
+        ends = self._ends.setdefault(tier, {})
+        added = []
         for number, block in enumerate(run.blocks, 1):
             here = ends.setdefault(pages[(number * BLOCK - len(lead) - 1) // page_size], [])
             if (block := block ^ space) not in here:
@@ -74,7 +76,9 @@ class KvBlocks:
 
     def remove(self, pages: Sequence[int], tier: str) -> list[int]:
         """Remove pages from a tier, and return the blocks that are now in none."""
-        runs, ends, gone = self._runs.get(tier, {}), self._ends.get(tier, {}), []
+        runs = self._runs.get(tier, {})
+        ends = self._ends.get(tier, {})
+        gone = []
         for page in runs.keys() & pages:
             self._drop(runs.pop(page))
         for page in ends.keys() & pages:

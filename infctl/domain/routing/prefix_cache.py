@@ -32,8 +32,11 @@ class PrefixCache:
 
     def match(self, blocks: Sequence[int], space: int = 0, guess: int = 0) -> int:
         """Count the leading blocks that are cached in the namespace `space`. A right `guess` saves the search."""
-        sent, reported = self._sent, self.reported
-        low, high, at = 0, len(blocks), guess - 1 if guess else 0
+        sent = self._sent
+        reported = self.reported
+        low = 0
+        high = len(blocks)
+        at = guess - 1 if guess else 0
         while low < high:
             if (key := blocks[at] ^ space) in reported or key in sent:
                 low = at + 1
@@ -72,7 +75,8 @@ class PrefixCache:
 
     def retention(self, now: float) -> float:
         """Estimate for how many seconds an unused block stays; infinite while there is room."""
-        sent, crowded = self._sent, CROWDED * self.capacity
+        sent = self._sent
+        crowded = CROWDED * self.capacity
         if sent and (len(sent) >= crowded or len(self.reported) >= crowded):
             return now - next(iter(sent.values()))
         return math.inf

@@ -42,7 +42,8 @@ def _pools(s: Snapshot) -> Iterator[Alert]:
             roles.setdefault(endpoint.pool, []).append(endpoint.role)
     wanted = {group.pool for group in s.groups.values()}
     for name, pool in s.pools.items():
-        ready, least = strength(roles.get(name, ())), max(1, pool.min_ready)
+        ready = strength(roles.get(name, ()))
+        least = max(1, pool.min_ready)
         if name in wanted and ready < least:
             tone = Tone.WARN if ready else Tone.BAD
             yield Alert(tone, f"pool/{name}", f"{ready} ready, {least} needed" if ready else "no ready groups")

@@ -18,7 +18,8 @@ _BAR = 8
 
 
 def _with_group(document: Doc, _: datetime) -> str:
-    group, generation = document["status"]["group"] or "-", document["live"]["generation"]
+    group = document["status"]["group"] or "-"
+    generation = document["live"]["generation"]
     return f"{group}@{generation}" if generation else group
 
 
@@ -40,7 +41,8 @@ def _left(document: Doc, now: datetime) -> str:
 
 
 def _memory(document: Doc, _: datetime) -> str:
-    gpu, whole = document["live"], document["status"]["memoryBytes"]
+    gpu = document["live"]
+    whole = document["status"]["memoryBytes"]
     if gpu is None or gpu.memory_used is None or not whole:
         return f"-/{size(whole)}"
     return f"{bar(gpu.memory_used / whole, _BAR)} {size(gpu.memory_used)}"
@@ -63,7 +65,8 @@ def _by(columns: Iterable[Column], sort_by: dict[str, str]) -> tuple[Column, ...
 
 
 _OF = {kind: {column.title: column for column in COLUMNS[kind]} for kind in (Kind.STREAM, Kind.GPU)}
-_STREAM, _GPU = _OF[Kind.STREAM], _OF[Kind.GPU]
+_STREAM = _OF[Kind.STREAM]
+_GPU = _OF[Kind.GPU]
 
 # NOTES comes early, so that a narrow terminal shows it
 GROUPS = sorted(COLUMNS[Kind.GROUP], key=lambda column: column.title not in ("NAME", "STATUS", "REASON", "NOTES"))

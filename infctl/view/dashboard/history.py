@@ -34,7 +34,8 @@ class History:
         for name in self.groups.keys() - s.groups.keys():
             del self.groups[name]
         for name in s.groups:
-            has, series = group_traffic(s, name), self.groups.get(name)
+            has = group_traffic(s, name)
+            series = self.groups.get(name)
             if series is None:
                 if not has.told:
                     continue

@@ -47,7 +47,8 @@ class LiveValues:
 
     def with_live_values(self, s: Snapshot, document: Doc, now: float) -> Doc:
         """Return the document with a `live` field added for streams and GPUs."""
-        kind, status = document["kind"], document["status"]
+        kind = document["kind"]
+        status = document["status"]
         if kind == "Stream":
             registered = s.generations.get(status["group"] or "")
             glance = self._streams.get(document["metadata"]["name"])

@@ -25,14 +25,16 @@ class Row:
     __slots__ = ("_text", "key", "of")
 
     def __init__(self, key: Key, of: Any) -> None:
-        self.key, self.of = key, of
+        self.key = key
+        self.of = of
         self._text = ""
 
     def take(self, of: Any) -> bool:
         """Update the row; return whether it changed."""
         if of == self.of:
             return False
-        self.of, self._text = of, ""
+        self.of = of
+        self._text = ""
         return True
 
     @property
@@ -86,7 +88,8 @@ class GpuRow(Row):
         return as_document(gpu_view(self.of))
 
     def _search_terms(self) -> Iterable[str]:
-        gpu, record = self.of, self.of.record
+        gpu = self.of
+        record = self.of.record
         return [
             *(gpu.node, gpu.state, gpu.reason, gpu.driver, *record.groups),
             *(record.uuid, record.pci, record.model, record.message, record.action),

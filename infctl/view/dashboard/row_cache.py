@@ -41,7 +41,8 @@ class StreamRows:
             yield any(updated)
 
     def _take(self, s: Snapshot, name: str) -> bool:
-        row, record = self._rows.get(name), s.streams.get(name)
+        row = self._rows.get(name)
+        record = s.streams.get(name)
         if row is not None and record is not None:
             return row.take(record)
         if record is not None:
@@ -82,7 +83,8 @@ class GpuRows:
             yield any(updated)
 
     def _take(self, s: Snapshot, node: str) -> bool:
-        gpus, rows = gpus_of(s, node), self._rows.get(node, [])
+        gpus = gpus_of(s, node)
+        rows = self._rows.get(node, [])
         if [gpu.name for gpu in gpus] == [row.name for row in rows]:
             updated = [row.take(gpu) for row, gpu in zip(rows, gpus, strict=True)]
             return any(updated)

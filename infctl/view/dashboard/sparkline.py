@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 BARS = "▁▂▃▄▅▆▇█"
-FULL, EMPTY = "█", "░"
+FULL = "█"
+EMPTY = "░"
 
 
 def spark(values: Sequence[float], width: int) -> str:

@@ -79,7 +79,9 @@ def _facts(s: Snapshot) -> Iterator[tuple[str, str]]:
     waiting_text = f"{waiting} waiting for a slot, " if waiting else ""
     running = sum(gateway.streams for gateway in s.gateways.values()) - waiting
     queued = sum(gateway.queued for gateway in s.gateways.values())
-    rate, first, between = 0.0, 0.0, 0.0
+    rate = 0.0
+    first = 0.0
+    between = 0.0
     for gateway in s.gateways.values():
         for load in gateway.launches.values():
             rate += load.tokens_per_s
@@ -143,7 +145,9 @@ class RecoveryStats:
 
 
 def recovered(s: Snapshot) -> RecoveryStats:
-    gaps, again, lost = [], 0, 0
+    gaps = []
+    again = 0
+    lost = 0
     for event in s.events.values():
         if event.kind == "stream.resumed":
             gaps.append(_number(event.fields.get("frozen_ms")))

@@ -44,7 +44,8 @@ class PageContext:
 
         Includes events by `actor`, events of `faults`, and fault notices and suspicions of the `lost` launches.
         """
-        subjects, fault_ids = frozenset((own, *others)), frozenset(f for f in faults if f)
+        subjects = frozenset((own, *others))
+        fault_ids = frozenset(f for f in faults if f)
         launches = frozenset(launch for launch in lost if launch)
         found = [
             e

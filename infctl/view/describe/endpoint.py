@@ -16,16 +16,16 @@ def describe(ctx: PageContext, name: str) -> Page:
     fault = s.faults.get((name, e.launch))
     page = Page(f"endpoint/{name}", e.state.capitalize(), Tone.GOOD, "accepting new requests")
     if fault:
-        page.tone, page.why = Tone.BAD, f"but launch {e.launch} has ended ({fault.reason}); gateways ignore it"
+        page.tone = Tone.BAD
+        page.why = f"but launch {e.launch} has ended ({fault.reason}); gateways ignore it"
     elif e.generation < floor:
-        page.tone, page.why = (
-            Tone.BAD,
-            f"but its generation {e.generation} is superseded by {floor}; gateways ignore it",
-        )
+        page.tone = Tone.BAD
+        page.why = f"but its generation {e.generation} is superseded by {floor}; gateways ignore it"
     elif e.state != "ready":
         few = e.state == "suspect"
         takes = "accepts new requests only as a last resort" if few else "not accepting new requests"
-        page.tone, page.why = Tone.WARN, f"{takes}; running requests continue"
+        page.tone = Tone.WARN
+        page.why = f"{takes}; running requests continue"
     live = ctx.live_streams(launch=e.launch)
     page.fact("Group", e.group, f"pool {e.pool}", f"node {e.node}")
     page.fact("Generation", str(e.generation), f"latest registered: {floor}" if floor else "")

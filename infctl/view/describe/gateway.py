@@ -22,15 +22,19 @@ def describe(ctx: PageContext, name: str) -> Page:
     overdue = silent is not None and silent > GATEWAY_SILENT
     page = Page(f"gateway/{name}", "Ready", Tone.GOOD, f"serving {count(g.streams, 'stream')}")
     if g.replaced_by:
-        page.state, page.why = "Replaced", f"by gateway/{g.replaced_by}; finishing {count(g.streams, 'stream')}"
+        page.state = "Replaced"
+        page.why = f"by gateway/{g.replaced_by}; finishing {count(g.streams, 'stream')}"
     elif g.drained:
-        page.state, page.tone = gateway_phase(ctx.snapshot, name), Tone.WARN
+        page.state = gateway_phase(ctx.snapshot, name)
+        page.tone = Tone.WARN
         page.step("It fails /ready, and serves what still arrives.", "infctl undrain", f"gateway/{name}")
     if overdue:
-        page.state, page.tone = "Silent", Tone.WARN
+        page.state = "Silent"
+        page.tone = Tone.WARN
         page.why = f"no report for {duration(silent or 0.0)}, although its lease is alive"
     elif table_age > _STALE_AFTER:
-        page.tone, page.why = Tone.WARN, f"but its routing table is {duration(table_age)} old"
+        page.tone = Tone.WARN
+        page.why = f"but its routing table is {duration(table_age)} old"
     page.fact("URL", g.url)
     admin = str(g.stats.get("admin") or "")
     page.fact("Admin", admin)

@@ -31,7 +31,8 @@ def describe(ctx: PageContext, name: str) -> Page:
 
 
 def describe_gpu(ctx: PageContext, gpu: Gpu) -> Page:
-    s, record = ctx.snapshot, gpu.record
+    s = ctx.snapshot
+    record = gpu.record
     address = f"gpu/{gpu.name}"
     page = Page(address, gpu.state, _TONES.get(gpu.state, Tone.BAD), _why(gpu))
     page.fact("Node", gpu.node, f"index {gpu.index}" if gpu.index is not None else "")
@@ -77,7 +78,8 @@ def finding_rows(ctx: PageContext, findings: list[FindingView]) -> list[tuple[st
 
 def _group(ctx: PageContext, gpu: Gpu, group: str) -> tuple[str, ...]:
     s = ctx.snapshot
-    generation, spec = s.generations.get(group), s.groups.get(group)
+    generation = s.generations.get(group)
+    spec = s.groups.get(group)
     launch = generation.launch if generation else ""
     return (
         group,
@@ -104,7 +106,8 @@ def _rank(ctx: PageContext, gpu: Gpu, group: str) -> str:
 
 
 def _advise(ctx: PageContext, page: Page, gpu: Gpu) -> None:
-    record, word = gpu.record, short_name(gpu.name)
+    record = gpu.record
+    word = short_name(gpu.name)
     if not gpu.heard:
         page.step("Its current state is unknown. Check the node:", "infctl describe", f"node/{gpu.node}")
         return

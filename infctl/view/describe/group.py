@@ -46,7 +46,9 @@ _HOST_HEADS = ("HOST", "NODE-RANK", "STATE", "RANKS", "PID", "GPUS", "SINCE")
 
 def describe(ctx: PageContext, name: str) -> Page:
     s = ctx.snapshot
-    spec, status, generation = s.groups.get(name), s.group_status.get(name), s.generations.get(name)
+    spec = s.groups.get(name)
+    status = s.group_status.get(name)
+    generation = s.generations.get(name)
     endpoint = s.endpoints.get(name)
     node = spec.node if spec else (status.node if status else "")
     page = _headline(ctx, name, spec, status)
@@ -182,7 +184,8 @@ def _log_location(ctx: PageContext, group: str, how: str, launch: str, node: str
     fault = ctx.snapshot.faults.get((group, launch))
     kind, _, by = fault.by.partition("/") if fault else ("", "", "")
     if kind == "node" and by != node:
-        node, how = by, f"--host {by} {how}"
+        node = by
+        how = f"--host {by} {how}"
     command = f"infctl logs group/{group} {how}"
     return f"engine log: {command} (logs/{launch}.log under the daemon's stateDir on {node})."
 
@@ -278,7 +281,9 @@ def _advise(
 
 def _advise_on_spec(ctx: PageContext, page: Page, spec: GroupSpec) -> None:
     """Say what the controller will do with the group, or how to make it run its latest spec."""
-    s, name, pool = ctx.snapshot, spec.name, f"pool/{spec.pool}"
+    s = ctx.snapshot
+    name = spec.name
+    pool = f"pool/{spec.pool}"
     on_drained_node = name in s.holds and s.holds[name].by.startswith("node/")
     if spec.template_hash and spec.pool not in s.pools:
         page.step("Its pool was deleted, so the controller drains and removes it.", "infctl controller status")

@@ -16,7 +16,9 @@ PARTS = ("GROUP", "OWNER", "NODE-RANK", "STATE", "RANKS", "PID", "SINCE", "LAUNC
 
 def describe(ctx: PageContext, name: str) -> Page:
     s = ctx.snapshot
-    lease, status, spec = s.node_leases.get(name), s.node_status.get(name), s.node_specs.get(name)
+    lease = s.node_leases.get(name)
+    status = s.node_status.get(name)
+    spec = s.node_specs.get(name)
     groups = groups_on(s, name)
     owned = [group for group in groups if s.groups[group].node == name]
     parts = guests(s, name)
@@ -81,7 +83,8 @@ def _gpus(ctx: PageContext, page: Page, name: str) -> None:
 
 
 def _part(ctx: PageContext, group: str, one: HostPart) -> tuple[str, ...]:
-    generation, part = ctx.snapshot.generations.get(group), one.part
+    generation = ctx.snapshot.generations.get(group)
+    part = one.part
     return (
         group,
         spec.node if (spec := running_spec(ctx.snapshot, group)) else "-",

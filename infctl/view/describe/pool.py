@@ -87,7 +87,8 @@ def describe(ctx: PageContext, name: str) -> Page:
 def _replicas(ctx: PageContext, page: Page, name: str) -> None:
     """Add what the controller reports about the pool."""
     s = ctx.snapshot
-    status, roles = s.pool_status.get(name), s.pools[name].roles
+    status = s.pool_status.get(name)
+    roles = s.pools[name].roles
     if awaits_controller(s, name):
         page.fact("Spec", "the controller has not seen the latest change yet")
     if status is None:
@@ -126,7 +127,8 @@ def _list_nodes(hosts: tuple[Host, ...]) -> str:
 
 def _groups_table(ctx: PageContext, page: Page, groups: list[str]) -> None:
     """Add the table of groups. NOTES appears only if one is outdated or a spare."""
-    s, heads = ctx.snapshot, ("GROUP", "STATE", "REASON", "NODE", "GEN", "LAUNCH")
+    s = ctx.snapshot
+    heads = ("GROUP", "STATE", "REASON", "NODE", "GEN", "LAUNCH")
     notes = {g: ",".join(["outdated"] * is_outdated(s, g) + ["spare"] * is_spare(s, g)) for g in groups}
     if any(notes.values()):
         page.table("Groups", (*heads, "NOTES"), [(*_row(ctx, g), notes[g] or "-") for g in groups], right="GEN")
@@ -150,7 +152,8 @@ def _state(ready: int, needed: int) -> tuple[str, Tone]:
 
 def _row(ctx: PageContext, name: str) -> tuple[str, ...]:
     s = ctx.snapshot
-    status, generation = s.group_status.get(name), s.generations.get(name)
+    status = s.group_status.get(name)
+    generation = s.generations.get(name)
     node = s.groups[name].node
     heard = ctx.node_is_live(node)
     return (

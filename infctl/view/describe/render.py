@@ -22,7 +22,8 @@ _EMPTY: Line = ()
 
 def page_lines(page: Page, width: int) -> Iterator[Line]:
     """Render the page; a `width` of 0 disables wrapping."""
-    address, state = flat(page.address), flat(page.state)
+    address = flat(page.address)
+    state = flat(page.state)
     head = f"{address}  {state}"
     first, *rest = hang(head, f": {flat(page.why)}" if page.why else "", "  ", width)
     if first.startswith(head):

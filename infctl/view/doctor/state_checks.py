@@ -46,7 +46,8 @@ class LeaseSample:
 
 def check_clocks(samples: Iterable[ClockSample], asked: int) -> Iterator[Check]:
     """Check for clock skew. `asked` is the number of clocks, including unreachable ones."""
-    heard, off = 0, False
+    heard = 0
+    off = False
     for sample in samples:
         heard += 1
         least = abs(sample.skew) - sample.unsure

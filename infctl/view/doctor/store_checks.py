@@ -11,10 +11,12 @@ from infctl.adapters.etcd_binary import QUOTA_BYTES, EtcdBinary
 from infctl.ports.store import StoreStatus
 from infctl.view.doctor.cluster_report import Check
 
-SLOW_MS, TOO_SLOW_MS = 100.0, 1000.0
+SLOW_MS = 100.0
+TOO_SLOW_MS = 1000.0
 NO_JOURNAL, FULL = 0.6, 0.8  # shares of the quota; above the first, gateways stop journalling streams
 CROWDED, LONG_HISTORY = 0.25, 10_000  # a share of the quota, and revisions
-SOON, NOW = timedelta(days=21), timedelta(days=3)
+SOON = timedelta(days=21)
+NOW = timedelta(days=3)
 
 
 @dataclass(frozen=True, slots=True)

@@ -66,7 +66,9 @@ def _nodes(s: Snapshot) -> list[m.NodeView]:
 
 
 def _node(s: Snapshot, name: str, groups: list[str]) -> m.NodeView:
-    lease, status, spec = s.node_leases.get(name), s.node_status.get(name), s.node_specs.get(name)
+    lease = s.node_leases.get(name)
+    status = s.node_status.get(name)
+    spec = s.node_specs.get(name)
     cordoned = spec.cordoned if spec else False
     phase = "NotResponding" if lease is None else node_phase(s, name, groups)
     reason = "LeaseGone" if lease is None else (spec.reason if spec and cordoned else "")
@@ -183,7 +185,9 @@ def _groups(s: Snapshot) -> list[m.GroupView]:
 
 
 def _group(s: Snapshot, name: str) -> m.GroupView:
-    spec, status, generation = s.groups.get(name), s.group_status.get(name), s.generations.get(name)
+    spec = s.groups.get(name)
+    status = s.group_status.get(name)
+    generation = s.generations.get(name)
     endpoint = s.endpoints.get(name)
     faults = sorted((f for (g, _), f in s.faults.items() if g == name), key=lambda f: f.at_ms)
     wanted = s.spec_revisions.get(name)

@@ -88,7 +88,9 @@ class DocumentTracker:
                 names = set(group_workers(snapshot.gateways))
             names.update(name for name, _ in self._reported)
             self._place(snapshot)
-        waiting, most, keys = sorted(names), most or max(1, len(names)), self._keys()
+        waiting = sorted(names)
+        most = most or max(1, len(names))
+        keys = self._keys()
         for first in range(0, len(waiting), most):
             some = waiting[first : first + most]
             old = {key: told for name in some for key in keys(name) if (told := self._reported.get(key)) is not None}
@@ -153,7 +155,8 @@ class DocumentTracker:
         heard: set[str] = set()  # nodes whose lease appeared or expired
         affected: set[str] = set()  # groups whose change affects their nodes
         has_gateway_report = False
-        needed, own = NEEDS[self.kind], f"{self.kind.value}s"
+        needed = NEEDS[self.kind]
+        own = f"{self.kind.value}s"
         for parts in changed:
             if parts[0] not in needed:
                 continue

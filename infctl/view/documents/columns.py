@@ -63,7 +63,8 @@ def _message(title: str, key: str, most: int, *, wide: bool = False) -> Column:
 
 
 def _sentence(document: Doc) -> str:
-    reason, message = document["status"]["reason"] or "", document["status"]["message"] or ""
+    reason = document["status"]["reason"] or ""
+    message = document["status"]["message"] or ""
     return reason_and_message(reason, message) or "-"
 
 
@@ -93,7 +94,8 @@ def _of_roles(title: str, count: Callable[[Doc], int]) -> Column:
 
 
 def _pool_message(status: Doc) -> str:
-    rollout, roles = status["rollout"], status["roles"].items()
+    rollout = status["rollout"]
+    roles = status["roles"].items()
     if rollout is None:
         return "-"
     parts = [rollout["message"] if rollout["observedSpec"] else "waiting for the controller"]

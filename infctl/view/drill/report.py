@@ -99,7 +99,8 @@ class DrillReportView(View, frozen=True, kw_only=True, tag_field="kind", tag="Dr
 
 def report(outcome: Outcome) -> DrillReportView:
     """Build the report. Its name ends in the start time, so the runs of a drill sort chronologically."""
-    drill, facts = outcome.drill, outcome.facts
+    drill = outcome.drill
+    facts = outcome.facts
     began = datetime.fromtimestamp(outcome.began, UTC)
     answers = facts.answers
     return DrillReportView(

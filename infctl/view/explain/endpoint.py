@@ -51,7 +51,8 @@ def signals(s: Snapshot, group: str) -> list[Signal]:
 
 def _of_group(s: Snapshot, group: str) -> Iterator[Signal]:
     """Yield the signals that do not depend on an endpoint."""
-    spec, hold = s.groups.get(group), s.holds.get(group)
+    spec = s.groups.get(group)
+    hold = s.holds.get(group)
     if spec is None:
         yield Signal("NotWanted", "it has no spec: it was deleted or never applied",
                      clears="a spec is applied", command="infctl apply -f GROUP.yaml")  # fmt: skip
@@ -62,7 +63,8 @@ def _of_group(s: Snapshot, group: str) -> Iterator[Signal]:
     elif spec.pool not in s.pools:
         yield Signal("PoolMissing", f"pool/{spec.pool} does not exist", clears="that pool is applied",
                      command="infctl apply -f POOL.yaml")  # fmt: skip
-    generation, endpoint = s.generations.get(group), s.endpoints.get(group)
+    generation = s.generations.get(group)
+    endpoint = s.endpoints.get(group)
     old = endpoint is None or (generation is not None and endpoint.generation < generation.generation)
     if generation is not None and generation.fenced and old:
         yield Signal("Fenced", f"generation {generation.generation} of {generation.launch} was set by an operator",
@@ -79,8 +81,10 @@ def _of_group(s: Snapshot, group: str) -> Iterator[Signal]:
 
 
 def _of_endpoint(s: Snapshot, endpoint: EndpointRecord) -> Iterator[Signal]:
-    group, launch = endpoint.group, endpoint.launch
-    generation, status = s.generations.get(group), s.group_status.get(group)
+    group = endpoint.group
+    launch = endpoint.launch
+    generation = s.generations.get(group)
+    status = s.group_status.get(group)
     if fault := s.faults.get((group, launch)):
         yield _fault(fault)
     if generation is not None and endpoint.generation < generation.generation and generation.launch != launch:
@@ -143,7 +147,9 @@ def _fault(fault: FaultNotice) -> Signal:
 
 def _without_endpoint(s: Snapshot, group: str, explained: bool) -> Iterator[Signal]:
     """Yield the signals for a group that has no published endpoint."""
-    spec, status, generation = s.groups.get(group), s.group_status.get(group), s.generations.get(group)
+    spec = s.groups.get(group)
+    status = s.group_status.get(group)
+    generation = s.generations.get(group)
     if spec is None:
         return
     if spec.node not in s.node_leases:

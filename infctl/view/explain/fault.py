@@ -23,7 +23,8 @@ from infctl.view.state.snapshot import Snapshot
 from infctl.view.tones import Tone
 
 MAX_EVENTS = 40
-_RESUMED, _FAILED = "stream.resumed", "stream.failed"
+_RESUMED = "stream.resumed"
+_FAILED = "stream.failed"
 
 
 def is_known(s: Snapshot, name: str) -> bool:
@@ -86,7 +87,8 @@ def _streams(ctx: PageContext, page: Page, events: list[Doc], ids: frozenset[str
     by_type: dict[str, list[Doc]] = {}
     for event in events:
         by_type.setdefault(event["status"]["type"], []).append(event)
-    resumed, failed = by_type.get(_RESUMED, []), by_type.get(_FAILED, [])
+    resumed = by_type.get(_RESUMED, [])
+    failed = by_type.get(_FAILED, [])
     touched = {e["status"]["subject"].partition("/")[2] for e in events if e["status"]["subject"].startswith("stream/")}
     costs = _costs(ctx.snapshot, ids)
     if not touched:
@@ -128,7 +130,8 @@ def _at(values: Sequence[float], share: float) -> float:
 
 
 def _row(event: Doc, first: Doc, ctx: PageContext) -> tuple[str, ...]:
-    at, status = event["metadata"]["createdAt"] or "", event["status"]
+    at = event["metadata"]["createdAt"] or ""
+    status = event["status"]
     said = reason_and_message(status["reason"] or "", status["message"] or "")
     return (
         clock(at, ctx.now),

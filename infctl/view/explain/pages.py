@@ -17,14 +17,19 @@ from infctl.view.tones import Tone
 
 def endpoint(ctx: PageContext, group: str) -> Explanation:
     """Explain whether a group receives new requests."""
-    s, found = ctx.snapshot, signals(ctx.snapshot, group)
+    s = ctx.snapshot
+    found = signals(ctx.snapshot, group)
     page = Page(f"endpoint/{group}", "Routable", Tone.GOOD, "nothing recorded in etcd blocks routing")
     against = [one for one in found if not one.partial]
     if against:
-        page.state, page.tone, page.why = "NotRoutable", Tone.BAD, f"{against[0].name}: {against[0].says}"
+        page.state = "NotRoutable"
+        page.tone = Tone.BAD
+        page.why = f"{against[0].name}: {against[0].says}"
     elif found:
-        page.tone, page.why = Tone.WARN, f"but not for every request: {found[0].name}: {found[0].says}"
-    registered, there = s.generations.get(group), s.endpoints.get(group)
+        page.tone = Tone.WARN
+        page.why = f"but not for every request: {found[0].name}: {found[0].says}"
+    registered = s.generations.get(group)
+    there = s.endpoints.get(group)
     page.fact("Registered", *(f"generation {registered.generation}", f"launch {registered.launch}",
                               ctx.ago(registered.at)) if registered else ())  # fmt: skip
     page.fact("Endpoint", *(f"generation {there.generation}", f"launch {there.launch}", there.state, there.url)
@@ -36,7 +41,8 @@ def endpoint(ctx: PageContext, group: str) -> Explanation:
 
 def node(ctx: PageContext, name: str) -> Explanation:
     """Explain whether a node accepts launches, and which of its groups receive no requests."""
-    s, found = ctx.snapshot, list(_of_node(ctx, name))
+    s = ctx.snapshot
+    found = list(_of_node(ctx, name))
     phase = node_phase(s, name) if name in s.node_leases else "NotResponding"
     page = Page(f"node/{name}", phase, Tone.GOOD, "nothing recorded in etcd blocks launches")
     if found:
@@ -55,8 +61,10 @@ def node(ctx: PageContext, name: str) -> Explanation:
 
 
 def _of_node(ctx: PageContext, name: str) -> Iterator[Signal]:
-    s, address = ctx.snapshot, f"node/{name}"
-    spec, status = s.node_specs.get(name), s.node_status.get(name)
+    s = ctx.snapshot
+    address = f"node/{name}"
+    spec = s.node_specs.get(name)
+    status = s.node_status.get(name)
     if name not in s.node_leases:
         yield Signal("NotHeard", "the daemon's lease has expired; engines may still be running",
                      clears="infctl-noded runs there and reaches etcd",

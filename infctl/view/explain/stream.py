@@ -151,7 +151,8 @@ def _elsewhere(ctx: PageContext, r: StreamRecord) -> list[tuple[str, str, str]]:
     pools = {pool.name for pool in s.pools.values() if pool.model == r.model}
     rows = []
     for group in sorted(g.name for g in s.groups.values() if g.pool in pools):
-        endpoint, against = s.endpoints.get(group), [one for one in signals(s, group) if not one.partial]
+        endpoint = s.endpoints.get(group)
+        against = [one for one in signals(s, group) if not one.partial]
         why = ""
         if endpoint is None or against:
             why = f"{against[0].name}: {against[0].says}" if against else "it has no endpoint"

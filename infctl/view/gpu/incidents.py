@@ -86,7 +86,8 @@ def _document(info: IncidentInfo) -> dict[str, Any]:
 
 
 def describe(info: IncidentInfo, now: datetime) -> Page:
-    finding, gpu = info.finding, info.gpu
+    finding = info.finding
+    gpu = info.gpu
     tone = Tone.BAD if class_weight(finding.fault_class) >= class_weight("drain_reset") else Tone.WARN
     page = Page(f"incident/{info.id}", finding.key or "unknown", tone, finding.evidence)
     page.fact("Node", info.node, f"boot {info.boot_id}" if info.boot_id else "")

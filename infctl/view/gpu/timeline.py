@@ -16,7 +16,8 @@ from infctl.view.state.gpus import Gpu
 from infctl.view.state.snapshot import Snapshot
 
 _ENDS = ("launch.failed", "fault.written")
-_LEFT, _RESUMED = "stream.migrating", "stream.resumed"
+_LEFT = "stream.migrating"
+_RESUMED = "stream.resumed"
 EARLY = 30.0  # seconds by which a gateway may notice a failed launch before its daemon reports it
 _SEEN = tuple(f"{how} " for how in (Break.EOF, Break.RESET, Break.REFUSED, Break.FROZEN))
 
@@ -52,7 +53,8 @@ def _moves(events: list[Doc], direct: list[Doc], ids: frozenset[str]) -> list[Do
     first: dict[str, str] = {}  # time of each fault's first event
     ends: dict[str, str] = {}
     for event in direct:
-        said, at = event["status"], event["metadata"]["createdAt"] or ""
+        said = event["status"]
+        at = event["metadata"]["createdAt"] or ""
         first.setdefault(said["faultId"], at)
         if said["type"] in _ENDS and said["faultId"] in ids:
             ends.setdefault(said["fields"].get("launch", ""), first[said["faultId"]])
@@ -63,7 +65,8 @@ def _moves(events: list[Doc], direct: list[Doc], ids: frozenset[str]) -> list[Do
 
 def _since(event: Doc, ends: dict[str, str]) -> bool:
     """Return whether the stream left a failed launch after the fault's first sign and names no other fault."""
-    said, launch = event["status"], event["status"]["fields"].get("launch", "")
+    said = event["status"]
+    launch = event["status"]["fields"].get("launch", "")
     if launch not in ends or said["faultId"]:
         return False
     early = EARLY if (said["message"] or "").startswith(_SEEN) else 0.0

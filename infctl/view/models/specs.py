@@ -267,7 +267,8 @@ def _plain(one: ObjectiveRecord) -> PlainObjectiveView:
 
 
 def pool_spec(pool: PoolSpec) -> PoolSpecView:
-    roles, rollout = {name: role_spec(role) for name, role in pool.roles.items()}, pool.rollout
+    roles = {name: role_spec(role) for name, role in pool.roles.items()}
+    rollout = pool.rollout
     policy = RolloutPolicyView(
         max_surge=rollout.max_surge,
         max_unavailable=rollout.max_unavailable,
@@ -300,7 +301,9 @@ def pool_spec(pool: PoolSpec) -> PoolSpecView:
 
 
 def role_spec(role: RoleSpec) -> RoleSpecView:
-    group, placement, scale = group_spec(role.template), role.placement, role.autoscale
+    group = group_spec(role.template)
+    placement = role.placement
+    scale = role.autoscale
     return RoleSpecView(
         replicas=role.replicas,
         spares=role.spares,
@@ -329,7 +332,8 @@ def role_spec(role: RoleSpec) -> RoleSpecView:
 
 
 def group_spec(spec: GroupSpec) -> GroupSpecView:
-    restart, drain = spec.restart, spec.drain
+    restart = spec.restart
+    drain = spec.drain
     return GroupSpecView(
         pool=spec.pool,
         node=spec.node,

@@ -35,7 +35,8 @@ class ControllerView(View, frozen=True, kw_only=True, tag_field="kind", tag="Con
 
 
 def controller_view(s: Snapshot) -> ControllerView:
-    leader, pause = s.leader, s.pause
+    leader = s.leader
+    pause = s.pause
     return ControllerView(
         api_version=API_VERSION,
         state="paused" if pause else "no-leader" if leader is None else "blocked" if leader.blocked else "running",

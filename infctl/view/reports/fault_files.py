@@ -74,7 +74,8 @@ def fault_files(s: Snapshot, name: str, now: datetime, hide: BundleRedactor) -> 
     events = led_to(s, ids)
     notices = sorted((one for one in s.faults.values() if one.fault_id in ids), key=lambda one: one.at_ms)
     launches = {one.launch: one.group for one in notices} | _ended(events)
-    groups, streams = set(launches.values()), _streams(s, events, launches)
+    groups = set(launches.values())
+    streams = _streams(s, events, launches)
     s = replace(s, streams={
         name: with_fields(one, principal=hide.person(one.principal)) if one.principal else one
         for name, one in sorted(s.streams.items()) if name in streams

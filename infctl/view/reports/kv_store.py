@@ -60,7 +60,10 @@ def as_documents(reports: Sequence[KvStoreReportView]) -> dict[str, Any]:
 
 
 def describe(report: KvStoreReportView, *, verified: bool, cleaned: bool) -> Page:
-    pool, spec, status, held = report.metadata.name, report.spec, report.status, report.status.contents
+    pool = report.metadata.name
+    spec = report.spec
+    status = report.status
+    held = report.status.contents
     page = Page(f"pool/{pool}", "unreadable", Tone.BAD, status.problem or "", eventful=False)
     page.fact("Folder", status.folder)
     page.fact("Limits", size(spec.size_mib * 2**20), f"unused for {duration(spec.max_age_seconds)}")

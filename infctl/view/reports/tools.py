@@ -65,7 +65,8 @@ def as_documents(entries: Iterable[ToolEntry], revision: int | None, data: ToolD
 
 
 def _view(entry: ToolEntry, data: ToolData) -> ToolExecutionView:
-    record, execution = entry.record, entry.record.execution
+    record = entry.record
+    execution = entry.record.execution
     return ToolExecutionView(
         api_version=API_VERSION,
         metadata=Metadata(name=str(entry.key), created_at=record.created_at),
@@ -89,7 +90,8 @@ def _view(entry: ToolEntry, data: ToolData) -> ToolExecutionView:
 
 def describe(entry: ToolEntry, data: ToolData | None) -> Page:
     """`data` is None if the user may not read it."""
-    record, key = entry.record, str(entry.key)
+    record = entry.record
+    key = str(entry.key)
     page = Page(key, entry.state.value, *_MEANING[entry.state], eventful=False)
     page.fact("Tool", record.execution.name, "idempotent" if record.execution.idempotent else "")
     page.fact("Arguments", data.arguments if data else "hidden from your role")

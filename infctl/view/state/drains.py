@@ -15,7 +15,9 @@ AT_REST = frozenset({"idle", "drained", "failed"})  # no process runs on any hos
 
 def group_phase(s: Snapshot, name: str) -> str:
     """Return the phase that the owner reported, refined by a drain and by the state of its endpoint."""
-    status, hold, endpoint = s.group_status.get(name), s.holds.get(name), s.endpoints.get(name)
+    status = s.group_status.get(name)
+    hold = s.holds.get(name)
+    endpoint = s.endpoints.get(name)
     if status is None:
         return ""
     if hold is not None and hold.state == "drained" and status.phase == "idle":
@@ -40,7 +42,8 @@ def state_text(phase: str | None, owner_heard: bool | None) -> str:
 
 def group_created(s: Snapshot, name: str) -> str:
     """Return when the group was created; for one from 0.1.0, the earliest time that is still known."""
-    spec, generation = s.groups.get(name), s.generations.get(name)
+    spec = s.groups.get(name)
+    generation = s.generations.get(name)
     if spec is not None and spec.created_at:
         return spec.created_at
     return (generation.created_at or generation.at) if generation else ""
@@ -48,7 +51,8 @@ def group_created(s: Snapshot, name: str) -> str:
 
 def group_restarts(s: Snapshot, name: str) -> int | None:
     """Return the number of launches after the first; a daemon of 0.1.0 counts only since its own start."""
-    status, generation = s.group_status.get(name), s.generations.get(name)
+    status = s.group_status.get(name)
+    generation = s.generations.get(name)
     if generation is None or not generation.created_at:
         return status.restarts if status else None
     return generation.restarts if generation.created_at == group_created(s, name) else 0

@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from infctl.store.records import GroupSpec, Host, RankPart
 from infctl.view.state.snapshot import Snapshot
 
-ABSENT, UNREACHABLE = "absent", "unreachable"
+ABSENT = "absent"
+UNREACHABLE = "unreachable"
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +42,8 @@ def running_spec(s: Snapshot, group: str) -> GroupSpec | None:
 
 def host_parts(s: Snapshot, group: str) -> list[HostPart]:
     """Return the hosts of the registered launch by node rank; empty for a single-host group."""
-    spec, generation = running_spec(s, group), s.generations.get(group)
+    spec = running_spec(s, group)
+    generation = s.generations.get(group)
     if spec is None or len(spec.placement) == 1:
         return []
     known = s.parts.get(generation.launch, {}) if generation else {}

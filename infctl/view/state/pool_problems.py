@@ -51,7 +51,8 @@ def controller_problems(s: Snapshot) -> Iterator[Problem]:
 
 def pool_problems(s: Snapshot, name: str, outdated: Sequence[str]) -> Iterator[Problem]:
     """Yield the pool's failing, slow, unplaced and `outdated` groups, and a rollout that needs an operator."""
-    pool, status = f"pool/{name}", s.pool_status.get(name)
+    pool = f"pool/{name}"
+    status = s.pool_status.get(name)
     if failing := failing_groups(s, name):
         yield Problem(
             "requests", pool, f"requests fail on {some_of(failing)}", f"infctl logs group/{failing[0]}", bad=True

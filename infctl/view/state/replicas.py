@@ -40,7 +40,8 @@ def has_old_template(s: Snapshot, name: str) -> bool:
 
 def _target(s: Snapshot, name: str) -> str:
     """Return the template hash that the pool's groups should have, even if the controller is behind; "": unknown."""
-    pool, status = s.pools.get(name), s.pool_status.get(name)
+    pool = s.pools.get(name)
+    status = s.pool_status.get(name)
     reverted = status is not None and status.state in REVERTED
     if pool and not reverted and awaits_controller(s, name) and _REDACTED not in msgspec.json.encode(pool):
         return template_hash(pool)
@@ -49,13 +50,15 @@ def _target(s: Snapshot, name: str) -> str:
 
 def awaits_controller(s: Snapshot, name: str) -> bool:
     """Return whether the pool has templates and the controller has not reported on its latest spec."""
-    pool, status = s.pools.get(name), s.pool_status.get(name)
+    pool = s.pools.get(name)
+    status = s.pool_status.get(name)
     return bool(pool and pool.roles) and (status is None or status.spec_revision < s.pool_revisions.get(name, 0))
 
 
 def runs_old_spec(s: Snapshot, name: str) -> bool:
     """Return whether a restart would change what the group runs."""
-    spec, status = s.groups.get(name), s.group_status.get(name)
+    spec = s.groups.get(name)
+    status = s.group_status.get(name)
     if spec is None or status is None or not status.launch_hash or spec.pool not in s.pools:
         return False
     pool = pool_for_revision(s.pools[spec.pool], s.pool_status.get(spec.pool), spec.template_hash)

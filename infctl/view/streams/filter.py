@@ -58,7 +58,8 @@ class StreamFilter:
 
     def keeps(self, document: Doc, groups: frozenset[str] | None, now: datetime) -> bool:
         """Return whether a stream's document matches."""
-        name, status = document["metadata"]["name"], document["status"]
+        name = document["metadata"]["name"]
+        status = document["status"]
         record = StreamRecord(
             stream=name, parent=request_of(name), owner="", term=0, attempt=0, state=status["phase"],
             group=status["group"] or "", contract=status["contract"] or "", principal=status["client"] or "",

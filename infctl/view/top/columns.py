@@ -41,7 +41,8 @@ def _of(title: str, used: str, whole: str, *, memory: bool = False) -> Column:
     """Make a column of fractions such as `3/12`; unknown values are dashes."""
 
     def cell(document: Doc, now: datetime) -> str:
-        first, second = document["status"][used], document["status"][whole]
+        first = document["status"][used]
+        second = document["status"][whole]
         if memory:
             return f"{size(first)}/{size(second)}" if first is not None else f"-/{size(second)}"
         return f"{'-' if first is None else first}/{'-' if second is None else second}"

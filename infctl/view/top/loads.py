@@ -197,7 +197,9 @@ def group_load(s: Snapshot, name: str) -> Doc:
 
 
 def _group(s: Snapshot, name: str) -> GroupLoad:
-    has, spec, endpoint = group_traffic(s, name), s.groups.get(name), s.endpoints.get(name)
+    has = group_traffic(s, name)
+    spec = s.groups.get(name)
+    endpoint = s.endpoints.get(name)
     status = GroupLoadStatus(
         phase=group_phase(s, name).capitalize() or None,
         owner_heard=reported.node in s.node_leases if (reported := s.group_status.get(name)) else None,
@@ -223,7 +225,8 @@ def _nodes(s: Snapshot, live: Live) -> list[View]:
     for group, spec in s.groups.items():
         owned.setdefault(spec.node, []).append(group_traffic(s, group))
     for name in sorted({*s.node_leases, *s.node_status, *s.node_specs}):
-        groups, has = on_node.get(name, []), owned.get(name, [])
+        groups = on_node.get(name, [])
+        has = owned.get(name, [])
         gpus = live[name].gpus if name in live and live[name].gpus else None
         status = NodeLoadStatus(
             phase=node_phase(s, name, groups) if name in s.node_leases else "NotResponding",
@@ -277,7 +280,8 @@ def _gateways(s: Snapshot, live: Live) -> list[View]:
     for name, g in sorted(merge_workers(s.gateways).items()):
         loads = [load for worker in workers[name] for load in worker.launches.values()]
         admission = g.stats.get("admission")
-        kept_out, counters = g.stats.get("quarantined"), g.stats.get("counters")
+        kept_out = g.stats.get("quarantined")
+        counters = g.stats.get("counters")
         status = GatewayLoadStatus(
             streams=g.streams,
             queued=g.queued,

@@ -39,7 +39,8 @@ class Hurt:
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def hurt(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Hurt]:
     async with running(tmp_path_factory.mktemp("cluster"), sim=("--sim-decode-seconds", "0.02")) as cluster:
-        seen, rank = [Seen() for _ in range(STREAMS)], await cluster.rank("a", 1)
+        seen = [Seen() for _ in range(STREAMS)]
+        rank = await cluster.rank("a", 1)
         asking = [asyncio.create_task(watch(cluster.url, body(PROMPT, tokens=400), one, group="a")) for one in seen]
         await until(lambda: all(len(one.ids) >= 30 for one in seen), 30, "all have 30 tokens")
         rank.kill()
@@ -51,7 +52,8 @@ async def hurt(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Hurt]:
 async def test_all_that_is_known_of_a_fault_fits_into_one_file_and_no_prompt_with_it(
     hurt: Hurt, tmp_path: Path
 ) -> None:
-    fault, path = hurt.notice.fault_id, tmp_path / "it.tar.gz"
+    fault = hurt.notice.fault_id
+    path = tmp_path / "it.tar.gz"
     streams = {f"stream/{one.stream}" for one in hurt.seen}
 
     async def told() -> bool:

@@ -72,7 +72,8 @@ async def test_who_comes_back_after_the_end_gets_the_rest_of_every_answer(cluste
     whole = joined(await read_async(cluster.url, "completion"))
     async with proxy_to(cluster.url.removeprefix("http://")) as line:
         async with AsyncClient(f"http://{line.endpoint}") as client:
-            chunks, stream = [], client.completion(**ASKED["completion"])
+            chunks = []
+            stream = client.completion(**ASKED["completion"])
             async for chunk in stream:
                 chunks.append(chunk)
                 if len(chunks) == 20:

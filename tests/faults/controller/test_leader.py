@@ -32,7 +32,8 @@ async def after(cluster: TemplatedCluster, kind: str, count: int) -> None:
 async def lose_leader(cluster: TemplatedCluster, how: signal.Signals, *, expire: bool) -> None:
     """Bring the leader back once another has taken over. Without `expire`, its lease is revoked to save time."""
     node = await cluster.leader()
-    daemon, key = cluster.daemons[node], await cluster.store.get(cluster.keys.controller_leader)
+    daemon = cluster.daemons[node]
+    key = await cluster.store.get(cluster.keys.controller_leader)
     assert key is not None
     daemon.signal(how)
     if not expire:

@@ -78,7 +78,8 @@ async def test_a_group_across_hosts_leaves_a_drained_member(tmp_path: Path) -> N
         role = RoleSpec(replicas=1, template=template, placement=Placement(hosts=2, use_gpus=False))
         await cluster.apply_pool(1, roles={"unified": role})
         (old,) = (await cluster.settled()).values()
-        member, stream = old.hosts[1].node, await held_stream(cluster, old.name)
+        member = old.hosts[1].node
+        stream = await held_stream(cluster, old.name)
         async with ready_counts(cluster) as counts:
             code, out, err = await cluster.cli("drain", f"node/{member}", "--yes")
             assert code == 0, out + err

@@ -26,7 +26,9 @@ from tests.support.stream_client import body, until
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 
-HEAD, BODY, SLOW = 2.0, 1.0, 2.0
+HEAD = 2.0
+BODY = 1.0
+SLOW = 2.0
 
 
 def keys(folder: Path, *entries: dict[str, Any]) -> Path:
@@ -42,7 +44,9 @@ def keys(folder: Path, *entries: dict[str, Any]) -> Path:
     return file
 
 
-AMY, BOB, BOSS = {"name": "amy", "key": "amy-1"}, {"name": "bob", "key": "bob-1"}, {"name": "boss", "key": "boss-1"}
+AMY = {"name": "amy", "key": "amy-1"}
+BOB = {"name": "bob", "key": "bob-1"}
+BOSS = {"name": "boss", "key": "boss-1"}
 EVERY = (AMY, BOB, {**BOSS, "operator": True})
 
 
@@ -109,7 +113,8 @@ async def test_a_key_opens_the_gateway_and_only_its_own_streams(cluster: Cluster
 
 
 async def test_keys_are_exchanged_and_limited_without_a_restart(cluster: Cluster) -> None:
-    url, folder = f"{cluster.url}/v1/models", cluster.folder
+    url = f"{cluster.url}/v1/models"
+    folder = cluster.folder
 
     async def answers(key: str, status: int, **more: Any) -> None:
         async def does() -> bool:
@@ -152,7 +157,9 @@ async def test_keys_are_exchanged_and_limited_without_a_restart(cluster: Cluster
 async def gaps(answer: aiohttp.ClientResponse, tokens: int) -> list[float]:
     """Seconds between the frames of a stream that is read to its end, the shortest first; a frame may carry several
     tokens, and does where somebody was busy."""
-    came, line, position = [], b"", 0
+    came = []
+    line = b""
+    position = 0
     async for line in answer.content:
         if line.startswith(b"id: "):
             came.append(time.monotonic())
@@ -165,7 +172,8 @@ async def test_who_is_slow_is_let_go_and_slows_nobody(cluster: Cluster) -> None:
     """500 heads without an end, bodies that never come, and a client that reads nothing; beside them one that does."""
     at = re.search(r"//(.+):(\d+)", cluster.url)
     assert at
-    host, port = at[1], int(at[2])
+    host = at[1]
+    port = int(at[2])
     head = b"POST /v1/completions HTTP/1.1\r\nhost: x\r\nauthorization: Bearer amy-1\r\n"
     async with stream(cluster.url, "bob-1", tokens=200) as answer:
         alone = await gaps(answer, 200)

@@ -202,7 +202,8 @@ async def test_a_launch_whose_key_changed_is_dropped_and_never_shown(cluster: Cl
 
 async def test_after_all_that_the_cluster_still_serves(cluster: Cluster) -> None:
     """Runs last in this file, on the same engine: nothing above may have hurt it."""
-    before, now = await cluster.status("a"), await cluster.endpoint("a")
+    before = await cluster.status("a")
+    now = await cluster.endpoint("a")
     assert now
     (await cluster.tree("a"))[0].kill()
     (after,) = await cluster.ready("a", above=now.generation)

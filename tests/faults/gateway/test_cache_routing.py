@@ -71,7 +71,8 @@ async def caught_up(cluster, group, sender, follower):
 
 
 async def feed(cluster, group, key=None, query=""):
-    endpoint, secret = await cluster.endpoint(group), await cluster.one(cluster.keys.secret(group), Secret)
+    endpoint = await cluster.endpoint(group)
+    secret = await cluster.one(cluster.keys.secret(group), Secret)
     url = f"{endpoint.read_api}/v1/groups/{group}/launches/{endpoint.launch}/kv{query}"
     async with (
         aiohttp.ClientSession() as http,
@@ -81,7 +82,8 @@ async def feed(cluster, group, key=None, query=""):
 
 
 async def test_later_turns_stay_with_their_group_and_operators_see_why(cluster):
-    prompt, before = fresh(), await scrape(cluster.admin)
+    prompt = fresh()
+    before = await scrape(cluster.admin)
     await ask(cluster, prompt, group="c")
     seen, choice = await ask(cluster, prompt + fresh(60))
     assert (choice.group, choice.by, choice.cached, seen.cached) == ("c", "cache", 640, 640)
@@ -155,7 +157,8 @@ async def test_routing_goes_on_by_history_without_the_daemon_and_the_next_one_re
 
 
 async def test_a_replay_goes_to_the_survivor_with_the_longest_prefix_as_planned(cluster):
-    prompt, seen = fresh(1280), Seen()
+    prompt = fresh(1280)
+    seen = Seen()
     await ask(cluster, prompt[:256], group="b")
     await ask(cluster, prompt[:1024], group="c")
     victim = (await cluster.tree("a"))[0]

@@ -60,7 +60,8 @@ async def test_a_grammar_is_promised_once_the_pool_can_lose_any_group(stage):
 
 async def test_a_penalty_from_the_models_defaults_is_replayed(stage):
     fields = {**ABLE, "sampling_defaults": {"repetition_penalty": 1.05}}
-    first, second = await stage.add(**fields), await stage.add(**fields)
+    first = await stage.add(**fields)
+    second = await stage.add(**fields)
     chat = {"messages": [{"role": "user", "content": "a"}], "max_tokens": 8}
     _, task = await held(stage, first, chat, "/v1/chat/completions")
     await stage.kill(first)
@@ -70,7 +71,9 @@ async def test_a_penalty_from_the_models_defaults_is_replayed(stage):
 
 @pytest.mark.parametrize("fields", [{"regex": "a+"}, {"frequency_penalty": 1}, {"temperature": 1, "seed": 5}])
 async def test_a_replay_passes_over_a_group_without_the_capability(stage, fields):
-    first, unable, able = await stage.add(**ABLE), await stage.add(), await stage.add(**ABLE)
+    first = await stage.add(**ABLE)
+    unable = await stage.add()
+    able = await stage.add(**ABLE)
     _, task = await held(stage, first, body(tokens=8, **fields))
     await stage.kill(first)
     assert is_whole(await task) and not unable.generated
@@ -102,7 +105,8 @@ def withdrawn(stage):
 async def test_a_pairs_tokens_wait_for_the_prefill_workers_receipt(stage):
     first = await stage.add(**ABLE)
     name, task = await held(stage, first, GRAMMAR)
-    prefill, decode_ = await stage.add(**ABLE, role="prefill"), await stage.add(**ABLE, role="decode")
+    prefill = await stage.add(**ABLE, role="prefill")
+    decode_ = await stage.add(**ABLE, role="decode")
     prefill.hold()
     await stage.kill(first)
 
@@ -140,7 +144,8 @@ async def test_a_request_that_is_not_streamed_starts_again(stage, why):
 
 
 async def test_a_request_is_not_restarted_once_a_reader_has_seen_its_tokens(stage):
-    first, second = await stage.add(), await stage.add()
+    first = await stage.add()
+    second = await stage.add()
     name, task = await held(stage, first, WHOLE)
     seen = Seen(headers={"x-infctl-request-id": name})
     reader = asyncio.create_task(come_back(stage.cluster.url, seen))

@@ -112,7 +112,8 @@ async def test_the_sync_client_reads_on_over_a_killed_rank(cluster: Cluster) -> 
 
 async def test_the_client_lives_through_keep_alives_of_a_frozen_rank(cluster: Cluster) -> None:
     rank, tokens = await cluster.rank("a", 1), 300  # six seconds: the freeze may come late
-    expected, heard = Heard(), Heard()
+    expected = Heard()
+    heard = Heard()
     whole = asyncio.create_task(talk(cluster, expected, "b", max_tokens=tokens))
     task = asyncio.create_task(talk(cluster, heard, "a", max_tokens=tokens))
     raw = asyncio.create_task(_raw(cluster, "a", tokens))

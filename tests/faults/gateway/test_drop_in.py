@@ -22,7 +22,8 @@ CONFIG = {"streamIds": "on-request", "acceptAnyModel": True, "keepAliveSeconds":
 CONFIG["limits"] = {"stallSeconds": 60, "leaseTtlSeconds": 90}  # no stream leaves a worker that a test has stopped
 ENGINE = ("--sim-decode-seconds", "0.01", "--enable-lora", "--lora-paths", "sql=/adapters/sql")
 QUICK = {"restart": {"firstDelaySeconds": 0.3, "maxDelaySeconds": 0.3, "attempts": 1000}}
-COMPLETIONS, CHAT = "/v1/completions", "/v1/chat/completions"
+COMPLETIONS = "/v1/completions"
+CHAT = "/v1/chat/completions"
 
 
 def bodies(tokens, **more):
@@ -72,12 +73,14 @@ def text_of(frames):
 
 
 async def test_line_parsers_survive_a_migration(cluster, http):
-    requests, rank = bodies(300, stream=True), await cluster.rank("a", 0)
+    requests = bodies(300, stream=True)
+    rank = await cluster.rank("a", 0)
 
     async def start(group):
         return [await http.post(path, json=body, headers={"x-infctl-group": group}) for path, body in requests.items()]
 
-    references, streams = await start("b"), await start("a")
+    references = await start("b")
+    streams = await start("a")
     rank.kill()
     for stream, reference in zip(streams, references, strict=True):
         assert text_of(parse_lines(await stream.read())) == text_of(parse_lines(await reference.read()))
@@ -87,7 +90,8 @@ async def test_line_parsers_survive_a_migration(cluster, http):
 @pytest.mark.parametrize("behind_nginx", [False, True])
 async def test_keep_alives_arrive_at_once_and_line_parsers_survive_them(cluster, http, tmp_path, behind_nginx):
     """The worker is stopped, so nothing follows the keep-alive that could push it out of a buffer."""
-    rank, pinned = await cluster.rank("b", 0), {"x-infctl-group": "b"}
+    rank = await cluster.rank("b", 0)
+    pinned = {"x-infctl-group": "b"}
     async with (
         nginx(tmp_path, cluster.url) if behind_nginx else contextlib.nullcontext(cluster.url) as url,
         aiohttp.ClientSession(url, headers=pinned) as client,

@@ -77,8 +77,11 @@ def assert_whole(seen: Seen, expected: Seen) -> None:
 
 
 async def test_a_killed_rank_is_told_in_numbers_and_in_logs_and_no_prompt_is(cluster: Cluster) -> None:
-    prompt, node = "Sesame opens the mountain", await address(cluster.store, cluster.keys)
-    before, gateway_then, node_then = await cluster.endpoint("a"), await scrape(cluster.admin), await scrape(node)
+    prompt = "Sesame opens the mountain"
+    node = await address(cluster.store, cluster.keys)
+    before = await cluster.endpoint("a")
+    gateway_then = await scrape(cluster.admin)
+    node_then = await scrape(node)
     rank = await cluster.rank("a", 1)
     assert before
     seen, task = await start(cluster, TOKENS, at=30, prompt=prompt)
@@ -89,14 +92,16 @@ async def test_a_killed_rank_is_told_in_numbers_and_in_logs_and_no_prompt_is(clu
 
     async def counted() -> bool:
         """Both count a moment after what they count can be seen."""
-        streams, restarts = (await scrape(cluster.admin)).since(gateway_then), (await scrape(node)).since(node_then)
+        streams = (await scrape(cluster.admin)).since(gateway_then)
+        restarts = (await scrape(node)).since(node_then)
         return bool(
             streams.get(("infctl_gateway_ended_streams_total", "completed"))
             and restarts.get(("infctl_node_restart_seconds_count",))
         )
 
     await until(counted, 30, "the end of the stream and the restart are counted")
-    gateway_now, node_now = await scrape(cluster.admin), await scrape(node)
+    gateway_now = await scrape(cluster.admin)
+    node_now = await scrape(node)
     assert {metric.name for one in (GATEWAY, PROCESS, OURS) for metric in one} <= gateway_now.families
     assert {metric.name for one in (NODE, PROCESS, OURS) for metric in one} <= node_now.families
     told = gateway_now.since(gateway_then)

@@ -22,7 +22,9 @@ from tests.support.stream_client import until
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 
-CHAT, RESPONSES, MESSAGES = "/v1/chat/completions", "/v1/responses", "/v1/messages"
+CHAT = "/v1/chat/completions"
+RESPONSES = "/v1/responses"
+MESSAGES = "/v1/messages"
 CONTEXT = 1000
 LIMITS = {"maxCount": 4, "maxBytes": 2_000_000, "maxPixels": 1_000_000, "maxTotalPixels": 2_000_000}
 CAT, DOG = picture(1), picture(2)  # 12 tokens each
@@ -99,7 +101,8 @@ async def answer(http, path, body, **headers):
     """Return the text and the prompt's length."""
     response = await http.post(path, json=body, headers=headers)
     assert response.status_code == 200, response.text
-    got, usage = response.json(), response.json()["usage"]
+    got = response.json()
+    usage = response.json()["usage"]
     if path == CHAT:
         return got["choices"][0]["message"]["content"], usage["prompt_tokens"]
     if path == RESPONSES:
@@ -124,7 +127,8 @@ async def test_each_api_shows_the_model_its_image(http, site, path, in_result):
 
 
 async def test_images_as_clients_encode_them(http):
-    cat, wrapped = await answer(http, CHAT, chat(image(CAT))), base64.encodebytes(CAT).decode()
+    cat = await answer(http, CHAT, chat(image(CAT)))
+    wrapped = base64.encodebytes(CAT).decode()
     bare = base64.urlsafe_b64encode(CAT).decode().rstrip("=")
     for part in (image(f"data:image/jpeg;base64,{wrapped}"), image(bare), {"type": "image_url", "image_url": bare}):
         assert await answer(http, CHAT, chat(part)) == cat
@@ -183,7 +187,8 @@ async def test_a_placeholder_is_neither_typed_nor_generated(http):
 
 
 async def test_urls_are_fetched_only_from_listed_hosts(http, site):
-    allowed, cat = site.allowed, await answer(http, CHAT, chat(image(CAT)))
+    allowed = site.allowed
+    cat = await answer(http, CHAT, chat(image(CAT)))
     assert await answer(http, CHAT, chat(image(f"{allowed}/x?to=/cat"))) == cat
     for url, code in {
         f"{site.other}/cat": "media_not_allowed",

@@ -146,7 +146,8 @@ async def test_a_worker_dies_inside_reasoning_text_and_a_tool_call(cluster, http
         async with http.stream("POST", "/v1/messages", json=request, headers={"x-infctl-group": "slow"}) as response:
             await read(response, received[delta])
 
-    rank, streams = await cluster.rank("slow", 1), asyncio.gather(*map(stream, parts))
+    rank = await cluster.rank("slow", 1)
+    streams = asyncio.gather(*map(stream, parts))
     await until(lambda: all(received[delta].count(delta) > 8 for delta in parts), 60, "each is in its long block")
     rank.kill()
     await streams
@@ -164,7 +165,8 @@ async def test_another_gateway_continues_inside_a_tool_call(cluster, http):
         return (await cluster.get(admin + "/v1/status"))["routable"]
 
     await until(routes, 30, "gw2 routes")
-    received, resumable = bytearray(), {"x-infctl-resume": "on", "x-infctl-journal": "sync", "x-infctl-group": "slow"}
+    received = bytearray()
+    resumable = {"x-infctl-resume": "on", "x-infctl-journal": "sync", "x-infctl-group": "slow"}
     request = body(f"<think>So.</think>Yes.{call(LONG[:70])}", stream=True)
     async with http.stream("POST", "/v1/messages", json=request, headers=resumable) as response:
         await read(response, received, b"input_json_delta")

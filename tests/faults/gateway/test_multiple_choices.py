@@ -50,7 +50,8 @@ async def alone(cluster: Cluster, prompt: str, tokens: int, **more: Any) -> Seen
 
 async def test_every_answer_of_a_request_survives_a_killed_rank(cluster: Cluster) -> None:
     expected = await asyncio.gather(*(alone(cluster, prompt, TOKENS) for prompt in PROMPTS))
-    rank, heard = await cluster.rank("a", 1), Choices()
+    rank = await cluster.rank("a", 1)
+    heard = Choices()
     task = asyncio.create_task(listen(cluster.url, body(PROMPTS, TOKENS, n=2, logprobs=1), 6, heard, group="a"))  # type: ignore[arg-type]
     await until(lambda: len(heard.ids) == 6 and min(map(len, heard.ids.values())) >= 30, 20, "30 tokens each")
     rank.kill()
@@ -105,14 +106,16 @@ async def test_a_native_stream_keeps_the_log_probabilities_of_its_dead_worker(cl
         "top_logprobs_num": 2,
     }
     _, whole, _ = await post(cluster, "/generate", asked)
-    rank, frames = await cluster.rank("a", 1), 0
+    rank = await cluster.rank("a", 1)
+    frames = 0
     async with (
         aiohttp.ClientSession(read_bufsize=2**20) as http,
         http.post(f"{cluster.url}/generate", json={**asked, "stream": True}, headers={"x-infctl-group": "a"}) as answer,
     ):
         async for line in answer.content:
             if line.startswith(b"data: {"):
-                frames, data = frames + 1, line[6:]
+                frames = frames + 1
+                data = line[6:]
                 if frames == 5:
                     rank.kill()
     last = json.loads(data)

@@ -78,7 +78,8 @@ async def test_five_times_too_many_are_served_or_told_so_and_people_go_first(clu
     told = await asyncio.gather(*(client(kind) for kind in kinds))
     people = [one for seen, kind in zip(told, kinds, strict=True) if kind == "interactive" for one in seen]
     every = [one for seen in told for one in seen]
-    served, refused = [s for s in every if s[0] == 200], [s for s in every if s[0] != 200]
+    served = [s for s in every if s[0] == 200]
+    refused = [s for s in every if s[0] != 200]
     assert all(status == 200 for status, _, _ in people), "they go before all the others"
     assert len(served) > 3 * ROOM and refused
     assert all(status == 503 and int(after or 0) >= 1 for status, _, after in refused)
@@ -93,7 +94,8 @@ async def test_what_others_have_in_an_engines_queue_does_not_empty_the_line(
     (endpoint,) = await cluster.ready("a")
     secret = await cluster.one(cluster.keys.secret("a"), Secret)
     assert secret is not None
-    before, running = await _refusals(cluster), [Seen() for _ in range(ROOM // 2)]
+    before = await _refusals(cluster)
+    running = [Seen() for _ in range(ROOM // 2)]
     key = {"authorization": f"Bearer {secret.api_key}"}
 
     async def stranger() -> None:

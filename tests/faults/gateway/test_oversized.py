@@ -80,7 +80,8 @@ async def test_what_only_looks_large_is_served(stage: Stage) -> None:
 
 @pytest.mark.parametrize("field", ["image_data", "video_data", "audio_data"])
 async def test_media_cannot_name_a_file_or_another_host(stage: Stage, field: str) -> None:
-    engine, file = await stage.add(), str(stage.plain)
+    engine = await stage.add()
+    file = str(stage.plain)
     sources = [file, f"file://{file}", "../plain/tokenizer.json", "/abc/def", f"data:/../..{file},AAAA", "ftp://x/a"]
     sources += [
         f"http://{host}/a.png"
@@ -96,7 +97,8 @@ async def test_media_cannot_name_a_file_or_another_host(stage: Stage, field: str
 
 
 async def test_inline_media_and_allowed_urls_are_forwarded(stage: Stage) -> None:
-    engine, inline = await stage.add(), f"data:image/jpeg;base64,{JPEG}"
+    engine = await stage.add()
+    inline = f"data:image/jpeg;base64,{JPEG}"
     urls = ["https://CDN.example.com/a.png?b", "http://eu.media.example.com:81/a", "https://localhost:8443/a"]
     media = [*urls, inline, {"url": inline, "detail": "high"}]
     body = {"text": "x", "image_data": [*media, JPEG], "encoder_urls": [engine.record.url]}
@@ -106,14 +108,17 @@ async def test_inline_media_and_allowed_urls_are_forwarded(stage: Stage) -> None
 
 
 async def test_a_chat_takes_no_media_to_its_renderer(stage: Stage) -> None:
-    engine, image = await stage.add(), {"image_url": {"url": str(stage.plain)}}
+    engine = await stage.add()
+    image = {"image_url": {"url": str(stage.plain)}}
     await stage.post(CHAT, {"messages": [user([{"type": "text", "text": "x", **image}])], "image_data": "a.png"})
     assert engine.rendered == [{"messages": [user([{"type": "text", "text": "x"}])]}]
 
 
 @pytest.mark.parametrize(("flags", "status"), [((), 200), (("--media-url-hosts", ""), 400)])
 async def test_without_a_list_urls_pass_with_a_warning(stage: Stage, flags: tuple[str, ...], status: int) -> None:
-    engine, cluster, name = await stage.add(), stage.cluster, f"gw{status}"
+    engine = await stage.add()
+    cluster = stage.cluster
+    name = f"gw{status}"
     url, admin = await cluster.spawn_gateway(name, name, [stage.command[0], *flags])
 
     async def routes() -> bool:

@@ -17,7 +17,8 @@ from tests.support.stream_client import Seen, body, until, watch
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 
 MEMORY = 15_000
-PREFILLS, DECODES = ("p1", "p2"), ("d1", "d2")
+PREFILLS = ("p1", "p2")
+DECODES = ("d1", "d2")
 # so that both can be cut in two, also by a test that stood still for a moment
 SLOW = ("--sim-first-token-seconds", "0.5", "--sim-transfer-seconds", "3")
 # a decode worker that says so late that its partner is gone that nobody could wait for it

@@ -12,7 +12,8 @@ from tests.support.stream_client import until
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
 
-ONE, TWO = list(range(300, 700)), list(range(301, 701))
+ONE = list(range(300, 700))
+TWO = list(range(301, 701))
 
 
 async def generate(stage, ids, headers=None, **more):
@@ -61,7 +62,8 @@ async def test_bootstrap_room_selects_the_prefill_rank(stage):
 
 @pytest.mark.parametrize("other", [{"cache_salt": "t"}, {"extra_key": "k"}, {"image_data": "data:image/png;base64,AA"}])
 async def test_a_prefix_counts_only_for_requests_that_can_share_its_kv(stage, other):
-    idle, warm = await stage.add(), await stage.add()
+    idle = await stage.add()
+    warm = await stage.add()
     await generate(stage, ONE, {"x-infctl-group": warm.record.group}, cache_salt="s")
     await generate(stage, ONE, **{"cache_salt": "s", **other})
     await generate(stage, ONE, cache_salt="s")
@@ -69,7 +71,8 @@ async def test_a_prefix_counts_only_for_requests_that_can_share_its_kv(stage, ot
 
 
 async def test_a_least_loaded_pool_ignores_the_cache(stage):
-    idle, warm = await stage.add(pool="plain"), await stage.add(pool="plain")
+    idle = await stage.add(pool="plain")
+    warm = await stage.add(pool="plain")
     pool = PoolSpec(name="plain", model="tiny", routing="least-loaded")
     await generate(stage, ONE, {"x-infctl-group": warm.record.group})
     await generate(stage, ONE)

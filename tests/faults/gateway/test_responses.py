@@ -71,7 +71,9 @@ def check_events(events):
     """Check the numbers, order and indexes of a whole stream, and that it adds up to the response that it returns."""
     assert [event.sequence_number for event in events] == list(range(len(events)))
     assert [event.type for event in events[:2]] == ["response.created", "response.in_progress"]
-    final, done, open_ = events[-1].response, [], None
+    final = events[-1].response
+    done = []
+    open_ = None
     for event in events[2:-1]:
         EVENT.validate_python(event.to_dict())
         assert event.output_index == len(done)
@@ -80,7 +82,8 @@ def check_events(events):
             open_ = event.item.id
         elif event.type == "response.output_item.done":
             assert event.item.id == open_
-            done, open_ = [*done, event.item.to_dict()], None
+            done = [*done, event.item.to_dict()]
+            open_ = None
         else:
             assert event.item_id == open_
     assert done == [item.to_dict() for item in final.output] and final.id == events[0].response.id

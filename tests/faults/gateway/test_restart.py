@@ -30,13 +30,15 @@ class Site:
     """The processes of the gateway `edge`, whose three ports are fixed."""
 
     def __init__(self, workers: Engines) -> None:
-        self.workers, self.cluster = workers, workers.cluster
+        self.workers = workers
+        self.cluster = workers.cluster
         self.port, self.admin, self.peer = free_ports(3)
         self.url = f"http://127.0.0.1:{self.port}"
         self.processes: list[subprocess.Popen[bytes]] = []
 
     def spawn(self, *flags: str, config: str = "") -> subprocess.Popen[bytes]:
-        folder, name = self.cluster.folder, f"edge{len(self.cluster.processes)}"
+        folder = self.cluster.folder
+        name = f"edge{len(self.cluster.processes)}"
         (folder / f"{name}.yaml").write_text(f"name: edge\nstateDir: {folder}/edge\n{LIMITS}{config}")
         command = [str(BIN / "infctl-gateway"), "--config", f"{name}.yaml", "--listen", f"127.0.0.1:{self.port}"]
         command += ["--admin", f"127.0.0.1:{self.admin}", "--peer", f"127.0.0.1:{self.peer}"]
@@ -125,8 +127,10 @@ async def test_two_restarts_and_a_failed_start_under_load_fail_no_request(site: 
 
 
 async def test_streams_of_a_replaced_process_fail_over_resume_and_can_be_cancelled(site: Site, expected: str) -> None:
-    cluster, old = site.cluster, await site.start()
-    moved, cancelled = await LongStream(site.url).started(), await LongStream(site.url).started()
+    cluster = site.cluster
+    old = await site.start()
+    moved = await LongStream(site.url).started()
+    cancelled = await LongStream(site.url).started()
     seen = Seen()
     reader = asyncio.create_task(watch(site.url, body(tokens=LONG), seen, headers={"x-infctl-resume": "on"}))
     await until(lambda: seen.mark, 60, "a token")
@@ -150,7 +154,8 @@ async def test_streams_of_a_replaced_process_fail_over_resume_and_can_be_cancell
     assert await moved.task == expected
     assert ((await resumed).text, seen.broken, seen.error) == (expected, [], None)
     assert await exit_code(old) == 0
-    ended, relayed = await cluster.stream(moved.id), await cluster.stream(seen.stream)
+    ended = await cluster.stream(moved.id)
+    relayed = await cluster.stream(seen.stream)
     assert ended is not None and ended.migrations > 0
     assert relayed is not None and (relayed.owner, relayed.term) == (name, record.term), "it was not taken over"
 
@@ -216,7 +221,8 @@ async def test_a_drain_fails_readiness_keeps_serving_and_outlasts_a_restart(site
     ("fields", "why"), [({}, "cannot drain gateways"), ({"drained": False, "replaced_by": "x"}, "has been replaced")]
 )
 async def test_a_drain_that_nobody_would_execute_is_refused(workers: Engines, fields: dict[str, Any], why: str) -> None:
-    cluster, record = workers.cluster, GatewayRecord(gateway="other", incarnation="i", url="", **fields)
+    cluster = workers.cluster
+    record = GatewayRecord(gateway="other", incarnation="i", url="", **fields)
     lease = (await cluster.store.grant(120)).id
     await cluster.store.put(cluster.keys.gateway("other"), encode(record), lease=lease)
     code, _, err = await cluster.cli("drain", "gateway/other", "--yes")

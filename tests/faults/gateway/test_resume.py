@@ -79,14 +79,16 @@ async def test_a_client_that_drops_comes_back_within_the_grace_and_misses_nothin
 async def test_a_position_that_is_not_in_the_answer_is_a_conflict_or_a_rewind(cluster: Cluster) -> None:
     expected = await watch(cluster.url, body(tokens=40))
     seen = await cut_at(cluster.url, 40, 10)
-    known, seen.mark = seen.mark, f"{seen.position}-00000000"
+    known = seen.mark
+    seen.mark = f"{seen.position}-00000000"
     refused = await come_back(cluster.url, seen)
     assert refused.status == 409 and refused.error and refused.error["type"] == "conflict"
     rewound = Seen(headers=seen.headers, mark=seen.mark)
     await come_back(cluster.url, rewound, "?rewind=true")
     assert_whole(rewound, expected)
     assert rewound.headers["x-infctl-position"] == "0"
-    seen.mark, seen.error = known, None
+    seen.mark = known
+    seen.error = None
     assert_whole(await come_back(cluster.url, seen), expected)
     async with aiohttp.ClientSession() as http:
         async with http.get(f"{cluster.url}/v1/streams/{seen.stream}?stream=false") as answer:
@@ -98,7 +100,8 @@ async def test_a_position_that_is_not_in_the_answer_is_a_conflict_or_a_rewind(cl
 
 async def test_several_answers_go_on_from_where_each_of_them_was(cluster: Cluster) -> None:
     request = body(tokens=100, n=2, temperature=0.8, seed=7)
-    heard, marks = Choices(), [""]
+    heard = Choices()
+    marks = [""]
     async with aiohttp.ClientSession() as http:
         async with http.post(f"{cluster.url}/v1/completions", json=request, headers=RESUME) as answer:
             heard.headers = dict(answer.headers)

@@ -65,7 +65,8 @@ async def change(stage: Stage, engine: Engine, state: str) -> None:
 
 async def begin(stage: Stage, engine: Engine, after: int = 3) -> tuple[Seen, asyncio.Task[Seen]]:
     engine.hold(after)
-    seen, before = Seen(), len(engine.generated)
+    seen = Seen()
+    before = len(engine.generated)
     task = asyncio.create_task(watch(stage.cluster.url, body(tokens=10), seen, engine.record.group))
     await until(lambda: len(engine.generated) > before and len(seen.ids) == after, 60, "it has begun")
     return seen, task
@@ -183,7 +184,8 @@ async def test_the_load_report_counts_only_a_workers_own_failures(stage: Stage) 
     broken, refusing, good = [await stage.add() for _ in range(3)]
     broken.fails = refusing.refuses = True
     await watch(stage.cluster.url, body(tokens=2), group=refusing.record.group)
-    refusing.refuses, refusing.full = False, True
+    refusing.refuses = False
+    refusing.full = True
     assert (await watch(stage.cluster.url, body(tokens=2))).text == WORD * 2
     _, task = await begin(stage, good, 0)
 

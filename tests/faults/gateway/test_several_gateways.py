@@ -73,7 +73,8 @@ def assert_same(seen: Seen, expected: Seen) -> None:
 
 
 async def test_connections_that_break_at_every_group_at_once_make_nobody_a_suspect(pair: Pair) -> None:
-    cluster, url = pair.cluster, pair.urls[0]
+    cluster = pair.cluster
+    url = pair.urls[0]
     expected = await watch(url, body(tokens=TOKENS))
     begun = await asyncio.gather(*(begin(url, group) for group in GROUPS))
     gateway = cluster.processes["gateway"]
@@ -92,7 +93,8 @@ async def test_connections_that_break_at_every_group_at_once_make_nobody_a_suspe
 
 
 async def test_a_stream_goes_on_where_its_adapter_is(pair: Pair) -> None:
-    url, polite = pair.urls[0], {"lora_path": "polite"}
+    url = pair.urls[0]
+    polite = {"lora_path": "polite"}
     expected = await watch(url, body(tokens=TOKENS, **polite))
     assert expected.ids[:50] != (await watch(url, body(tokens=50))).ids
     seen, task = await begin(url, "a", **polite)

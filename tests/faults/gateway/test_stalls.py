@@ -31,7 +31,8 @@ async def shared(tmp_path_factory):
     sim = ("--sim-decode-seconds", "0.02", "--sim-prefill-rate", str(RATE), "--sim-first-use-seconds", str(PAUSE))
     chunks = {"a": "-1", "b": "128"}  # a prefills in one step, b in many
     own = {g: ("--sim-admin-port", str(ADMIN[g]), "--chunked-prefill-size", chunks[g]) for g in "ab"}
-    health, restart = {"hangSeconds": HANG, "warmup": False}, {"firstDelaySeconds": 0.2, "maxDelaySeconds": 0.2}
+    health = {"hangSeconds": HANG, "warmup": False}
+    restart = {"firstDelaySeconds": 0.2, "maxDelaySeconds": 0.2}
     async with running(tmp_path_factory.mktemp("stalls"), ()) as cluster:
         await cluster.apply_groups("ab", tp=2, sim=sim, own=own, health=health, restart=restart, enginePlugin=False)
         yield cluster
@@ -138,7 +139,8 @@ async def test_a_request_that_outlasts_the_hang_deadline_fails_and_costs_one_gro
 
 async def test_a_long_prompt_leaves_a_stopped_rank_which_keeps_its_launch_if_it_wakes_up(cluster):
     async with no_launch_ends(cluster):
-        rank, seen = await cluster.rank("a", 1), Seen()
+        rank = await cluster.rank("a", 1)
+        seen = Seen()
         rank.suspend()
         task = asyncio.create_task(watch(cluster.url, body(prompt_of(3), tokens=5), seen, group="a"))
 

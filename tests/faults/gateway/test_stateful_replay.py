@@ -24,7 +24,8 @@ SPEC = {
     "drain": {"handOverSeconds": 0.1},
     "pool": {"seedRequests": True},
 }
-CUT, TOKENS = 12, 100
+CUT = 12
+TOKENS = 100
 SCHEMA = {"type": "object", "properties": {"city": {"type": "string"}, "days": {"type": "integer"}}}
 COMMON = {"model": "tiny", "max_tokens": TOKENS, "temperature": 0, "stream": True, "return_token_ids": True}
 COMMON["stream_options"] = {"include_usage": True}
@@ -66,7 +67,8 @@ class Fleet:
     """A cluster whose engines take orders."""
 
     def __init__(self, cluster, ports):
-        self.cluster, self.ports = cluster, ports
+        self.cluster = cluster
+        self.ports = ports
 
     async def order(self, group, **fault):
         async with aiohttp.ClientSession(raise_for_status=True) as http:
@@ -93,7 +95,8 @@ class Fleet:
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def shared(tmp_path_factory):
-    folder, ports = tmp_path_factory.mktemp("cluster"), dict(zip("ab", free_ports(2), strict=True))
+    folder = tmp_path_factory.mktemp("cluster")
+    ports = dict(zip("ab", free_ports(2), strict=True))
     own = {group: ("--sim-admin-port", str(port)) for group, port in ports.items()}
     async with running(folder, tp=1, sim=SIM, own=own, **lenient_timers(folder), **SPEC) as cluster:
         fleet = Fleet(cluster, ports)

@@ -218,7 +218,8 @@ async def _busy(cluster: Cluster, count: int) -> bool:
     running = 0
     async with aiohttp.ClientSession() as http:
         for group in ("a", "b"):
-            endpoint, secret = await cluster.endpoint(group), await cluster.one(cluster.keys.secret(group), Secret)
+            endpoint = await cluster.endpoint(group)
+            secret = await cluster.one(cluster.keys.secret(group), Secret)
             assert endpoint and isinstance(secret, Secret)
             headers = {"authorization": f"Bearer {secret.api_key}"}
             async with http.get(endpoint.url + "/v1/loads", headers=headers) as answer:
@@ -336,7 +337,8 @@ async def test_a_restart_loses_no_stream_whose_client_comes_back(cluster: Cluste
     port = str(free_port())
     await another(cluster, "gw8", "--share-port", port=port)
     url = await another(cluster, "gw9", "--share-port", port=port)
-    begun, owners = [], set()
+    begun = []
+    owners = set()
     while "gw8" not in owners:  # the kernel deals connections out
         begun.append(await begin(url, 5))
         name = begun[-1][0].stream
@@ -389,7 +391,8 @@ async def test_two_gateways_resume_one_stream_the_loser_relays_and_a_second_take
     segments = [(1, one.start, one.ids) for one in (decode(SegmentRecord, kv.value) for kv in kept.kvs)]
     assert join_segments(segments, 1)[: len(sure.ids)] == sure.ids, "a client of `sync` has nothing that etcd has not"
     cached = (await cluster.stream(seen.stream)).cached_tokens
-    other, further = copy.deepcopy(seen), len(seen.ids) + 70
+    other = copy.deepcopy(seen)
+    further = len(seen.ids) + 70
     both = [asyncio.create_task(come_back(url, one)) for url, one in ((cluster.url, seen), (neighbour, other))]
     await until(lambda: min(len(seen.ids), len(other.ids)) >= further, 30, "both go on")
     assert first_frame(seen) < 30.0

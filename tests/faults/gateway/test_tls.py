@@ -165,7 +165,8 @@ async def test_a_gateway_that_does_not_know_the_engines_says_why_and_holds_it_ag
     async def engines() -> list[tuple[str, str, int]]:
         return [(one.phase, one.launch, one.pid) for one in [await cluster.status(group) for group in ("a", "b")]]
 
-    faults, before = len(await cluster.faults()), await engines()
+    faults = len(await cluster.faults())
+    before = await engines()
     url, admin = await cluster.spawn_gateway("gw3", "gw3", command("gateway", tmp_path, "gw3", engineCa=foreign))
 
     async def routes() -> bool:

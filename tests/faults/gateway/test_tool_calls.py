@@ -119,7 +119,8 @@ async def test_a_death_garbles_neither_thinking_nor_a_call(cluster: Cluster) -> 
 
     Both are there for five seconds, so that neither is over where the other one, or this test, is late.
     """
-    calling, thinking = Heard(), Heard()
+    calling = Heard()
+    thinking = Heard()
     long_calls = [("look", json.dumps({"where": PLACE * 3}, ensure_ascii=False)), CALLS[1]]
     long_thought = THOUGHT * 3
 
@@ -157,7 +158,8 @@ async def runs(cluster: Cluster, launch: str) -> bool:
 
 async def test_whole_answers_hold_the_same_as_streams(cluster: Cluster) -> None:
     async with openai.AsyncOpenAI(**client(cluster, "a")) as ai:
-        rank, endpoint = await cluster.rank("a", 0), await cluster.endpoint("a")
+        rank = await cluster.rank("a", 0)
+        endpoint = await cluster.endpoint("a")
         assert endpoint
         task = asyncio.create_task(ai.chat.completions.create(n=2, **asked(ANSWER)))
         await until(lambda: runs(cluster, endpoint.launch), 20, "the request is on its worker")
@@ -226,7 +228,8 @@ async def test_what_the_client_asked_decides_what_is_read(cluster: Cluster, text
 
 async def test_another_gateway_goes_on_in_mid_call(cluster: Cluster) -> None:
     """The last case here: the gateway that began is killed."""
-    heard, last = Heard(), ""
+    heard = Heard()
+    last = ""
     other, _ = await cluster.spawn_gateway("gw2", "gw2")
 
     async def read(answer: aiohttp.ClientResponse, enough: Callable[[], bool]) -> str:

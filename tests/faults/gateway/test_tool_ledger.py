@@ -36,7 +36,8 @@ SCHEMA = {"type": "object"}
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def shared(tmp_path_factory):
-    folder, port = tmp_path_factory.mktemp("tools"), free_port()
+    folder = tmp_path_factory.mktemp("tools")
+    port = free_port()
     timers = lenient_timers(folder)
     limits = {**LIMITS, "detachGraceSeconds": 100}
     (folder / "gateway.yaml").write_text(json.dumps({"limits": limits}))
@@ -46,7 +47,8 @@ async def shared(tmp_path_factory):
     }
     restart = {"firstDelaySeconds": 0.1, "maxDelaySeconds": 0.1, "attempts": 1000}
     async with running(folder, tuple(own), tp=1, sim=SIM, own=own, restart=restart, **timers) as cluster:
-        cluster.command, cluster.fault_url = timers["gateway"], f"http://127.0.0.1:{port}/fault"
+        cluster.command = timers["gateway"]
+        cluster.fault_url = f"http://127.0.0.1:{port}/fault"
         cluster.spare, _ = await cluster.spawn_gateway("gw2", "gw2", cluster.command)
 
         async def spare_serves():
@@ -166,7 +168,9 @@ async def test_a_kill_neither_repeats_nor_loses_a_payment(cluster, http, databas
 
 
 async def test_every_api_carries_the_key(cluster, client, http, database):
-    pay, body, headers = payer(client, database), chat(ONE_CALL), {"x-infctl-group": "fast"}
+    pay = payer(client, database)
+    body = chat(ONE_CALL)
+    headers = {"x-infctl-group": "fast"}
     async with openai.AsyncOpenAI(base_url=f"{cluster.url}/v1", api_key="none", default_headers=headers) as ai:
         completion = await ai.chat.completions.create(n=2, **body)
         tools = [{"type": "function", "name": "pay", "parameters": SCHEMA}]
@@ -231,7 +235,8 @@ def assert_refused(response):
 
 
 async def test_a_claim_and_a_restart_exclude_each_other(cluster, client, http, database):
-    pay, resume = payer(client, database), {"x-infctl-resume": "on"}
+    pay = payer(client, database)
+    resume = {"x-infctl-resume": "on"}
     (request, call), (unclaimed, its_call) = [await generate(http, cluster.url, **resume) for _ in range(2)]
     await pay(call)
 

@@ -16,7 +16,8 @@ from tests.support.stream_client import Seen, body, until, watch
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 
-TRACE, PARENT = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"
+TRACE = "0af7651916cd43dd8448eb211c80319c"
+PARENT = "b7ad6b7169203331"
 PROMPT = "The secret of the house"
 TOKENS = 300  # six seconds: a stream is still in its middle when a machine that stood still gets to the kill
 QUICK = {"restart": {"firstDelaySeconds": 0.3, "maxDelaySeconds": 0.3, "attempts": 1000}}
@@ -44,7 +45,8 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory, collector: Collector
 async def through_a_fault(cluster: Cluster, headers: dict[str, str]) -> Seen:
     """A stream whose group loses a rank in the middle."""
     await cluster.ready("a", "b")
-    seen, rank = Seen(), await cluster.rank("a", 1)
+    seen = Seen()
+    rank = await cluster.rank("a", 1)
     asking = asyncio.create_task(watch(cluster.url, body(PROMPT, tokens=TOKENS), seen, group="a", headers=headers))
     await until(lambda: len(seen.ids) >= 50 or asking.done(), 30, "50 tokens")
     rank.kill()

@@ -45,7 +45,9 @@ async def begin(
 ) -> tuple[Seen, asyncio.Task[Seen]]:
     """Start a stream on `engine`, which holds it after so many tokens."""
     engine.hold(after)
-    seen, before, request = Seen(), len(engine.generated), body(PROMPT, 10, **fields)
+    seen = Seen()
+    before = len(engine.generated)
+    request = body(PROMPT, 10, **fields)
     task = asyncio.create_task(watch(url or stage.cluster.url, request, seen, engine.record.group, headers=RESUME))
     await until(lambda: len(engine.generated) > before and seen.status and len(seen.ids) == after, 10, "it has begun")
     return seen, task
@@ -74,7 +76,8 @@ async def waiting(stage: Stage) -> bool:
 
 @pytest.mark.parametrize("path", ROUTES)
 async def test_two_tokenizers_in_a_pool_both_serve_and_neither_garbles(stage: Stage, path: str) -> None:
-    old, new = await stage.add(), await stage.add(stage.reversed, revision="new")
+    old = await stage.add()
+    new = await stage.add(stage.reversed, revision="new")
     for _ in range(40):
         status, answer = await stage.post(path, ROUTES[path])
         assert (status, texts(answer)) == (200, [WORD * 2])
@@ -82,7 +85,8 @@ async def test_two_tokenizers_in_a_pool_both_serve_and_neither_garbles(stage: St
 
 
 async def test_all_answers_of_a_request_use_one_variant(stage: Stage) -> None:
-    old, new = await stage.add(), await stage.add(stage.reversed, revision="new")
+    old = await stage.add()
+    new = await stage.add(stage.reversed, revision="new")
     _, answer = await stage.post("/v1/completions", {"prompt": [PROMPT] * 2, "n": 3, "max_tokens": 2})
     assert texts(answer) == [WORD * 2] * 6 and readable(old, new)
     assert sorted((len(old.generated), len(new.generated))) == [0, 6]
@@ -113,7 +117,8 @@ async def test_a_queued_request_takes_a_variant_that_appears(stage: Stage) -> No
 
 
 async def test_a_request_that_one_variant_refuses_as_full_goes_to_the_other(stage: Stage) -> None:
-    old, new = await stage.add(max_running=10**6), await stage.add(stage.reversed, revision="new")
+    old = await stage.add(max_running=10**6)
+    new = await stage.add(stage.reversed, revision="new")
     old.full = True
     status, answer = await stage.post("/v1/completions", ROUTES["/v1/completions"])
     assert (status, texts(answer)) == (200, [WORD * 2]) and readable(old, new)
@@ -133,7 +138,8 @@ async def test_a_stream_without_tokens_changes_its_variant_and_one_with_tokens_w
 
 
 async def test_a_takeover_keeps_variant_and_salt(stage: Stage) -> None:
-    lost, own = await stage.add(), await stage.add(stage.reversed, revision="new", cache_salt="weights")
+    lost = await stage.add()
+    own = await stage.add(stage.reversed, revision="new", cache_salt="weights")
     seen, task = await begin_elsewhere(stage, lost, cache_salt="tenant")
     own.hold(3)
     await stage.kill(lost)  # before its first token, so the stored prompt has to change too
@@ -152,7 +158,8 @@ async def test_streams_move_between_old_and_new_records_of_the_same_files(stage:
     legacy = f"sizes-{from_old}"
     tuned_files = write_tokenizer(stage.cluster.folder / "tuned")
     tuned = await stage.add(tuned_files, revision="tuned", legacy_revision=legacy)
-    old, new = {"revision": legacy}, {"revision": "base", "legacy_revision": legacy}
+    old = {"revision": legacy}
+    new = {"revision": "base", "legacy_revision": legacy}
     first = await stage.add(**(old if from_old else new))
     seen, task = await begin(stage, first, 3)
     await stage.kill(first)
@@ -185,7 +192,8 @@ async def test_salts_separate_tenants_and_cannot_spell_an_endpoints(
 
 
 async def test_a_replay_combines_the_clients_salt_with_that_of_its_new_worker(stage: Stage) -> None:
-    first, second = await stage.add(cache_salt="bf16"), await stage.add(cache_salt="fp8")
+    first = await stage.add(cache_salt="bf16")
+    second = await stage.add(cache_salt="fp8")
     _, task = await begin(stage, first, 3, cache_salt="tenant")
     await stage.kill(first)
     await task
@@ -195,7 +203,8 @@ async def test_a_replay_combines_the_clients_salt_with_that_of_its_new_worker(st
 
 
 async def test_a_request_goes_where_it_fits_and_asks_for_no_more_than_that(stage: Stage) -> None:
-    small, large = await stage.add(context_length=8000), await stage.add(context_length=20_000)
+    small = await stage.add(context_length=8000)
+    large = await stage.add(context_length=20_000)
     assert (await stage.post("/v1/chat/completions", CHAT))[0] == 200
     for _ in range(4):
         for words in (3, 9000):
@@ -209,7 +218,8 @@ async def test_a_request_goes_where_it_fits_and_asks_for_no_more_than_that(stage
 
 
 async def test_a_chat_without_a_limit_prefers_room_and_takes_a_small_group_over_waiting(stage: Stage) -> None:
-    small, large = await stage.add(context_length=200), await stage.add(max_running=1, max_queued=0)
+    small = await stage.add(context_length=200)
+    large = await stage.add(max_running=1, max_queued=0)
     assert (await stage.post("/v1/chat/completions", CHAT))[0] == 200 and not small.generated
     _, task = await begin(stage, large, 1)
     assert (await stage.post("/v1/chat/completions", CHAT))[0] == 200 and len(small.generated) == 1
@@ -228,7 +238,8 @@ async def test_a_chat_that_loses_its_worker_is_rendered_again_for_the_other_vari
 
 
 async def test_a_request_without_a_limit_is_recovered_on_a_smaller_worker(stage: Stage) -> None:
-    first, second = await stage.add(context_length=4096), await stage.add(context_length=4000)
+    first = await stage.add(context_length=4096)
+    second = await stage.add(context_length=4000)
     seen, task = await begin(stage, first, 3, max_tokens=None)
     await stage.kill(first)
     await task
@@ -251,7 +262,8 @@ async def test_stop_ids_beyond_the_vocabulary_reach_no_engine(stage: Stage) -> N
 
 
 async def test_a_render_waits_for_a_slow_worker_and_leaves_a_stalled_one(stage: Stage) -> None:
-    first, second = await stage.add(), await stage.add()
+    first = await stage.add()
+    second = await stage.add()
     first.rendering.clear()
     chat = asyncio.create_task(stage.post("/v1/chat/completions", CHAT))
     await until(lambda: first.rendered, 10, "it is being rendered")

@@ -41,7 +41,8 @@ async def level3(how: str = "", deadline: float = 60.0) -> CanaryResult:
 @pytest.fixture
 def mark(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
     """The deadline of a check ends a second after this file is there, and not while Python is still starting."""
-    file, real = tmp_path / "mark", throwaway._Child.wait
+    file = tmp_path / "mark"
+    real = throwaway._Child.wait
     monkeypatch.setenv("FAKE_TORCH_MARK", str(file))
 
     async def wait(child: throwaway._Child, seconds: float) -> bool:
@@ -134,7 +135,10 @@ async def test_torch_that_does_not_load_in_time_is_unknown() -> None:
 
 
 async def test_the_deadline_starts_after_the_imports(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    script, imported, real, seen = tmp_path / "check.py", tmp_path / "imported", throwaway._Child.wait, []
+    script = tmp_path / "check.py"
+    imported = tmp_path / "imported"
+    real = throwaway._Child.wait
+    seen = []
     script.write_text(
         f"import time\ntime.sleep(0.3)\nopen({str(imported)!r}, 'w')\n"
         'print(\'{"phase": "context"}\')\nprint(\'{"ok": true}\')\n'
@@ -202,7 +206,8 @@ async def test_junk_is_never_ok(body: str, answer: CheckResult, tmp_path: Path) 
 
 
 async def test_what_ignores_sigterm_is_killed_with_its_children(tmp_path: Path, mark: Path) -> None:
-    script, note = tmp_path / "deaf.py", tmp_path / "pids"
+    script = tmp_path / "deaf.py"
+    note = tmp_path / "pids"
     script.write_text(
         "import os, signal, time\nsignal.signal(signal.SIGTERM, signal.SIG_IGN)\nchild = os.fork()\n"
         f"open({str(note)!r}, 'a').write(f'{{os.getpid()}} ')\n"
@@ -248,7 +253,8 @@ async def test_beside_a_worker_nothing_is_started(tmp_path: Path) -> None:
 
 
 async def test_one_who_gives_up_waiting_leaves_no_process(tmp_path: Path) -> None:
-    script, note = tmp_path / "slow.py", tmp_path / "pid"
+    script = tmp_path / "slow.py"
+    note = tmp_path / "pid"
     script.write_text(f"import os, time\nopen({str(note)!r}, 'w').write(str(os.getpid()))\ntime.sleep(600)\n")
     task = asyncio.create_task(run_level2(PYTHON, GPU, 60.0, script=script))
     until = time.monotonic() + 45.0

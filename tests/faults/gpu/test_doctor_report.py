@@ -44,7 +44,8 @@ async def sampled(nvml, monkeypatch):
 async def replays(report, folder, monkeypatch):
     nvml = Scenario(folder)
     nvml.replay(report)
-    before, now = msgspec.convert(report["raw"]["nvml"], NodeSample), await sampled(nvml, monkeypatch)
+    before = msgspec.convert(report["raw"]["nvml"], NodeSample)
+    now = await sampled(nvml, monkeypatch)
     assert (now.driver, now.library, now.error, now.gpus) == (before.driver, before.library, before.error, before.gpus)
 
 

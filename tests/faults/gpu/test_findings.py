@@ -140,7 +140,8 @@ async def test_a_fault_of_a_gpu_that_nobody_knows_is_not_lost(cluster: Cluster, 
 async def test_a_daemon_that_cannot_read_the_kernel_log_is_not_ready_and_says_which(
     cluster: Cluster, tmp_path: Path, gpus: FakeGpus
 ) -> None:
-    there, kernel = tmp_path / "kmsg", KernelLog()
+    there = tmp_path / "kmsg"
+    kernel = KernelLog()
     config = gpus.write(tmp_path / "node.yaml", kernelLog=str(there))
     (tmp_path / "bin").mkdir()
     command = ["env", f"PATH={tmp_path / 'bin'}", str(BIN / "infctl-noded"), "--node", "n2", "--config", str(config)]

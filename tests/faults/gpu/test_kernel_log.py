@@ -98,7 +98,8 @@ async def test_a_seqpacket_socket_stands_for_the_device(tmp_path: Path) -> None:
 
 
 async def test_a_later_life_tells_what_came_meanwhile_and_nothing_twice(pipe: Pipe, tmp_path: Path) -> None:
-    first, second = Heard(), Heard()
+    first = Heard()
+    second = Heard()
     async with reading(pipe.path, tmp_path, first) as log:
         await until(lambda: log.healthy)
         pipe(xid(1, 31))
@@ -303,7 +304,8 @@ async def test_the_real_log_is_replayed_once_and_not_again_in_the_next_life(tmp_
     def any_line(heard: Heard, **more: Any) -> Any:
         return reading("/dev/kmsg", tmp_path, heard, **more)
 
-    first, second = Heard(), Heard()
+    first = Heard()
+    second = Heard()
     everything = {"boot_id": "one"}
     async with any_line(first, **everything) as log:
         await until(lambda: log.records > 5)

@@ -36,10 +36,13 @@ class TwoHosts:
     """`n1` owns the groups: `g` has its second rank on GPU 0 of `n2`, `b` runs on `n1` alone."""
 
     def __init__(self, cluster: Cluster, owners: FakeGpus, members: FakeGpus) -> None:
-        self.cluster, self.owners, self.members = cluster, owners, members
+        self.cluster = cluster
+        self.owners = owners
+        self.members = members
 
     def start_member(self) -> None:
-        folder, cluster = self.cluster.folder, self.cluster
+        folder = self.cluster.folder
+        cluster = self.cluster
         config = self.members.write(folder / "node2.yaml")
         command = [str(BIN / "infctl-noded"), "--node", "n2", "--state-dir", str(folder / "node2")]
         command += ["--run-dir", str(folder / "run2"), "--read-api", "127.0.0.1:0", "--config", str(config)]
@@ -120,7 +123,8 @@ class TwoHosts:
 
     def close(self) -> None:
         folder = self.cluster.folder
-        daemon, state = self.cluster.processes["noded2"], StateFile(folder / "node2" / "parts")
+        daemon = self.cluster.processes["noded2"]
+        state = StateFile(folder / "node2" / "parts")
         if daemon.poll() is None:
             daemon.terminate()
             daemon.wait(60)
@@ -132,7 +136,8 @@ class TwoHosts:
 
 @pytest.fixture
 async def hosts(tmp_path: Path) -> AsyncIterator[TwoHosts]:
-    owners, members = FakeGpus(tmp_path), FakeGpus(_folder(tmp_path / "n2"))
+    owners = FakeGpus(tmp_path)
+    members = FakeGpus(_folder(tmp_path / "n2"))
     try:
         async with running(tmp_path / "cluster", [], stops_groups=False, **watching(tmp_path, owners)) as cluster:
             made = TwoHosts(cluster, owners, members)
@@ -175,7 +180,8 @@ async def test_a_lost_gpu_of_the_member_ends_the_launch_at_once_and_its_streams_
 async def test_a_doubt_of_the_members_gpu_stops_new_work_until_the_driver_has_spoken(hosts: TwoHosts) -> None:
     """It may last for half a second only: every change is read, whoever stands still meanwhile."""
     (before,) = await hosts.cluster.ready("g")
-    store, key = hosts.cluster.store, hosts.cluster.keys.endpoint("g")
+    store = hosts.cluster.store
+    key = hosts.cluster.keys.endpoint("g")
     kv = await store.get(key)
     assert kv is not None
 

@@ -61,7 +61,8 @@ async def test_a_driver_that_hangs_is_told_first_and_then_the_child_is_killed_on
     alive_when_told: list[bool] = []
     async with watching(tmp_path, sample_deadline=2.0) as watch:
         await watch.sample()
-        first, hear = watch.monitor.pid, watch.monitor._notify
+        first = watch.monitor.pid
+        hear = watch.monitor._notify
 
         def look(event: object) -> None:
             if isinstance(event, DriverSilent):

@@ -33,7 +33,9 @@ class Tool:
 
     def _script(self, end: str) -> None:
         """`end`: what a reset does. In persistence mode the driver refuses it."""
-        calls, open_, free = self.folder / "calls", self.folder / "open", self.folder / "persistence-is-off"
+        calls = self.folder / "calls"
+        open_ = self.folder / "open"
+        free = self.folder / "persistence-is-off"
         lines = [
             "#!/bin/sh",
             f'echo "$*" >> {calls}',

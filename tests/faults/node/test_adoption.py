@@ -62,7 +62,8 @@ async def again(cluster: Cluster, number: signal.Signals = signal.SIGKILL) -> No
 
 async def test_a_launch_reports_the_spec_that_it_was_started_with(patient: Cluster) -> None:
     cluster = patient
-    old, new = cluster.spec(template_hash="old"), cluster.spec(template_hash="new", max_queued=9)
+    old = cluster.spec(template_hash="old")
+    new = cluster.spec(template_hash="new", max_queued=9)
     await cluster.put(cluster.keys.controller_pause, ControllerPause())  # it would remove a replica without a template
     await cluster.apply(old)
     first = await cluster.ready()
@@ -105,7 +106,8 @@ async def test_a_daemon_that_comes_back_in_time_keeps_launch_generation_and_leas
 
     async def renewed() -> bool:
         nonlocal left
-        before, left = left, await cluster.store.time_to_live(lease)
+        before = left
+        left = await cluster.store.time_to_live(lease)
         return left > before
 
     await until(renewed, 45, "the next life keeps the lease")
@@ -339,7 +341,8 @@ async def _one_launch(cluster: Cluster) -> None:
 
     async def agreed() -> EndpointRecord | None:
         """The status follows the endpoint, and may still be that of the daemon's earlier life."""
-        status, found = await cluster.status(phase="ready", seconds=40.0), await cluster.endpoint()
+        status = await cluster.status(phase="ready", seconds=40.0)
+        found = await cluster.endpoint()
         same = found is not None and (found.launch, found.generation) == (status.launch, status.generation)
         return found if same else None
 

@@ -30,7 +30,8 @@ SIM = ("--sim-decode-seconds", "0.02", "--sim-load-seconds", "0.1")
 @contextlib.asynccontextmanager
 async def busy(cluster: Cluster) -> AsyncIterator[None]:
     """A request that runs on the engine of group a and came past every gateway: the drain waits for it."""
-    endpoint, kv = await cluster.endpoint("a"), await cluster.store.get(cluster.keys.secret("a"))
+    endpoint = await cluster.endpoint("a")
+    kv = await cluster.store.get(cluster.keys.secret("a"))
     assert endpoint is not None and kv is not None
     headers = {"authorization": f"Bearer {decode(Secret, kv.value).api_key}"}
     asked = {"input_ids": [7, 8], "sampling_params": {"max_new_tokens": 20_000, "ignore_eos": True}}

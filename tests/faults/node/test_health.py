@@ -175,7 +175,8 @@ async def test_a_full_engine_sheds_its_canaries_and_is_no_fault(cluster: Cluster
 async def test_a_crash_loop_ends_in_failed_and_a_changed_spec_clears_it(cluster: Cluster) -> None:
     few = Restart(first_delay=0.1, max_delay=0.2, attempts=2, load_deadline=30.0, canary_deadline=20.0)
     await cluster.apply(cluster.spec(restart=few, max_running=3))
-    first, launch = None, ""
+    first = None
+    launch = ""
     for _ in range(1 + few.attempts):
         launch = (await cluster.ready(not_launch=launch)).launch
         first = first or cluster.footprint()
@@ -207,7 +208,8 @@ async def test_a_missing_model_is_given_up_after_few_tries(cluster: Cluster) -> 
 
 async def nothing_at_all(cluster: Cluster) -> bool:
     """No launch of the group has a process, a key or a key file now."""
-    keys, run = cluster.keys, cluster.noded.folder / "run"
+    keys = cluster.keys
+    run = cluster.noded.folder / "run"
     found = [await cluster.store.get(key) for key in (keys.endpoint("a"), keys.secret("a"))]
     ranks = (await cluster.store.range(f"{keys.group('a')}ranks/")).kvs
     status = await cluster.status()

@@ -44,7 +44,8 @@ def commit_of(endpoint: EndpointRecord) -> str:
 
 
 async def test_a_pool_serves_one_commit_until_the_operator_names_another(hub: Hub, tmp_path: Path) -> None:
-    first, hub.token = hub.main, TOKEN
+    first = hub.main
+    hub.token = TOKEN
     (tmp_path / "token").touch(0o600)
     (tmp_path / "token").write_text(TOKEN + "\n")
     config = {"hub": {"tokenFile": str(tmp_path / "token"), "cacheDir": str(tmp_path / "cache")}}
@@ -56,7 +57,8 @@ async def test_a_pool_serves_one_commit_until_the_operator_names_another(hub: Hu
             assert got.status == 200
         assert "model.safetensors" in hub.sent and not UNNEEDED.keys() & set(hub.sent)
 
-        second, requests = hub.push(tmp_path / "upstream", {"model.safetensors": b"second"}), hub.requests
+        second = hub.push(tmp_path / "upstream", {"model.safetensors": b"second"})
+        requests = hub.requests
         await cluster.apply_groups(["b"], tp=1, sim=(), **spec)
         a, b = await cluster.ready("a", "b")
         assert commit_of(a) == commit_of(b) == first and a.tokenizer.startswith(str(tmp_path / "cache"))

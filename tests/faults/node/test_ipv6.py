@@ -27,7 +27,8 @@ async def test_a_stream_moves_from_a_multi_host_group_to_a_pair(tmp_path):
     async with live_etcd(BINARIES[0], tmp_path / "etcd") as etcd:
         await (proxy := Proxy(etcd.endpoint, "::1")).heal()
         cluster = Cluster(tmp_path, SimpleNamespace(endpoints=[proxy.endpoint]), False)
-        cluster.host, cluster.gateway_flags = "[::1]", ["--peer", "[::1]:0"]
+        cluster.host = "[::1]"
+        cluster.gateway_flags = ["--peer", "[::1]:0"]
         cluster.daemon_flags = ["--address", "::1", "--read-api", "[::1]:0"]
         try:
             cluster.start_daemon()

@@ -103,7 +103,9 @@ async def test_the_commands_find_and_delete_a_corrupt_block(shared):
 async def test_a_replay_loads_what_a_dead_launch_published_and_its_orphan_is_swept(shared):
     cluster, path, faults = shared
     (first,) = await cluster.ready("a")
-    request, seen, count = body(prompt_of("replay"), 30), Seen(), len(blocks_in(path))
+    request = body(prompt_of("replay"), 30)
+    seen = Seen()
+    count = len(blocks_in(path))
     right = await watch(cluster.url, request, group="c")
     await order(faults, kind="hold", at=10)
     stream = asyncio.create_task(watch(cluster.url, request, seen, group="a"))

@@ -41,7 +41,8 @@ async def plan(cluster: Hosts, launch: str = LAUNCH, *, load: float = 60.0, revi
         launch=launch, group="g", owner="z", spec=spec, served_model="tiny", revision=revision, leader="127.0.0.1",
         rendezvous=1, url="http://127.0.0.1:1",
     )  # fmt: skip
-    keys, store = cluster.keys, cluster.store
+    keys = cluster.keys
+    store = cluster.store
     await store.put(keys.group_generation("g"), encode(Generation(generation=1, launch=launch, owner="z")))
     await store.put(keys.group_launch("g", launch), encode(LaunchRecord(launch=launch, group="g", node="z")))
     await store.put(keys.launch_plan("g", launch), encode(made))

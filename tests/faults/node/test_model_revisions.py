@@ -101,7 +101,8 @@ async def test_a_chat_without_a_limit_fits_a_small_kv_pool_and_a_speculative_res
 
 
 async def test_shared_kv_is_bound_to_weights_adapters_and_dtype(cluster: Cluster, tmp_path: Path) -> None:
-    base, tuned = sharded(tmp_path / "base", b"base"), sharded(tmp_path / "tuned", b"tune")
+    base = sharded(tmp_path / "base", b"base")
+    tuned = sharded(tmp_path / "tuned", b"tune")
     for name in ("one", "two"):
         (tmp_path / name).mkdir()
         (tmp_path / name / "adapter_model.safetensors").write_text(name)
@@ -129,7 +130,8 @@ async def test_shared_kv_is_bound_to_weights_adapters_and_dtype(cluster: Cluster
 
 async def post(cluster: Cluster, group: str, path: str, body: dict[str, Any]) -> Any:
     """Send a request to the group's engine directly."""
-    endpoint, kv = await cluster.endpoint(group), await cluster.store.get(cluster.keys.secret(group))
+    endpoint = await cluster.endpoint(group)
+    kv = await cluster.store.get(cluster.keys.secret(group))
     assert endpoint is not None and kv is not None
     headers = {"authorization": f"Bearer {decode(Secret, kv.value).api_key}"}
     async with aiohttp.ClientSession(headers=headers) as http, http.post(endpoint.url + path, json=body) as got:

@@ -64,7 +64,8 @@ class TwoHosts:
 
     async def statuses(self) -> dict[str, IntentStatus]:
         """Of the only intent, by executor."""
-        keys, found = self.cluster.keys, {}
+        keys = self.cluster.keys
+        found = {}
         for kv in (await self.cluster.store.range(keys.intents)).kvs:
             if len(parts := keys.parts(kv.key)) == 4:
                 found[parts[3]] = decode(IntentStatus, kv.value)
@@ -103,7 +104,8 @@ class TwoHosts:
         return {line.split()[0]: line.split()[1] for line in out.splitlines()}
 
     def close(self) -> None:
-        daemon, state = self.cluster.processes["noded2"], StateFile(self.cluster.folder / "node2" / "parts")
+        daemon = self.cluster.processes["noded2"]
+        state = StateFile(self.cluster.folder / "node2" / "parts")
         if daemon.poll() is None:
             daemon.terminate()
             daemon.wait(60)
@@ -128,7 +130,8 @@ async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[TwoH
 @pytest_asyncio.fixture(loop_scope="module")
 async def hosts(shared: TwoHosts) -> AsyncIterator[TwoHosts]:
     """As at first, whatever the test before left: no intents, no holds, no cordons, the group serves."""
-    cluster, keys = shared.cluster, shared.cluster.keys
+    cluster = shared.cluster
+    keys = shared.cluster.keys
     pool = PoolSpec(name="tiny", model="tiny")
     await cluster.store.txn([], [Delete(keys.intents, prefix=True), Put(keys.pool_spec("tiny"), encode(pool))])
     gone = [keys.node_spec("n1"), keys.node_spec("n2"), keys.disruption("tiny"), keys.group_hold("g")]
@@ -143,7 +146,8 @@ def left(processes: list[psutil.Process]) -> list[int]:
 
 
 async def test_a_node_is_drained_of_its_part_and_the_owner_lets_the_streams_finish(hosts: TwoHosts) -> None:
-    cluster, keys = hosts.cluster, hosts.cluster.keys
+    cluster = hosts.cluster
+    keys = hosts.cluster.keys
     (before,) = await cluster.ready("g")
     processes = hosts.processes()
     tokens = await cluster.outlasts(3, TOKEN_S)

@@ -17,7 +17,9 @@ pytestmark = pytest.mark.faults
 
 async def test_a_paused_or_frozen_controller_delays_no_hand_written_group(tmp_path: Path) -> None:
     async with templated(tmp_path, limits={"stallSeconds": 20, "leaseTtlSeconds": 300}) as cluster:
-        keys, store, leader = cluster.keys, cluster.store, await cluster.leader()
+        keys = cluster.keys
+        store = cluster.store
+        leader = await cluster.leader()
         (other,) = cluster.daemons.keys() - {leader}
         await store.put(keys.controller_pause, encode(ControllerPause()))
         await store.put(keys.group_spec("old"), encode(cluster.template(name="old", pool="tiny", node=other)))

@@ -68,7 +68,9 @@ async def test_the_work_of_a_frozen_gateway_is_ended_and_what_was_taken_over_is_
         return False
 
     await until(routes, 20, "the second gateway routes")
-    left, taken, alive = Seen(), Seen(), Seen()
+    left = Seen()
+    taken = Seen()
+    alive = Seen()
     clients = [
         asyncio.create_task(watch(url, body(tokens=4000), seen, timeout=200))
         for url, seen in ((theirs, left), (theirs, taken), (cluster.url, alive))

@@ -43,7 +43,8 @@ async def test_a_rollout_of_weights(operator: Operator) -> None:
 
 
 async def test_a_broken_template_reverts_by_itself(operator: Operator) -> None:
-    before, good = await operator.launches(), operator.template["engineArgs"]
+    before = await operator.launches()
+    good = operator.template["engineArgs"]
     async with operator.load():
         operator.template["engineArgs"] = ["--max-total-tokens", "plenty"]
         said = await operator.roll_out(code=1)

@@ -25,7 +25,10 @@ def test_later_turns_stay_with_their_group_and_are_cached(smollm):
         return sum(float(line.split()[-1]) for line in lines if "_total{" in line and series in line)
 
     (gateway,) = json.loads(smollm.infctl("get", "gateways", "-o", "json"))["items"]
-    admin, messages, changes, elsewhere = gateway["status"]["admin"], [], 'outcome="changes"', 'group="smollm2-0"'
+    admin = gateway["status"]["admin"]
+    messages = []
+    changes = 'outcome="changes"'
+    elsewhere = 'group="smollm2-0"'
     with httpx.Client(timeout=300, trust_env=False) as http:
         before = count(changes), count(elsewhere)
         for note in NOTES:

@@ -42,7 +42,8 @@ pytestmark = [
 ]
 
 START_S = 900.0  # a minute on two free cores; others may use them, too
-TOKENS, AT = 72, 24
+TOKENS = 72
+AT = 24
 QUICKLY = 20.0  # on a busy machine; the engine itself notices a lost rank after half a minute, or never
 SWEPT_S = 10.0  # from the fault: the processes of a launch hold 3 GB
 
@@ -62,7 +63,8 @@ async def shared(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clus
         "health": {"warmup": False},  # test_real_model.py covers warm-up and torch.compile
         "drain": {"handOverSeconds": 0.1},  # while the stream still runs, on a fast machine as well
     }
-    a, b = free_engine_port(), free_engine_port()
+    a = free_engine_port()
+    b = free_engine_port()
     args = (*engine.args, *ENGINE_ARGS, *THINKING_ARGS)
     async with running(folder, ("a", "b"), sim=args, patience=START_S, ports={"a": a, "b": b}, **spec) as made:
         yield made
@@ -77,7 +79,8 @@ async def cluster(shared: Cluster) -> Cluster:
 
 async def engine_of(cluster: Cluster, group: str) -> aiohttp.ClientSession:
     """A way to the engine itself, past every gateway."""
-    endpoint, kv = await cluster.endpoint(group), await cluster.store.get(cluster.keys.secret(group))
+    endpoint = await cluster.endpoint(group)
+    kv = await cluster.store.get(cluster.keys.secret(group))
     assert endpoint is not None and kv is not None
     headers = {"authorization": f"Bearer {decode(Secret, kv.value).api_key}"}
     return aiohttp.ClientSession(endpoint.url, headers=headers, timeout=aiohttp.ClientTimeout(total=180))
@@ -169,7 +172,8 @@ async def test_every_kind_of_stateful_request_survives_a_killed_scheduler(cluste
 async def test_one_rank_of_the_real_engine_is_killed(cluster: Cluster) -> None:
     rank = await cluster.rank("a", 1)
     async with hurt(cluster, "a", "b", "One rank is killed and the stream") as (before, seen):
-        moment, at_ms = time.monotonic(), time.time() * 1000
+        moment = time.monotonic()
+        at_ms = time.time() * 1000
         rank.kill()
         notice = await told(cluster, before, 3.0)
         assert notice.reason == "process-exited" and notice.at_ms - at_ms < 1000.0 * QUICKLY
@@ -181,7 +185,8 @@ async def test_a_rank_of_the_real_engine_exits_with_code_0(cluster: Cluster) -> 
     """SGLang itself takes no notice of such an end (0.5.23): its streams would hang."""
     rank = await cluster.rank("b", 1)
     async with hurt(cluster, "b", "a", "A rank leaves in good order and the stream") as (before, seen):
-        moment, at_ms = time.monotonic(), time.time() * 1000
+        moment = time.monotonic()
+        at_ms = time.time() * 1000
         rank.send_signal(signal.SIGUSR2)
         notice = await told(cluster, before, 5.0)
         assert notice.reason == "process-exited" and notice.at_ms - at_ms < 1000.0 * QUICKLY
@@ -196,7 +201,8 @@ async def test_a_rank_of_the_real_engine_exits_with_code_0(cluster: Cluster) -> 
 async def test_the_main_process_of_the_real_engine_is_killed(cluster: Cluster) -> None:
     main = (await cluster.tree("a"))[0]
     async with hurt(cluster, "a", "b", "The main process is killed and the stream") as (before, seen):
-        moment, at_ms = time.monotonic(), time.time() * 1000
+        moment = time.monotonic()
+        at_ms = time.time() * 1000
         main.kill()
         notice = await told(cluster, before, 3.0)
         assert notice.reason == "process-exited" and notice.at_ms - at_ms < 1000.0 * QUICKLY
@@ -220,7 +226,8 @@ async def test_the_connection_to_the_real_engine_is_cut(cluster: Cluster) -> Non
 
     The prompt is the first case's: that one is replayed exactly, and neither launch has seen it.
     """
-    key, launch = cluster.keys.endpoint("b"), (await cluster.status("b")).launch
+    key = cluster.keys.endpoint("b")
+    launch = (await cluster.status("b")).launch
     kept = await cluster.store.get(key)
     assert kept is not None
     record = decode(EndpointRecord, kept.value)

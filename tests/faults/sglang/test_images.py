@@ -29,7 +29,8 @@ pytestmark = [
 ]
 
 CHAT = "/v1/chat/completions"
-TOKENS, HELD_AT = 24, 13
+TOKENS = 24
+HELD_AT = 13
 TWO_IMAGES = [user(text("Compare"), image(picture(1)), text("with"), image(picture(2, (420, 300), "JPEG")))]
 
 
@@ -38,12 +39,14 @@ async def cluster(tmp_path_factory):
     need_sglang()
     folder = tmp_path_factory.mktemp("vision")
     media = write_vision_model(folder / "vlm")
-    engine, env = profile(Engine.SGLANG, Layout(folder), model=str(folder / "vlm")), fast_start()
+    engine = profile(Engine.SGLANG, Layout(folder), model=str(folder / "vlm"))
+    env = fast_start()
     env["SGLANG_DISABLED_MODEL_ARCHS"] = env["SGLANG_DISABLED_MODEL_ARCHS"].replace("qwen2_5_vl", "llama")
     spec = {"engine": "sglang", "python": engine.python, "modelPath": engine.model_path, "env": engine.env | env}
     spec |= {"maxRunning": 8, "health": {"warmup": False}, "restart": {"firstDelaySeconds": 30}}
     args = (*engine.args, "--enable-multimodal")
-    a, b = free_engine_port(), free_engine_port()
+    a = free_engine_port()
+    b = free_engine_port()
     async with running(folder, tp=1, sim=args, patience=900, ports={"a": a, "b": b}, **spec) as made:
         made.media = media
         yield made
@@ -92,11 +95,13 @@ async def test_an_image_chat_survives_a_killed_scheduler(cluster, http):
     """The last test here, because the group stays down."""
     body = chat([user(image(picture(5)), *TWO_IMAGES[0]["content"])], return_token_ids=True)  # `b` has not seen it
     whole = (await http.post(CHAT, json=body, headers={"x-infctl-group": "a"})).json()
-    expected, prompt = whole["choices"][0]["token_ids"], whole["usage"]["prompt_tokens"]
+    expected = whole["choices"][0]["token_ids"]
+    prompt = whole["usage"]["prompt_tokens"]
     other = {**body, "messages": [user(image(picture(6)), *TWO_IMAGES[0]["content"])], "max_tokens": 8}
     assert (await http.post(CHAT, json=other)).json()["choices"][0]["token_ids"] != expected[:8]
     (scheduler,) = (one for one in await cluster.tree("a") if "sglang::scheduler" in " ".join(one.cmdline()))
-    ids, frames = [], []
+    ids = []
+    frames = []
 
     async def stream():
         hold = hold_at(TOKENS - HELD_AT)

@@ -128,7 +128,8 @@ async def test_a_client_leaves_before_its_prompt_is_computed(pairs):
 @pytest.mark.long
 async def test_a_prefill_worker_dies_before_its_kv_is_complete_and_a_decode_worker_while_it_streams(pairs):
     await windows.a_prefill_worker_dies(pairs, "hold-prefill")
-    seen, half = Seen(), windows.TOKENS // 2
+    seen = Seen()
+    half = windows.TOKENS // 2
     task = asyncio.create_task(watch(pairs.url, pairs.request(logit_bias=hold_at(half)), seen))
     await until(lambda: len(seen.ids) == half, 120, "half of the answer")
     first = await pairs.record(seen, "DECODING")

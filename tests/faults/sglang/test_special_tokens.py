@@ -30,7 +30,10 @@ pytestmark = [
     pytest.mark.timeout(1200),
 ]
 
-CONFIG_END, BOS, TOKENIZER_END, SGLANG_END = 1, 2, 3, 6
+CONFIG_END = 1
+BOS = 2
+TOKENIZER_END = 3
+SGLANG_END = 6
 
 
 def write_model(folder):

@@ -75,7 +75,8 @@ async def secured(folder: Path) -> AsyncIterator[tuple[Cluster, Renewed, dict[st
     for name in ("server", "operator", "worker", "router", "root"):
         authority.issue(name)
     authority.issue("expired", expired=True)
-    files, renewed = authority.files("operator"), Renewed(authority)
+    files = authority.files("operator")
+    renewed = Renewed(authority)
     async with tls_etcd(BINARIES[0], folder / "etcd", authority, "server") as endpoint:
         cluster = Cluster(folder, SimpleNamespace(endpoints=[endpoint]), False, files)
         cluster.daemon_flags = ["--config", str(renewed.folder / "NodeConfig.yaml")]

@@ -37,7 +37,8 @@ async def test_a_frozen_etcd_loses_nothing_and_fences_nothing(tmp_path: Path) ->
 async def _frozen(binary: EtcdBinary, folder: Path) -> None:
     async with live_etcd(binary, folder) as etcd, store_on(etcd.endpoint) as store:
         changes: list[LeaseState] = []
-        long, short = LeaseKeeper(store, 60), LeaseKeeper(store, 4, on_change=changes.append)
+        long = LeaseKeeper(store, 60)
+        short = LeaseKeeper(store, 4, on_change=changes.append)
         await long.start()
         await short.start()
         await store.put("long", b"", lease=long.lease_id)

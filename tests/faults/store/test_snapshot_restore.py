@@ -38,7 +38,8 @@ async def restore(etcds: LiveCluster, snapshot: Path, token: str) -> None:
         member.kill()
     everyone = ",".join(f"{name}=http://127.0.0.1:{port}" for name, port in peers.items())
     for member in etcds.members:
-        name, data = member.server.dir.name, member.server.dir / "data"
+        name = member.server.dir.name
+        data = member.server.dir / "data"
         shutil.rmtree(data)
         into = ["--name", name, "--data-dir", str(data), "--initial-cluster", everyone]
         into += ["--initial-cluster-token", token]

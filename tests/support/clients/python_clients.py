@@ -17,13 +17,17 @@ from langchain_anthropic import ChatAnthropic
 from langchain_openai import ChatOpenAI
 
 JOB = json.loads(input())
-URL, MODEL, HEADERS, TOOL = JOB["url"], JOB["model"], JOB["headers"], JOB["tool"]
+URL = JOB["url"]
+MODEL = JOB["model"]
+HEADERS = JOB["headers"]
+TOOL = JOB["tool"]
 KEY = "none"
 OPENAI = openai.OpenAI(base_url=f"{URL}/v1", api_key=KEY, default_headers=HEADERS, max_retries=0)
 ANTHROPIC = anthropic.Anthropic(base_url=URL, api_key=KEY, default_headers=HEADERS, max_retries=0)
 CHAT_TOOL = {"type": "function", "function": TOOL}
 ANTHROPIC_TOOL = {"name": TOOL["name"], "input_schema": TOOL["parameters"]}
-litellm.telemetry, litellm.suppress_debug_info = False, True
+litellm.telemetry = False
+litellm.suppress_debug_info = True
 
 
 class Place(pydantic.BaseModel):
@@ -100,7 +104,8 @@ def openai_parse(prompt, limit, tools):
 
 def openai_strict_call(prompt, limit, tools):
     """Streamed, so only a continued grammar can complete it. The library validates the arguments."""
-    messages, tool = user(prompt), openai.pydantic_function_tool(Place, name=TOOL["name"])
+    messages = user(prompt)
+    tool = openai.pydantic_function_tool(Place, name=TOOL["name"])
     request = {"model": MODEL, "messages": messages, "temperature": 0, "tools": [tool], "parallel_tool_calls": False}
     with OPENAI.chat.completions.stream(max_tokens=limit, **request) as stream:
         message = stream.get_final_completion().choices[0].message

@@ -11,12 +11,14 @@ def steps(first, step, count):
 
 
 def test_a_pause_is_what_is_longer_than_the_streams_usual_step():
-    before, after = steps(0.0, 0.02, 50), steps(1.5, 0.02, MORE)
+    before = steps(0.0, 0.02, 50)
+    after = steps(1.5, 0.02, MORE)
     assert pause([*before, *after], fault_at=0.99) == pytest.approx(1.5 - 0.98 - 0.02)
 
 
 def test_what_was_under_way_still_arrives_and_the_pause_begins_behind_it():
-    before, after = steps(0.0, 0.02, 50), steps(1.5, 0.02, MORE)
+    before = steps(0.0, 0.02, 50)
+    after = steps(1.5, 0.02, MORE)
     assert pause([*before, *after], fault_at=0.97) == pytest.approx(1.5 - 0.98 - 0.02)
 
 

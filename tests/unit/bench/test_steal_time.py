@@ -9,7 +9,8 @@ from bench import gateway
 from bench.steal_time import StealFilter, Ticks, line, ticks
 
 BEFORE = Ticks(stolen=500, all=10_000)
-QUIET, BUSY = Ticks(510, 11_000), Ticks(700, 11_000)
+QUIET = Ticks(510, 11_000)
+BUSY = Ticks(700, 11_000)
 
 
 def test_a_disturbed_turn_is_repeated_and_a_quiet_one_counts():
@@ -27,7 +28,8 @@ def test_a_host_that_stays_busy_is_waited_for_so_long_and_then_named():
 
 
 async def test_neither_the_warming_up_nor_a_repeated_turn_is_in_the_results_of_anybody(monkeypatch):
-    numbers, host_ticks = count(), iter([BEFORE, QUIET, BEFORE, BUSY, BEFORE, QUIET])
+    numbers = count()
+    host_ticks = iter([BEFORE, QUIET, BEFORE, BUSY, BEFORE, QUIET])
 
     async def turn(contestants, *_):
         number = next(numbers)

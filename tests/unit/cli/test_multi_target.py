@@ -22,7 +22,8 @@ ENDS: dict[str, type[InfctlError] | None] = {"a": None, "b": None, "gone": NotFo
     ],
 )
 async def test_failures_do_not_stop_other_targets(names: str, code: int, said: str) -> None:
-    done, targets = [], targets_of([f"no/{name}" for name in names.split()], "node")
+    done = []
+    targets = targets_of([f"no/{name}" for name in names.split()], "node")
 
     async def work(target: str) -> None:
         name = target.partition("/")[2]

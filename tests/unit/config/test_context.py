@@ -146,7 +146,8 @@ def test_whatever_is_done_the_file_says_what_was_meant(
     for what, name in changes:
         if what == "save":
             save_context(Context(name, ("h:1",), name), make_current=True, path=path)
-            expected[name], current = Context(name, ("h:1",), name), name
+            expected[name] = Context(name, ("h:1",), name)
+            current = name
         elif what == "drop":
             assert remove_context(name, path) == (name in expected)
             expected.pop(name, None)
@@ -174,7 +175,8 @@ def test_the_text_is_on_the_disk_before_it_takes_the_place_of_the_old(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     done: list[str] = []
-    fsync, replace = os.fsync, os.replace
+    fsync = os.fsync
+    replace = os.replace
 
     def synced(number: int) -> None:
         done.append("folder" if os.path.isdir(f"/proc/self/fd/{number}") else "file")

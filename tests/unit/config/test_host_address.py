@@ -29,7 +29,8 @@ def test_only_addresses_of_this_host_are_ours() -> None:
 
 
 def test_of_two_daemons_one_takes_a_port_until_it_lets_go() -> None:
-    one, two = ports.PortReservations(), ports.PortReservations()
+    one = ports.PortReservations()
+    two = ports.PortReservations()
     port = ports.choose("seed", (), take=one.take)
     assert one.take(port) and not two.take(port)
     assert ports.choose("seed", (), take=two.take) not in (0, port)

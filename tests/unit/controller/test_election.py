@@ -35,7 +35,8 @@ async def test_a_lone_leader_that_lost_its_lease_leads_again(monkeypatch: pytest
 
 async def test_without_templates_nothing_is_planned_until_one_appears(monkeypatch: pytest.MonkeyPatch) -> None:
     async with memory_cluster(monkeypatch, 1) as cluster:
-        planned_for, plan = [], driver.plan
+        planned_for = []
+        plan = driver.plan
         monkeypatch.setattr(driver, "plan", lambda *given: planned_for.append(given[0].pools) or plan(*given))
         await cluster.store.put(K.pool_spec("plain"), encode(PoolSpec(name="plain", model="m")))
         rounds = iter(range(50, -1, -1))

@@ -12,7 +12,8 @@ from infctl.ports.store import Compare, Op
 from infctl.store.intent_records import Intent
 from tests.support.memory_cluster import K, MemoryCluster, memory_cluster
 
-REPLICAS, MIN_READY = 3, 2
+REPLICAS = 3
+MIN_READY = 2
 Write = tuple[Sequence[Compare], Sequence[Op]]
 
 
@@ -60,7 +61,9 @@ async def roll_out(monkeypatch: pytest.MonkeyPatch, gpus: tuple[int, ...], fault
         await cluster.apply(REPLICAS, min_ready=MIN_READY)
         await cluster.until(cluster.is_complete, "the first groups")
         cluster.start("n2")
-        connection, count, caught = cluster.connections["n1"], itertools.count(), list[Write]()
+        connection = cluster.connections["n1"]
+        count = itertools.count()
+        caught = list[Write]()
 
         def stop_at_the_point(compares: Sequence[Compare], ops: Sequence[Op]) -> None:
             if next(count) == point:

@@ -63,7 +63,8 @@ def test_a_launch_names_its_group_and_eight_characters() -> None:
 @settings(max_examples=60)
 @given(st.binary(min_size=1, max_size=20), st.binary(min_size=1, max_size=20))
 def test_base32_keeps_the_order_of_numbers_of_one_size(a: bytes, b: bytes) -> None:
-    a, b = a.ljust(20, b"\0"), b.ljust(20, b"\0")
+    a = a.ljust(20, b"\0")
+    b = b.ljust(20, b"\0")
     assert (base32(a, 32) < base32(b, 32)) == (a < b)
 
 
@@ -85,7 +86,8 @@ def test_an_engine_rid_has_one_length_whatever_the_numbers(epoch: Epoch) -> None
 
 
 def test_no_engine_rid_is_a_prefix_of_another() -> None:
-    one, two = stream_id(5, b"\x07" * 11), stream_id(6, b"\x07" * 11)
+    one = stream_id(5, b"\x07" * 11)
+    two = stream_id(6, b"\x07" * 11)
     streams = [one, two, one + "00", one + "0a"]
     rids = [engine_rid(s, Epoch(t, a), g) for s in streams for t in (1, 16) for a in (1, 17) for g in (1, 0xABCD)]
     assert len(set(rids)) == len(rids)

@@ -49,7 +49,8 @@ def value(command: argv.EngineCommand, flag: str) -> str:
 
 
 def test_the_engine_decides_the_module_and_nothing_else() -> None:
-    real, sim = build(spec(python="/venv/bin/python")), build(spec(engine="sim"))
+    real = build(spec(python="/venv/bin/python"))
+    sim = build(spec(engine="sim"))
     assert real.argv[:3] == ("/venv/bin/python", "-m", "sglang.launch_server")
     assert sim.argv[:3] == (sys.executable, "-m", "infctl_daemon.engine.sim")
     quiet = ("--uvicorn-access-log-exclude-prefixes", "/v1/loads", "/ready", "/model_info")
@@ -114,7 +115,8 @@ def test_an_engine_sees_the_gpus_of_its_group_in_the_order_of_the_bus() -> None:
 
 
 def test_a_role_becomes_a_mode_and_the_cap_that_it_ignores_is_not_pretended() -> None:
-    prefill, decode = build(spec(role="prefill")), build(spec(role="decode"))
+    prefill = build(spec(role="prefill"))
+    decode = build(spec(role="decode"))
     assert value(prefill, "--disaggregation-mode") == "prefill"
     assert value(decode, "--disaggregation-mode") == "decode"
     assert "--max-queued-requests" not in (*prefill.argv, *decode.argv)

@@ -121,7 +121,8 @@ def test_an_adopted_launch_gets_a_content_revision_only_if_its_files_are_unchang
 
 def test_the_canarys_prompt_is_neither_truncated_nor_padded(tmp_path: Path) -> None:
     write_model(tmp_path)
-    file, text = str(tmp_path / "tokenizer.json"), "the lease holds the worker"
+    file = str(tmp_path / "tokenizer.json")
+    text = "the lease holds the worker"
     whole = identity.encode(file, text)
     tokenizer = Tokenizer.from_file(file)
     tokenizer.enable_truncation(2)

@@ -26,7 +26,9 @@ from infctl_engine import kv_blocks, kv_tier
 from infctl_engine.kv_sweep import Order, sweep
 from infctl_engine.kv_tier import Settings, Tier
 
-IDENTITY, SIZE, TOKENS = "a" * 32, 1000, 64
+IDENTITY = "a" * 32
+SIZE = 1000
+TOKENS = 64
 FILE = SIZE + kv_blocks.SEAL_BYTES
 KEYS = ["k0", "k1", "k2", "k3"]
 SPEC = GroupSpec(name="a", pool="p", node="n", model_path="/m", max_running=1, max_queued=1)
@@ -185,7 +187,8 @@ def hang(monkeypatch):
 def test_hung_storage_costs_one_deadline_and_is_used_again_once_it_answers(folder, hang, monkeypatch, step):
     monkeypatch.setattr(kv_tier, "PAUSE", 0.0)
     save(rank(folder))
-    tier, released = rank(folder, timeout=0.2), hang(step)
+    tier = rank(folder, timeout=0.2)
+    released = hang(step)
     assert (load(tier), load(tier), any(tier.present(KEYS)), tier.counts["slow"]) == (0, 0, False, 1)
     released.set()
     deadline = time.monotonic() + 60
@@ -195,7 +198,8 @@ def test_hung_storage_costs_one_deadline_and_is_used_again_once_it_answers(folde
 
 
 def test_a_write_that_ends_after_its_deadline_is_not_published(folder, hang):
-    tier, released = rank(folder, timeout=0.02), hang("write")
+    tier = rank(folder, timeout=0.02)
+    released = hang("write")
     assert save(tier) == 0
     released.set()
     tier._writes._pool.shutdown()
@@ -205,7 +209,8 @@ def test_a_write_that_ends_after_its_deadline_is_not_published(folder, hang):
 @pytest.mark.parametrize(("rate", "loaded"), [(1e9, 1), (1.0, 4)])
 def test_loading_stops_where_computing_is_faster(folder, monkeypatch, rate, loaded):
     save(rank(folder))
-    tier, clock = rank(folder, rate=rate), [0.0]
+    tier = rank(folder, rate=rate)
+    clock = [0.0]
     monkeypatch.setattr(kv_tier, "time", type("Clock", (), {"monotonic": lambda: clock[0]}))
     assert tier.load(KEYS, SIZE, TOKENS, lambda *_: clock.append(clock.pop() + 20)) == loaded
     assert any(tier.present(KEYS)) == (loaded == 4)

@@ -16,7 +16,8 @@ from tests.unit.gateway.delivery.test_readers import Reader, context, say, strea
 
 
 async def test_an_answer_that_only_this_gateway_could_give_ends_with_an_error_that_says_try_again() -> None:
-    stream, reader = stream_of(), Reader("completion")
+    stream = stream_of()
+    reader = Reader("completion")
     stream.show(reader.part)
     say(stream, [5])
 
@@ -27,7 +28,8 @@ async def test_an_answer_that_only_this_gateway_could_give_ends_with_an_error_th
 
 
 async def test_who_has_no_answer_yet_is_told_that_another_gateway_goes_on_with_it() -> None:
-    stream, reader = stream_of(), Reader("completion")
+    stream = stream_of()
+    reader = Reader("completion")
     stream.show(reader.part)
     stream.hand_over()
     call: Any = None

@@ -33,7 +33,9 @@ from infctl_daemon.gpu.doctor_host import (
 from infctl_daemon.gpu.doctor_log import count_lines, kernel_lines, log_checks, unreadable
 
 PCI = "00000000:1b:00"
-OK, BAD, UNKNOWN = CheckResult.OK, CheckResult.BAD, CheckResult.UNKNOWN
+OK = CheckResult.OK
+BAD = CheckResult.BAD
+UNKNOWN = CheckResult.UNKNOWN
 HEALTHY = GpuSample(
     0, PCI, "GPU-a", "H200", memory_total=150 * 2**30, memory_used=2**29, owners=(), ecc_mode=True,
     ecc_volatile_corrected=3, ecc_volatile_uncorrected=0, ecc_aggregate_uncorrected=0, rows_corrected=1,

@@ -15,10 +15,12 @@ from infctl_daemon.proc.state_file import GroupState, RecordedProcess, StateFile
 
 SPEC = GroupSpec(name="g", pool="p", node="a", engine="sim", model_path="/m", tp=2, max_running=1, max_queued=1,
                  hosts=[Host(node="a"), Host(node="b")])  # fmt: skip
-OLD, NEW = "g-abcdefgh", "g-bcdefgh2"
+OLD = "g-abcdefgh"
+NEW = "g-bcdefgh2"
 SELF = procfs.stat(os.getpid())
 assert SELF is not None
-LIVING, DEAD = RecordedProcess(SELF.ident.pid, SELF.ident.start), RecordedProcess(SELF.ident.pid, 1)
+LIVING = RecordedProcess(SELF.ident.pid, SELF.ident.start)
+DEAD = RecordedProcess(SELF.ident.pid, 1)
 
 
 def planned(launch: str) -> tuple[tuple[str, ...], bytes]:
@@ -61,7 +63,8 @@ def ended(launch: str) -> tuple[tuple[str, ...], bytes]:
 def test_what_a_daemon_would_do(
     tmp_path: Path, keys: list[tuple[tuple[str, ...], bytes]], left: RecordedProcess | None, todo: str
 ) -> None:
-    state, parts = StateFile(tmp_path), MemberObservation("b")
+    state = StateFile(tmp_path)
+    parts = MemberObservation("b")
     if left:
         state.write(GroupState(group="g", launch=OLD, boot_id=procfs.boot_id(), processes=[left], stage="checked",
                                node_rank=1))  # fmt: skip
@@ -72,7 +75,8 @@ def test_what_a_daemon_would_do(
 
 
 def test_a_part_that_has_ended_here_is_not_begun_again_and_a_supervised_one_is_left_alone(tmp_path: Path) -> None:
-    state, parts = StateFile(tmp_path), MemberObservation("b")
+    state = StateFile(tmp_path)
+    parts = MemberObservation("b")
     parts.take(*planned(OLD))
     state.write(GroupState(group="g", launch=OLD, node_rank=1))
     parts.read_local_state(state)

@@ -77,10 +77,12 @@ async def test_on_one_host_when_rank_0_is_noticed_first(tmp_path, exits, output,
 @pytest.mark.parametrize("order", ["ab", "ba"])
 @pytest.mark.parametrize("cause", [(-9, ""), (1, "ValueError: a bug")], ids=["killed", "crashed"])
 async def test_across_hosts_in_either_order_of_reports(order, cause):
-    store, keys = MemoryStore(), Keys("c")
+    store = MemoryStore()
+    keys = Keys("c")
     await store.put(keys.group_generation("g"), encode(Generation(generation=1, launch="g-1")))
     await store.put(keys.group_launch("g", "g-1"), encode(LaunchRecord(launch="g-1", group="g", node="a")))
-    exits, notices = {"a": (1, PEER_LOST), "b": cause}, []
+    exits = {"a": (1, PEER_LOST), "b": cause}
+    notices = []
     for node in order:
         made = FaultNotices(node, "g").make("g-1", 1, "process-exited", f"rank on {node}", "", precedence(*exits[node]))
         await GroupTransactions(store, keys, node, SpareLease(store)).write_fault(made)

@@ -46,7 +46,8 @@ def test_what_is_printed_is_what_is_written_and_the_daemons_can_read_it(
         for path in re.findall(r"^# (/etc/\S+)$", printed, re.MULTILINE):
             assert (tmp_path / path.lstrip("/")).read_text() in printed
         assert f"systemctl enable --now infctl-{name}" in capsys.readouterr().out
-    node, gateway = load_config(NodeConfig, tmp_path / "etc/infctl/node.yaml"), tmp_path / "etc/infctl/gateway.yaml"
+    node = load_config(NodeConfig, tmp_path / "etc/infctl/node.yaml")
+    gateway = tmp_path / "etc/infctl/gateway.yaml"
     assert (node.endpoints, node.cluster) == (["a:1", "b:2"], "blue")
     assert load_config(GatewayConfig, gateway).endpoints == ["a:1", "b:2"]
 

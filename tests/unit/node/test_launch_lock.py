@@ -39,7 +39,8 @@ async def test_of_two_that_wait_one_enters() -> None:
 
 
 async def test_one_that_is_given_up_does_not_enter() -> None:
-    turns, ending = LaunchLock(), False
+    turns = LaunchLock()
+    ending = False
     turns.found("g", "g-1")
     waiting = asyncio.ensure_future(turns.enter("g", "g-2", lambda: ending))
     await settle()

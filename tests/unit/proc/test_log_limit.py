@@ -25,11 +25,13 @@ def test_an_engine_that_prints_without_end_is_kept_within_bounds_and_goes_on(
         monkeypatch.setattr(output, "_punch", lambda fd, size: False)
     log = tmp_path / "x.log"
     code = "i = 0\nwhile True:\n print(f'line {i:06}' + 'x' * 4000, flush=i % 50 == 0)\n i += 1"
-    keep, slack = 2 << 20, 1 << 20
+    keep = 2 << 20
+    slack = 1 << 20
     with open(log, "ab") as out:
         engine = subprocess.Popen([sys.executable, "-S", "-c", code], stdout=out, stderr=out)
     try:
-        freed, highest = 0, 0
+        freed = 0
+        highest = 0
         end = time.monotonic() + 30
         while freed < 20 << 20:
             assert time.monotonic() < end

@@ -66,7 +66,8 @@ def test_our_keys_have_the_shape_that_is_taken_out() -> None:
 def test_lines_come_whole_and_without_keys_however_they_arrive(cuts: list[int]) -> None:
     key = "k" + "0123456789ab" * 4
     text = f"one\nkey={key}\n\nlast {key} line".encode()
-    lines, out = LineRedactor(), b""
+    lines = LineRedactor()
+    out = b""
     edges = sorted({0, len(text), *(c for c in cuts if c < len(text))})
     for start, end in itertools.pairwise(edges):
         taken = lines.take(text[start:end])

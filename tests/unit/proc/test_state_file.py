@@ -83,7 +83,8 @@ def test_a_name_that_would_leave_the_folder_is_refused(tmp_path: Path) -> None:
 
 def test_threads_that_write_one_file_at_once_all_succeed(tmp_path):
     """Two groups of one model both store the receipt of its download."""
-    path, contents = tmp_path / "receipt", [bytes([n]) * 1000 for n in range(40)]
+    path = tmp_path / "receipt"
+    contents = [bytes([n]) * 1000 for n in range(40)]
     with ThreadPoolExecutor(4) as threads:
         list(threads.map(lambda data: write_durably(path, data), contents))
     assert path.read_bytes() in contents and list(tmp_path.iterdir()) == [path]

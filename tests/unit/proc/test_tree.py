@@ -180,7 +180,8 @@ async def _until(true: Callable[[], bool]) -> None:
 
 async def _longest_pause() -> float:
     """Seconds for which this loop had no turn, at most, until it is cancelled."""
-    loop, longest = asyncio.get_running_loop(), 0.0
+    loop = asyncio.get_running_loop()
+    longest = 0.0
     try:
         while True:
             before = loop.time()

@@ -102,7 +102,8 @@ def test_a_recorded_run_replays_to_the_same_effects(tmp_path: Path) -> None:
     recorder = Recorder("gateway", str(tmp_path))
     state = start = Request("r", 600.0, grace=15.0)
     recorder.initial("request", "r", state)
-    e1, e2 = Epoch(1, 1), Epoch(1, 2)
+    e1 = Epoch(1, 1)
+    e2 = Epoch(1, 2)
     events: tuple[request_events.RequestEvent, ...] = (
         request_events.Started(),
         request_events.WorkerChosen(e1, "a-1", 0),

@@ -246,7 +246,8 @@ async def test_a_listener_that_fails_does_not_stop_the_renewal(make: Any, store:
 async def test_stopping_revokes_and_a_store_that_is_away_does_not_matter(
     make: Any, store: FakeStore, time: FakeTime
 ) -> None:
-    first, second = make(), make()
+    first = make()
+    second = make()
     await first.start()
     await first.stop()
     assert store.revoked == [7]

@@ -31,7 +31,9 @@ class Typed(TerminalDriver):
     """Keys come from a pipe, without a terminal or an app."""
 
     def __init__(self, fileno: int) -> None:
-        self.fileno, self.exit_event, self._debug = fileno, Event(), False
+        self.fileno = fileno
+        self.exit_event = Event()
+        self._debug = False
         self.heard: Queue[Message] = Queue()
 
     def process_message(self, message: Message) -> None:

@@ -32,7 +32,9 @@ class Plan:
 
 def plan(body: dict[str, Any], limits: Limits) -> Plan:
     """Raises `Refused` or `Crashed`."""
-    text, ids, given = body.get("text"), body.get("input_ids"), body.get("sampling_params")
+    text = body.get("text")
+    ids = body.get("input_ids")
+    given = body.get("sampling_params")
     if text is None and ids is None:
         raise Refused("Either text, input_ids or input_embeds should be provided.")
     if ids is not None and not ids:

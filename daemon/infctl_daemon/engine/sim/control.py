@@ -124,7 +124,8 @@ class Control:
 
     async def label(self, request: web.Request) -> web.Response:
         body = await _dictionary(request)
-        kind, version = "UpdateWeightVersionReqInput", body.get("new_version")
+        kind = "UpdateWeightVersionReqInput"
+        version = body.get("new_version")
         if "new_version" not in body:
             raise _instance(kind, "missing", "new_version", "Field required", body, body)
         if not isinstance(version, str):

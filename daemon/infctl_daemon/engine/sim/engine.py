@@ -113,7 +113,8 @@ class Engine:
                 continue
             if finish is not None:
                 del lives[rid]
-            answer, sink = live.answer, live.sink
+            answer = live.answer
+            sink = live.sink
             answer.take(new, added, finish, base)
             if logs is not None and answer.logs is not None:
                 answer.logs.take(*logs)

@@ -118,7 +118,8 @@ class Faults:
             self._start(wait.fault, wait.after)
 
     def _on_call(self, call: Call) -> None:
-        expecting, self._expecting = self._expecting, []
+        expecting = self._expecting
+        self._expecting = []
         for wait in expecting:
             self._begin(replace(wait, call=call))
 

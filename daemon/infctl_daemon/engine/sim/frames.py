@@ -130,7 +130,9 @@ class Answer:
             if self._middle is None:
                 self._middle = self._fixed()
             before, after, size = self._middle
-            text, ids, count = self._text, self._ids, b"%d" % self.completion
+            text = self._text
+            ids = self._ids
+            count = b"%d" % self.completion
             size += len(text) + len(ids) + len(count)
             return b"".join((b"%x\r\n" % size, _OPEN, text, _IDS, ids, before, count, after))
         stamp = not self._sent_first

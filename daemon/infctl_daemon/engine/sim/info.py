@@ -29,7 +29,8 @@ def loads(
     `before` requests of a pair have not reached the scheduler, `after` wait for their other half to fetch them, and
     `unplaced` tokens of prompts find no memory.
     """
-    prefill, decode = options.mode == "prefill", options.mode == "decode"
+    prefill = options.mode == "prefill"
+    decode = options.mode == "decode"
     total = options.max_total_tokens
     load = {
         "timestamp": now.timestamp,

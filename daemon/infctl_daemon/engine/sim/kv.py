@@ -51,7 +51,10 @@ class Memory:
         if asked is not None and asked.start >= 0:
             last = min(last, asked.start)
         state = self.start(request)
-        cached, seen, kept, space = 0, self._keep, self._kept, request.space
+        cached = 0
+        seen = self._keep
+        kept = self._kept
+        space = request.space
         for position, token in enumerate(request.ids):
             state = fold(state, token)
             if seen and position < last and state ^ space in kept:
@@ -67,7 +70,8 @@ class Memory:
 
     def _enter_again(self, request: Request) -> int:
         """A retracted one: its state stands, its prompt and output are computed again."""
-        state, cached = self.start(request), 0
+        state = self.start(request)
+        cached = 0
         for token in (*request.ids, *request.out):
             state = fold(state, token)
             if not self._keep or state ^ request.space not in self._kept:
@@ -98,7 +102,8 @@ class Memory:
             self._shared.protect(self._keys(request, request.ids) for request in tuple(running))
 
     def _keys(self, request: Request, ids: Iterable[int]) -> list[int]:
-        state, space = self.start(request), request.space
+        state = self.start(request)
+        space = request.space
         return [(state := fold(state, token)) ^ space for token in ids]
 
     def used(self, running: Iterable[Request]) -> int:

@@ -27,7 +27,8 @@ class KvEvents:
         if given.get("publisher") == "zmq":
             import zmq
 
-            endpoint, bind = given.get("endpoint", "tcp://*:5557"), given.get("bind")
+            endpoint = given.get("endpoint", "tcp://*:5557")
+            bind = given.get("bind")
             if dp_rank and endpoint.startswith("tcp://"):
                 address, _, port = endpoint.rpartition(":")
                 endpoint = f"{address}:{int(port) + dp_rank}"
@@ -36,7 +37,8 @@ class KvEvents:
             if bind is None:
                 bind = any(mark in endpoint for mark in ("*", "::", "0.0.0.0", "ipc://"))
             self._socket = zmq.Context.instance().socket(zmq.PUB)
-            self._socket.hwm, self._socket.linger = given.get("hwm", 100_000), 0
+            self._socket.hwm = given.get("hwm", 100_000)
+            self._socket.linger = 0
             (self._socket.bind if bind else self._socket.connect)(endpoint)
         self.cleared()
 

@@ -41,8 +41,10 @@ class SharedKv:
 
     def save(self, keys: Sequence[int], space: int, known: int, rid: str) -> None:
         """Publish, in the background, the pages that end after the first `known` tokens. With a `rid`, time it."""
-        first, pages = known // PAGE_TOKENS, _pages(keys)
-        new, after = pages[first:], pages[first - 1] if first else None
+        first = known // PAGE_TOKENS
+        pages = _pages(keys)
+        new = pages[first:]
+        after = pages[first - 1] if first else None
         if new:
             if rid:
                 self._tier.times.prefilled(rid, new[-1])

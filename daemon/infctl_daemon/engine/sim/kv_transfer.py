@@ -68,16 +68,15 @@ class KvTransfer:
         tokens that there is no memory for.
         """
         lives = [live for _, live in self._under_way.values()]
-        before, after = (
-            sum(not live.dispatched for live in lives),
-            sum(live.answer.finish is not None for live in lives),
-        )
+        before = sum(not live.dispatched for live in lives)
+        after = sum(live.answer.finish is not None for live in lives)
         return before, after, sum(self._unplaced.values())
 
     async def run(self, body: dict[str, Any], lives: list[Live]) -> None:
         """Returns when the scheduler has the requests of a call (decode), or their answers are out (prefill)."""
         room = body.get("bootstrap_room")
-        host, port = body.get("bootstrap_host") or FAKE_HOST, body.get("bootstrap_port") or self._options.bootstrap_port
+        host = body.get("bootstrap_host") or FAKE_HOST
+        port = body.get("bootstrap_port") or self._options.bootstrap_port
         if not isinstance(room, int):
             for live in lives:
                 why = f"Disaggregated request received without bootstrap room id. req.rid={live.request.rid!r}"
@@ -120,7 +119,8 @@ class KvTransfer:
 
     async def _give(self, live: Live, host: str, room: int) -> str:
         """What went wrong, or "" when the answer is out."""
-        out, live.sink = live.sink, (held := Whole(1))
+        out = live.sink
+        live.sink = (held := Whole(1))
         live.request.params.update(
             max_new=min(1, live.request.params["max_new"]), min_new=0, stops=[], ignore_eos=True, every=1
         )
@@ -161,7 +161,8 @@ class KvTransfer:
 
     async def _place(self, live: Live) -> None:
         """Until there is memory for the prompt: SGLang waits for that without a limit."""
-        rid, size = live.request.rid, len(live.request.ids)
+        rid = live.request.rid
+        size = len(live.request.ids)
         while self._engine.held + sum(self._placed.values()) + size > self._options.max_total_tokens:
             self._unplaced[rid] = size
             await asyncio.sleep(_LOOK)

@@ -58,7 +58,9 @@ class Matcher:
 
 def _expand(paths: Iterable[_Path]) -> set[_Path]:
     """Unfold paths until each is empty or begins with a set of bytes."""
-    left, seen, found = list(paths), set(), set()
+    left = list(paths)
+    seen = set()
+    found = set()
     while left:
         if (path := left.pop()) in seen:
             continue

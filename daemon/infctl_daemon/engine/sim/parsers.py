@@ -28,11 +28,14 @@ def parse_function_call(body: Any) -> dict[str, Any]:
     if isinstance(parser, str) and current_name(parser) != parser:
         raise RemovedParser(f"{parser} was removed in SGLang 1.0; use {current_name(parser)}")
     tools = [tool["function"] for tool in body.get("tools") or []]
-    content, calls = text, []
+    content = text
+    calls = []
     if tools and parser == "qwen" and "<tool_call>\n" in text:
-        content, calls = text.partition("<tool_call>\n")[0].strip(), _tagged(text, [tool["name"] for tool in tools])
+        content = text.partition("<tool_call>\n")[0].strip()
+        calls = _tagged(text, [tool["name"] for tool in tools])
     if tools and parser == "qwen3_coder" and "<tool_call>" in text:
-        content, calls = text.partition("<tool_call>")[0], _functions(text, {tool["name"]: tool for tool in tools})
+        content = text.partition("<tool_call>")[0]
+        calls = _functions(text, {tool["name"]: tool for tool in tools})
     return {"normal_text": content, "calls": calls}
 
 
@@ -69,7 +72,8 @@ def _call(index: int, name: str, arguments: Any) -> dict[str, Any]:
 
 def separate_reasoning(body: Any) -> dict[str, Any]:
     """Raises `Malformed`."""
-    text, parser = _text(body), body.get("reasoning_parser")
+    text = _text(body)
+    parser = body.get("reasoning_parser")
     if parser == "deepseek-r1" or (parser == "qwen3" and "<think>" in text):
         thought, _, answer = text.removeprefix("<think>").partition("</think>")
         return {"reasoning_text": thought, "text": answer}

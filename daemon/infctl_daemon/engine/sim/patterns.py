@@ -51,7 +51,8 @@ def _json(schema: dict[str, Any], root: dict[str, Any]) -> str:
         return _either([_json(option, root) for option in options])
     kind = schema.get("type", "object")
     if kind == "array":
-        item, least = _json(schema.get("items") or {"type": "string"}, root), max(1, schema.get("minItems", 1))
+        item = _json(schema.get("items") or {"type": "string"}, root)
+        least = max(1, schema.get("minItems", 1))
         return rf"\[{item}(, {item}){{{least - 1},{schema.get('maxItems', least + 1) - 1}}}\]"
     if kind == "object":
         fields = schema.get("properties", {"answer": {"type": "string"}})

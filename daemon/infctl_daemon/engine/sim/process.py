@@ -30,7 +30,8 @@ def set_title(title: str) -> None:
     libc = ctypes.CDLL(None, use_errno=True)
     libc.prctl(_PR_SET_NAME, ctypes.c_char_p(title.encode()[:15]), 0, 0, 0)
     fields = Path("/proc/self/stat").read_text(encoding="ascii", errors="replace").rpartition(")")[2].split()
-    start, end = int(fields[45]), int(fields[46])
+    start = int(fields[45])
+    end = int(fields[46])
     room = end - start
     if start and room > len(title):
         raw = title.encode()

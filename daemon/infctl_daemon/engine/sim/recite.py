@@ -11,7 +11,8 @@ from typing import Any
 from infctl_daemon.engine.sim.model import SPECIALS
 
 MARK = "Say exactly: "
-_END, _TURN = SPECIALS[1], SPECIALS.index("<|assistant|>")
+_END = SPECIALS[1]
+_TURN = SPECIALS.index("<|assistant|>")
 
 
 def recital(ids: Sequence[int], tokenizer: Any) -> list[int] | None:

@@ -127,7 +127,8 @@ class Request:
         self.asked: LogprobRequest | None = LogprobRequest(*params["logs"]) if params["logs"] is not None else None
         self._stop_patterns: list[str] = params.get("stop_patterns", [])
         self._carried = ids[len(ids) - params.get("carried", 0) :]
-        pattern, budget = params.get("pattern"), params.get("budget")
+        pattern = params.get("pattern")
+        budget = params.get("budget")
         constrained = words is None and (pattern or budget is not None)
         self._constraint = Constraint(vocab, pattern, budget) if constrained else None
         self.plain = (
@@ -229,7 +230,8 @@ class Request:
             return
         asked = self.asked
         self.input_logs = []
-        state, missing = start, 0
+        state = start
+        missing = 0
         for position, token in enumerate(self.ids):
             if position == asked.start:
                 self.input_logs.append((None, token, None, None))

@@ -138,7 +138,9 @@ def read_body(raw: bytes) -> dict[str, Any]:
     body = parse_json(raw)
     if not isinstance(body, dict):
         raise Malformed("'type': 'dataclass_type', 'loc': ('body',), 'msg': 'Input should be a dictionary'")
-    text, ids, rid = body.get("text"), body.get("input_ids"), body.get("rid")
+    text = body.get("text")
+    ids = body.get("input_ids")
+    rid = body.get("rid")
     if text is not None and not isinstance(text, str | list):
         wrong("text", "string_type", "a valid string", text)
     if ids is not None and not isinstance(ids, list):

@@ -133,13 +133,15 @@ class Main:
     async def _watchdog(self) -> None:
         """Ends the engine when a batch has made no progress for the watchdog's time and a quarter."""
         limit = self.options.watchdog_seconds
-        last, since = -1, 0.0
+        last = -1
+        since = 0.0
         loop = asyncio.get_running_loop()
         while True:
             await asyncio.sleep(min(1.0, limit / 4))
             loads = self.tree.board.read()
             if loads.steps != last or not (self.tree.board.in_step or loads.running or loads.waiting):
-                last, since = loads.steps, loop.time()
+                last = loads.steps
+                since = loop.time()
             elif loop.time() - since > limit:
                 self._crash("watchdog: no progress")
 

@@ -45,7 +45,8 @@ def tokenize(body: Any, encode: Callable[[str], list[int]], context: int) -> dic
 
 def chat_ids(body: dict[str, Any], encode: Callable[[str], list[int]]) -> list[int]:
     """Ids of a conversation. A last word of the assistant becomes the user's unless the caller says what to do."""
-    messages, tools = body["messages"], body.get("tools")
+    messages = body["messages"]
+    tools = body.get("tools")
     for field, value in (("messages", messages), ("tools", tools or [])):
         if not isinstance(value, list):
             wrong(field, "list_type", "a valid list", value)
@@ -59,7 +60,8 @@ def chat_ids(body: dict[str, Any], encode: Callable[[str], list[int]]) -> list[i
         tools = None
     elif isinstance(choice, dict):
         tools = [tool for tool in tools or () if tool["function"]["name"] == choice["function"]["name"]]
-    given, going_on = body.get("add_generation_prompt"), bool(body.get("continue_final_message"))
+    given = body.get("add_generation_prompt")
+    going_on = bool(body.get("continue_final_message"))
     if going_on and given is False:
         raise BadRequest("continue_final_message needs add_generation_prompt to open the assistant turn.")
     prefix = ""

@@ -16,7 +16,8 @@ from infctl_daemon.engine.sim.model import BYTE_CHARS
 
 _MASK = (1 << 64) - 1
 _GOLDEN = 0x9E3779B97F4A7C15
-_PLANE, _PICTURES = 0xF0, 0x9F
+_PLANE = 0xF0
+_PICTURES = 0x9F
 
 
 def mix(x: int) -> int:

@@ -136,7 +136,8 @@ class Tree:
             wait_at_gate(options)
         _load_weights(options)
         await_loaded(peers, options)
-        control, feed = Pipe(self._control_far), Outbox(self._feed)
+        control = Pipe(self._control_far)
+        feed = Outbox(self._feed)
         Scheduler(options, self.board, control, feed, Collective([Pipe(s) for s in near] + peers)).run()
 
     async def wait_loaded(self) -> bool:

@@ -95,7 +95,9 @@ def one_token(rid: str) -> Generate:
 
 def admit(body: dict[str, Any], limits: Limits) -> Generate:
     """One request of a body that has one prompt and one set of parameters; raises `Refused`."""
-    ids, text, params = body.get("input_ids"), body.get("text"), body.get("sampling_params") or {}
+    ids = body.get("input_ids")
+    text = body.get("text")
+    params = body.get("sampling_params") or {}
     prompt: list[int] = ids if ids is not None else limits.encode(text or "")
     name: str = body["rid"] if isinstance(body.get("rid"), str) else uuid.uuid4().hex
     tail = b""
@@ -162,7 +164,8 @@ def _logs(body: dict[str, Any], limits: Limits) -> LogprobOptions | None:
         return None
     if limits.refuses_logprobs:
         raise Refused("UNO speculative decoding does not support returned logprobs.")
-    start, top = body.get("logprob_start_len"), body.get("top_logprobs_num") or 0
+    start = body.get("logprob_start_len")
+    top = body.get("top_logprobs_num") or 0
     if isinstance(top, list) or not 0 <= top <= limits.vocab:
         raise Refused(f"top_logprobs must be an integer in [0, {limits.vocab}], got {top!r}.")
     if isinstance(start, list) or (start is not None and start < -1):
@@ -263,7 +266,8 @@ def _adjust(params: dict[str, Any], limits: Limits) -> tuple[float, float, float
         if not 0 <= token < limits.vocab:
             raise Refused(f"logit_bias must has keys in [0, {limits.vocab - 1}], got {token}.")
         bias[token] = float(value)
-    frequency, presence = _value(params, "frequency_penalty", 0.0), _value(params, "presence_penalty", 0.0)
+    frequency = _value(params, "frequency_penalty", 0.0)
+    presence = _value(params, "presence_penalty", 0.0)
     return frequency, presence, repetition, bias
 
 

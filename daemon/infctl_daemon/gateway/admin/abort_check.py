@@ -99,7 +99,8 @@ class AbortCheck:
                         del self._since[launch][:timed]
                         stamps = ()
                     if not stamps:
-                        stamps, timed = written, known
+                        stamps = written
+                        timed = known
                     excess, alarm = excess.step(requests, claimed, self._context.now())
                     if alarm:
                         self._alarm(launch, requests, claimed)

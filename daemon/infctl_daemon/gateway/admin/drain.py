@@ -164,7 +164,8 @@ class GatewayDrain(StreamObserver):
 
     async def _write(self, one: _Open, state: State, outcome: str, message: str) -> None:
         """Write the intent's status, if it has changed. Raises StoreError."""
-        keys, intent = self._context.keys, one.intent
+        keys = self._context.keys
+        intent = one.intent
         if one.status is not None and (one.status.state, one.status.message) == (state, message):
             return
         began = one.status or IntentStatus(

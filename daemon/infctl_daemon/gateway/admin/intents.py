@@ -122,7 +122,8 @@ class StreamIntentRunner:
 
     async def _carry_out(self, name: str, intent: Intent) -> None:
         async with self._slots:
-            delay, begun = RETRY_FIRST, False
+            delay = RETRY_FIRST
+            begun = False
             outcome: IntentOutcome | None = None
             for _ in range(TRIES):
                 try:
@@ -205,7 +206,8 @@ class StreamIntentRunner:
         return State.FAILED, "refused", f"gateways do not support {intent.kind} of {intent.target}", 0
 
     async def _cancel(self, intent: Intent, target: str) -> IntentOutcome:
-        actor, ours = intent.actor or "operator", self._registry.find(target)
+        actor = intent.actor or "operator"
+        ours = self._registry.find(target)
         if not ours and await self._canceller.cancel_leftovers(target, actor):
             return State.DONE, "cancelled", "after its gateway restarted", 0
         streams = [s for s in ours if s.state.phase not in TERMINAL]
@@ -260,7 +262,8 @@ class StreamIntentRunner:
 
     async def _close(self, intent: Intent, state: State, outcome: str, message: str, moved: int) -> None:
         """Write the intent's status, after the stream's record that its sender may read next. Raises StoreError."""
-        keys, name = self._keys, self._context.name
+        keys = self._keys
+        name = self._context.name
         kind, _, target = intent.target.partition("/")
         if kind == "stream":
             await self._records.flush(target, FLUSH_WAIT)

@@ -49,8 +49,11 @@ class GatewayMetricsCollector:
         yield from self._groups()
 
     def _now(self, usage: list[GroupUsage]) -> dict[Metric, float]:
-        status, journal = self._status, self._status.journal
-        table, admission, counters = status.table, status.admission.stats(), status.context.counters
+        status = self._status
+        journal = self._status.journal
+        table = status.table
+        admission = status.admission.stats()
+        counters = status.context.counters
         after = headroom(usage)
         return {
             **{metric: counters.get(name, 0) for metric, name in _COUNTERS.items()},
@@ -83,7 +86,8 @@ class GatewayMetricsCollector:
         }
 
     def _by_label(self) -> dict[Metric, Rows]:
-        status, counters = self._status, self._status.context.counters
+        status = self._status
+        counters = self._status.context.counters
         return {
             of.STREAMS: _counted(str(stream.contract) for stream in status.registry.streams.values()),
             of.ENDPOINTS: _counted(str(endpoint.state) for endpoint in status.table.endpoints()),

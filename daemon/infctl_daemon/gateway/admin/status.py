@@ -59,7 +59,8 @@ class GatewayStatus:
 
     def document(self) -> dict[str, Any]:
         """Return the body of `/v1/status`."""
-        table, journal = self.table, self.journal
+        table = self.table
+        journal = self.journal
         return {
             "gateway": self.context.name,
             "streams": len(self.registry.streams),
@@ -85,7 +86,8 @@ class GatewayStatus:
 
     async def publish(self, peers: PeerState) -> None:
         """Keep the etcd record fresh. A changed endpoint is acknowledged at once, because drains wait for that."""
-        table, self._started = self.table, stamp.now_text()
+        table = self.table
+        self._started = stamp.now_text()
         while True:
             table.endpoints_changed.clear()
             peers.refresh()
@@ -98,7 +100,8 @@ class GatewayStatus:
 
     def report(self) -> None:
         """Queue a write of the etcd record."""
-        context, table = self.context, self.table
+        context = self.context
+        table = self.table
         record = GatewayRecord(
             gateway=context.name,
             incarnation=self._incarnation,

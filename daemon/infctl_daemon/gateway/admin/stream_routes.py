@@ -123,15 +123,19 @@ class StreamRoutes:
 
 async def _write_changes(response: web.StreamResponse, stream: Stream, *, content: bool) -> None:
     sent: dict[str, Any] = {}
-    sent_at, length = 0.0, 0
+    sent_at = 0.0
+    length = 0
     while True:
-        over, now = stream.ended.is_set(), stream.context.now()
+        over = stream.ended.is_set()
+        now = stream.context.now()
         current = _progress(stream)
         if current != sent or over or now - sent_at >= KEEP_ALIVE:
-            sent, sent_at = current, now
+            sent = current
+            sent_at = now
             if content:
                 text = stream.full_text
-                current, length = {**current, "text": text[length:]}, len(text)
+                current = {**current, "text": text[length:]}
+                length = len(text)
             await response.write(_line(current) + b"\n")
         if over:
             return

@@ -132,7 +132,9 @@ class RateLimiter:
 
         Raises ClientError (429).
         """
-        limits, usage, count = self.limits, self.usage, len(choices)
+        limits = self.limits
+        usage = self.usage
+        count = len(choices)
         if not (limits.concurrent or limits.tokens_per_minute):
             return None
         with usage.update():

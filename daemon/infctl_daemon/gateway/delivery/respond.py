@@ -79,7 +79,8 @@ class Responder:
 
         Each stream must already count this reader. Raises ClientError before the response has begun.
         """
-        encoder, background = client_request.encoder(), client_request.batch.background
+        encoder = client_request.encoder()
+        background = client_request.batch.background
         if after is not None:
             cast("ResponsesEncoder", encoder).start_after(after)
         writer = ResponseWriter(

@@ -77,7 +77,8 @@ class ChoiceWriter(Subscriber):
 
     def seek(self, ids: Sequence[int]) -> None:
         """Set the client's position. Call it on all choices first: each event id includes every position."""
-        self.position, self.crc = len(ids), crc_of(ids)
+        self.position = len(ids)
+        self.crc = crc_of(ids)
 
     def skip(self, ids: Sequence[int], text: str) -> None:
         """Advance the encoder past tokens that the client received in an earlier response."""
@@ -104,7 +105,9 @@ class ChoiceWriter(Subscriber):
         writer.wait()
 
     def rewind(self) -> None:
-        self.count, self._ids, self._text = 0, [], []
+        self.count = 0
+        self._ids = []
+        self._text = []
 
     def open_fast_path(
         self, stream: FastPathStream, frames: IncrementalReader, fast_paths: dict[int, FastPath], fd: int
@@ -243,7 +246,8 @@ class ResponseWriter:
         self.encoder = encoder
         for number, (stream, job) in enumerate(jobs):
             choice = self.choices[number]
-            choice.job, choice.choice_encoder = job, encoder.choice_encoder(number, stream, job)
+            choice.job = job
+            choice.choice_encoder = encoder.choice_encoder(number, stream, job)
 
     # called by the choices
     def flush(self) -> None:
@@ -254,7 +258,8 @@ class ResponseWriter:
         self._collect()
         if self.error is not None:
             return
-        pieces, self._last = self._last, []
+        pieces = self._last
+        self._last = []
         size = 0
         for piece in pieces:
             size += len(piece)
@@ -262,7 +267,8 @@ class ResponseWriter:
             return  # an empty chunk would end the response
         self.written += 1
         if self._response is None and self._pending_response is not None:
-            self._response, self.began_ms = self._pending_response, time.time() * 1000.0
+            self._response = self._pending_response
+            self.began_ms = time.time() * 1000.0
             self._poller.write(transport, (self._pending_response.begin(), b"%x\r\n" % size, *pieces, b"\r\n"), size)
             return
         self._poller.write(transport, (b"%x\r\n" % size, *pieces, b"\r\n"), size)
@@ -354,7 +360,8 @@ class ResponseWriter:
     def fail(self, error: ErrorType, message: str, code: str | None = None) -> None:
         if self.done.is_set():
             return
-        self.error, self.code = (error, message), code
+        self.error = (error, message)
+        self.code = code
         if self._response is not None:
             self.catch_up()
             self.enqueue(self.encoder.error_frames(ClientError(error, message, code=code), self.usage()))
@@ -412,7 +419,8 @@ class ResponseWriter:
         if transport is not None and request.version >= (1, 1):
             self._transport = transport
             self.direct = not self._has_pending and not self._last
-        self._response, self.began_ms = response, time.time() * 1000.0
+        self._response = response
+        self.began_ms = time.time() * 1000.0
 
     async def follow(self) -> None:
         """Send what could not be written directly, then resume direct writes, until the response ends."""
@@ -421,7 +429,8 @@ class ResponseWriter:
         while True:
             while self._has_pending or self._last:
                 self._collect()
-                frames, self._last = self._last, []
+                frames = self._last
+                self._last = []
                 await response.write(b"".join(frames))
             if self.done.is_set():
                 return
@@ -471,7 +480,8 @@ class ResponseWriter:
         return {**body, "index": number} if "index" in body else body
 
     def _chosen(self) -> list[ChoiceWriter]:
-        each, keep = self.batch.per_prompt, self.batch.keep
+        each = self.batch.per_prompt
+        keep = self.batch.keep
         if keep == each:
             return self.choices
         chosen: list[ChoiceWriter] = []

@@ -42,7 +42,8 @@ class SseResponse(web.StreamResponse):
 
     def begin(self) -> bytes:
         """Return the header block, only once. The caller must write it first."""
-        head, self._head = self._head, b""
+        head = self._head
+        self._head = b""
         self._writer.enable_chunking()
         self._writer.output_size += len(head)
         return head

@@ -56,7 +56,8 @@ class FailureDetector(StreamObserver):
     pairs: PairCanary
 
     def __post_init__(self) -> None:
-        context, table = self.context, self.table
+        context = self.context
+        table = self.table
         self._rejected_by: dict[Stream, str] = {}  # the launch, until a second one has answered
         self.prefills = PendingPrefill(self.registry.pending_prefill)
         self.quarantine = Quarantine(context, table, self.breakers, self.records, self._heartbeat)

@@ -103,7 +103,8 @@ class PairCanary:
     async def run(self) -> None:
         table = self._table
         await table.ready.wait()
-        older, seen = {record.launch for record in table.records()}, None
+        older = {record.launch for record in table.records()}
+        seen = None
         async with asyncio.TaskGroup() as tasks:
             while True:
                 if (candidates := table.candidates()) is not seen:
@@ -158,7 +159,8 @@ class PairCanary:
         return "wrong" if why else "passed", why
 
     def _conclude(self, prefill: EndpointRecord, decode: EndpointRecord, check: _Check, outcome: str, why: str) -> None:
-        table, pair = self._table, (prefill.launch, decode.launch)
+        table = self._table
+        pair = (prefill.launch, decode.launch)
         self._context.metrics.count(PAIR_CANARIES, outcome)
         known = table.pair_state(*pair)
         if outcome == "passed":
@@ -208,7 +210,8 @@ class PairCanary:
         return read_top_logprobs(msgspec.json.decode(raw).get("meta_info") or {})
 
     def _prompt(self, prefill: EndpointRecord) -> list[int]:
-        tokenizer, pool = self._table.tokenizer(prefill.tokenizer_digest), self._table.pool(prefill.pool)
+        tokenizer = self._table.tokenizer(prefill.tokenizer_digest)
+        pool = self._table.pool(prefill.pool)
         ids = tokenizer.encode(pool.canary_prompt, add_special_tokens=False).ids if tokenizer and pool else []
         return [token for token in ids if token < prefill.vocab_size] or [1]
 

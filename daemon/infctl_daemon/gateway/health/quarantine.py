@@ -68,7 +68,8 @@ class Quarantine:
         """Return whether our network is at fault, and if so release the launches that were just quarantined."""
         if (record := self._table.record(launch)) is None:
             return False
-        now, before = self._context.now(), self._network
+        now = self._context.now()
+        before = self._network
         self._network = before.broke(record.group, now, self._table.hosts())
         if not self._network.holds(now):
             return False
@@ -79,7 +80,8 @@ class Quarantine:
                 groups=sorted(self._network.lately),
                 why="suspecting this gateway's network: no worker is blamed",
             )
-            fresh, self._fresh = self._fresh, set()
+            fresh = self._fresh
+            self._fresh = set()
             for one in fresh:
                 self._breakers.succeeded(one)
                 self._table.release(one)

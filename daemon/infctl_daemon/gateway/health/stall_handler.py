@@ -50,7 +50,8 @@ class StallHandler:
 
     def handle(self, launch: str, why: str, seconds: float, unreachable: float = 0.0) -> None:
         """Act on a stall that has lasted `seconds`; called repeatedly while it lasts."""
-        record, rate = self._table.record(launch), self._prefills.stats(launch)[0] or SLOW_PREFILL
+        record = self._table.record(launch)
+        rate = self._prefills.stats(launch)[0] or SLOW_PREFILL
         # a launch that has left the routing table is not waited for
         hang = record.hang_seconds if record else 0.0
         unfit = record is None or record.state == EndpointState.UNFIT or record.rank_stopped
@@ -86,7 +87,8 @@ class StallHandler:
 
 
 def _affected(stream: Stream, attempt: LiveAttempt, rate: float, unsent_tokens: int) -> Affected:
-    job, state = stream.job, stream.state
+    job = stream.job
+    state = stream.state
     sampling = job.sampling
     penalised = sampling.frequency_penalty or sampling.presence_penalty or sampling.repetition_penalty != 1.0
     return Affected(

@@ -33,14 +33,16 @@ class TransferStallDetector:
         pair = loads[0].disaggregation if loads else None
         if not attempts or pair is None or pair.mode not in ("prefill", "decode"):
             return
-        load, before = loads[0], self._loads.get(launch)
+        load = loads[0]
+        before = self._loads.get(launch)
         self._loads[launch] = load
         if pair.mode != "prefill" or (before is not None and before.timestamp == load.timestamp):
             return
         now = self._context.now()
         holds = (pair.prefill_bootstrap_queue_reqs or pair.prefill_inflight_queue_reqs) and not _compiles(load)
         waiting = {a: None for a in attempts if holds and a.silent and self._can_receive(a.launch)}
-        prefilled, queued = load.total_prefill_uncached_tokens or 0, load.num_waiting_uncached_tokens or 0
+        prefilled = load.total_prefill_uncached_tokens or 0
+        queued = load.num_waiting_uncached_tokens or 0
         known = self._transfers.get(launch, {})
         seen = {a: one.looked(prefilled, load.num_running_reqs, now) for a, one in known.items() if a in waiting}
         seen |= {a: TransferStall.begin(prefilled, queued, _tokens(a)) for a in waiting if a not in known}

@@ -60,5 +60,6 @@ class Compactor:
         except Compacted:
             pass  # by another gateway
         except StoreDenied:
-            self._compact, self.compacts = "never", False
+            self._compact = "never"
+            self.compacts = False
             log.warning("journal.compaction_refused", hint="start etcd with --auto-compaction-retention=5m")

@@ -65,7 +65,8 @@ class HeldLease:
 
     async def release(self) -> None:
         """Revoke the lease, which deletes its keys."""
-        lease, self.id = self.id, 0
+        lease = self.id
+        self.id = 0
         if lease:
             await self._store.revoke(lease, timeout=1.0)
 

@@ -77,7 +77,8 @@ class OwnershipCheck:
         if self._context.now() > self._last_seen.awake_until:
             self.on_pause()  # paused again during the query
             return
-        streams, self._unconfirmed = self._unconfirmed, []
+        streams = self._unconfirmed
+        self._unconfirmed = []
         for stream in streams:
             if stream.fence.gone:
                 # even if buffered frames ended it meanwhile: only the new owner may report the end

@@ -66,7 +66,8 @@ def _can_be_listed(job: GenerationJob) -> bool:
 
 
 def prompt_record_of(request: str, created: int, prepared: PreparedRequest, *, sync: bool) -> PromptRecord:
-    batch, jobs = prepared.batch, prepared.jobs
+    batch = prepared.batch
+    jobs = prepared.jobs
     first, *further = [
         Prompt(ids=job.prompt_ids, text=job.text, asked=msgspec.to_builtins(replace(job.request, prompt="")))
         for job in jobs[:: batch.per_prompt]

@@ -66,7 +66,8 @@ class RecordPublisher(StreamObserver):
 
     def state_changed(self, stream: Stream) -> None:
         """Queue a write of `streams/<id>`. A running stream's record is built only when it is sent."""
-        key, soon = stream.fence.key, stream.needs_prompt_write
+        key = stream.fence.key
+        soon = stream.needs_prompt_write
         is_needed = (
             stream.fence.sent
             or stream.fence.revision

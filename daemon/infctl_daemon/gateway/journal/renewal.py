@@ -63,7 +63,8 @@ class JournalRenewal:
 
     async def _renew(self, request: ClientRequest) -> None:
         """Write the request's keys again as they are. Raises StoreError."""
-        keys, lead = self.context.keys, request.streams[0]
+        keys = self.context.keys
+        lead = request.streams[0]
         reads = [Get(place(request.id), prefix=True) for place in (keys.stream, keys.prompt, keys.request_tokens)]
         if key := lead.caller.options.key:
             reads.append(Get(idempotency_key(self.context, request.principal.name, key)))

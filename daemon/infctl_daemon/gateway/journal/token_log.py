@@ -264,7 +264,8 @@ class TokenLog(StreamObserver):
                 cursor.key, value, self._lease, stream.fence, fenced=not cursor.writes % FENCED, soon=soon
             )
         if count - cursor.start >= SEGMENT or len(value) > LARGE:
-            cursor.start, cursor.key = count, ""
+            cursor.start = count
+            cursor.key = ""
             cursor.size = 0
 
     async def _sweep(self, now: float) -> None:
@@ -298,7 +299,8 @@ def _request(stream: Stream) -> str:
 
 
 def _segment(stream: Stream, start: int, end: int) -> SegmentRecord:
-    ids, known = stream.tokens[start:end], stream.job.logprobs
+    ids = stream.tokens[start:end]
+    known = stream.job.logprobs
     deltas = stream.job.deltas[start:end]
     if known is None:
         return ListedSegment(start=start, ids=ids, deltas=deltas) if deltas else SegmentRecord(start=start, ids=ids)

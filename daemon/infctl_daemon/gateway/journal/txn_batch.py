@@ -20,7 +20,8 @@ MAX_BYTES = 1_000_000  # of values; etcd's limit is 1.5 MiB including overhead
 
 def batches(puts: Sequence[Put], last: Sequence[Put]) -> list[list[Put]]:
     """Split `puts` into as few transactions as possible, with `last` in the final one."""
-    made, size = [list(last)], sum(len(put.value) for put in last)
+    made = [list(last)]
+    size = sum(len(put.value) for put in last)
     for put in puts:
         size += len(put.value)
         if len(made[-1]) >= MAX_OPS or size > MAX_BYTES:
@@ -78,9 +79,11 @@ class TxnBatcher:
 
     def _next(self) -> list[_Pending]:
         some = [self._waiting.popleft()]
-        ops, size = some[0].ops, some[0].size
+        ops = some[0].ops
+        size = some[0].size
         while self._waiting:
-            ops, size = ops + self._waiting[0].ops, size + self._waiting[0].size
+            ops = ops + self._waiting[0].ops
+            size = size + self._waiting[0].size
             if ops > MAX_OPS or size > MAX_BYTES:
                 break
             some.append(self._waiting.popleft())

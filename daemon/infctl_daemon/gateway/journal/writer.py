@@ -197,7 +197,8 @@ class JournalWriter:
             if batch and (len(batch) == BATCH or size + length > MAX_BYTES):
                 batches.append(batch)
                 in_flight.update(id(one.fence) for one in batch.values() if one.fence is not None)
-                batch, size = {}, 0
+                batch = {}
+                size = 0
                 if len(batches) == MAX_CONCURRENT:
                     return batches
                 if id(value.fence) in in_flight:

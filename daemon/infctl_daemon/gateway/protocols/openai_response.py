@@ -74,7 +74,8 @@ class OpenAiResponseEncoder(ResponseEncoder):
         """Return the `sglext` field, or nothing. As in SGLang, most of it describes the first choice."""
         if not self._extended:
             return {}
-        first, metas = self._extended[0].job, [choice.job.meta or {} for choice in self._extended]
+        first = self._extended[0].job
+        metas = [choice.job.meta or {} for choice in self._extended]
         speculation = [
             {name: meta.get(name) or default for name, default in _SPECULATION.items()}
             for meta in metas

@@ -89,7 +89,9 @@ class Api:
 
 
 def _chat_encoder(info: ResponseInfo) -> ResponseEncoder:
-    batch, tokenizer, revision = info.batch, info.served.tokenizer, info.served.record.revision
+    batch = info.batch
+    tokenizer = info.served.tokenizer
+    revision = info.served.record.revision
     if batch.parsing is None:
         return ChatResponseEncoder(batch, info.created, tokenizer, info.request_id, revision)
     return ParsedChatResponseEncoder(batch, info.created, tokenizer, info.call_worker, info.request_id, revision)

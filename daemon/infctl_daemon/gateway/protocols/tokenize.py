@@ -35,7 +35,8 @@ class DetokenizeBody(msgspec.Struct, kw_only=True):
     skip_special_tokens: bool | None = None
 
 
-_tokenize, _detokenize = msgspec.json.Decoder(TokenizeBody), msgspec.json.Decoder(DetokenizeBody)
+_tokenize = msgspec.json.Decoder(TokenizeBody)
+_detokenize = msgspec.json.Decoder(DetokenizeBody)
 
 
 def read_tokenize(body: bytes) -> TokenizeBody | ChatRequest:
@@ -80,7 +81,8 @@ async def tokenize(
 async def detokenize(parsed: DetokenizeBody, served: ServedVariant) -> dict[str, Any]:
     """Return the response. Raises ClientError."""
     several = bool(parsed.tokens) and isinstance(parsed.tokens[0], list)
-    lists, size = cast("list[list[int]]", parsed.tokens if several else [parsed.tokens]), served.record.vocab_size
+    lists = cast("list[list[int]]", parsed.tokens if several else [parsed.tokens])
+    size = served.record.vocab_size
 
     def run() -> list[str]:
         for ids in filter(None, lists):

@@ -25,7 +25,8 @@ def detokenizer_of(job: GenerationJob, served: ServedVariant) -> Detokenizer:
 
 def _ends(job: GenerationJob, served: ServedVariant) -> Container[int]:
     """Return the stop ids to trim from the text. The model's EOS ids are special tokens, usually skipped anyway."""
-    given, sampling = job.request.sampling, job.sampling
+    given = job.request.sampling
+    sampling = job.sampling
     if sampling.ignore_eos or given.get("no_stop_trim"):
         return ()
     eos_ids = served.record.eos_ids

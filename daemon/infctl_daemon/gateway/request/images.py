@@ -129,7 +129,8 @@ class ImageLoader:
         import PIL.Image  # late: most gateways never see an image
 
         PIL.Image.MAX_IMAGE_PIXELS = None  # the limits here replace Pillow's
-        key, limit = int.from_bytes(hashlib.sha256(data).digest()[:8], signed=True), self._limits.max_pixels
+        key = int.from_bytes(hashlib.sha256(data).digest()[:8], signed=True)
+        limit = self._limits.max_pixels
         try:
             with PIL.Image.open(io.BytesIO(data), formats=FORMATS) as image:
                 width, height = image.size

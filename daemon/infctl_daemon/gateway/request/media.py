@@ -60,7 +60,8 @@ def host_allowed(url: str, hosts: Sequence[str]) -> bool:
         return True
     if (found := _URL.match(url)) is None:
         return False
-    host, port = found[2].lower(), int(found[3] or (443 if found[1] == "https" else 80))
+    host = found[2].lower()
+    port = int(found[3] or (443 if found[1] == "https" else 80))
     return any(
         name.endswith(entry[1:]) if entry.startswith("*.") else name == entry
         for entry in hosts

@@ -58,7 +58,8 @@ def read_options(headers: Mapping[str, str], recovery: str | None = None) -> Req
         given("x-infctl-priority", Priority.STANDARD),
         given("x-infctl-deadline", ""),
     )
-    key, session = given("idempotency-key", ""), given("x-infctl-session", "")
+    key = given("idempotency-key", "")
+    session = given("x-infctl-session", "")
     if key or session:
         return replace(options, key=_text(key, "idempotency-key"), session=_text(session, "x-infctl-session"))
     return options

@@ -15,7 +15,8 @@ from infctl_daemon.gateway.request.generation import GenerationRequest, for_prom
 from infctl_daemon.gateway.request.media import MEDIA_FIELDS
 from infctl_daemon.gateway.request.validation import context_exceeded
 
-KIB, MIB = 1024, 1024 * 1024
+KIB = 1024
+MIB = 1024 * 1024
 MAX_BODY = 8 * MIB
 BYTES_PER_TOKEN = 24  # for a body that fills the context: `\uXXXX` takes six bytes per character
 ASSUMED_CONTEXT = 2**20  # until a group is known, so that a long request gets a retryable error

@@ -180,7 +180,8 @@ def _sampling(request: GenerationRequest, max_new: int, vocab_size: int, *, dete
         known["extras"] = frozenset(extras | {n for n in _AFFECT_REPLAY_SAMPLING & given.keys() if given[n]})
     if request.max_new is None or not request.limit_given:
         known["open_ended"] = True
-    seed, ignore_eos = given.get("sampling_seed"), bool(given.get("ignore_eos"))
+    seed = given.get("sampling_seed")
+    ignore_eos = bool(given.get("ignore_eos"))
     return Sampling(max_new, min_new, seed=seed, ignore_eos=ignore_eos, **known)
 
 

@@ -91,7 +91,9 @@ class IdempotencyKeys:
         mine = IdemRecord(stream=named, body=body, gateway=self._context.name, at=now_text())
         failed: KeyValue | None = None  # the binding of an earlier request that failed
         now = asyncio.get_running_loop().time
-        until, since, outcome = now() + FRESH, 0, "has not started yet"
+        until = now() + FRESH
+        since = 0
+        outcome = "has not started yet"
         while now() < until:
             known = await self._bind(key, mine, failed)
             if isinstance(known, IdempotencyBinding):

@@ -147,12 +147,14 @@ class Peers:
 
     async def _show(self, request: web.Request) -> web.StreamResponse:
         """Serve a local stream to another gateway's client."""
-        named, principal = request.match_info["id"], principal_of(request)
+        named = request.match_info["id"]
+        principal = principal_of(request)
         return await self._responder.reconnect(request, named, principal, resume_options(request))
 
     async def _response(self, request: web.Request) -> web.Response:
         """Return the record of a local request of the Responses API."""
-        found, cancel = self._requests.find(request.match_info["id"]), bool_param(request, "cancel", default=False)
+        found = self._requests.find(request.match_info["id"])
+        cancel = bool_param(request, "cancel", default=False)
         return json_response(await local_record(found, principal_of(request), cancel=cancel))
 
     async def _response_in_memory(self, request: web.Request) -> web.Response:
@@ -282,7 +284,8 @@ class Peers:
 
         Raises aiohttp.ClientError.
         """
-        reply, heard_at = asyncio.ensure_future(asked), self._context.now()
+        reply = asyncio.ensure_future(asked)
+        heard_at = self._context.now()
         try:
             while not (await asyncio.wait([reply], timeout=RELAY_READ_TIMEOUT / 6))[0]:
                 if await self._probe(peer, -1, named) is not OwnerProbe.SILENCE:

@@ -130,7 +130,8 @@ class Restorer:
         )
         caller = RequestContext(Principal(record.principal), options, trace=read_traceparent(prompt_record.trace))
         stream = self.dispatcher.new_stream(state, job, served, (contract, record.contract_reason), caller)
-        stream.started_ms, job.cached = started, record.cached_tokens
+        stream.started_ms = started
+        job.cached = record.cached_tokens
         if job.request.images:
             job.image_tokens = record.prompt_tokens - len(job.prompt_ids)  # as its first worker counted them
         stream.allowed = (deadline - started) / 1000.0

@@ -43,7 +43,9 @@ class StoredChoice:
 
     def segments(self, keys: Keys, lease: int) -> list[Put]:
         """Return the writes that store its tokens under the next term."""
-        stream, term, ids = self.record.stream, self.record.term + 1, self.tokens
+        stream = self.record.stream
+        term = self.record.term + 1
+        ids = self.tokens
         if not self.logprobs and not self.deltas:
             return [Put(keys.segment(stream, term, 0), encode(SegmentRecord(start=0, ids=ids)), lease)] if ids else []
         puts = []

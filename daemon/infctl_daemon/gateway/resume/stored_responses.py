@@ -47,7 +47,8 @@ class StoredResponses(StreamObserver):
 
     def closed(self, stream: Stream) -> None:
         """Store the response, unless its client only got an error and so has no id."""
-        client_request, retention = self.requests.find(stream.id), self.store.settings.retention
+        client_request = self.requests.find(stream.id)
+        retention = self.store.settings.retention
         if client_request is None or not client_request.batch.stored or not retention or not stream.state.owned:
             return
         if stream.tokens or stream.error is None or client_request.batch.background:
@@ -85,7 +86,8 @@ class StoredResponses(StreamObserver):
 
     async def find(self, response: str, principal: Principal, *, cancel: bool = False) -> ResponseRecord:
         """Return a response by its id; with `cancel`, end it first if it is running. Raises ClientError."""
-        record, outage = None, None
+        record = None
+        outage = None
         with contextlib.suppress(ResponseDeleted):
             if request := request_of_response(response):
                 try:

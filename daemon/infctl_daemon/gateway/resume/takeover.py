@@ -241,7 +241,8 @@ class Takeover:
 
     def _ours(self, one: StoredChoice) -> StreamRecord:
         """Return its record under the next term. An ended choice stays ended."""
-        record, count = one.record, len(one.tokens)
+        record = one.record
+        count = len(one.tokens)
         us = self._context
         taken = msgspec.structs.replace(
             record, owner=us.name, owner_url=us.url, owner_peer=us.peer, owner_loopback=us.loopback,

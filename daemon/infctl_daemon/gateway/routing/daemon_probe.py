@@ -128,7 +128,8 @@ class DaemonProbe:
                 context.load_verify_locations(self._engine_ca)
             if self._tls.cert and self._tls.key:
                 context.load_cert_chain(self._tls.cert, self._tls.key)
-            self._context, self._mtimes = context, mtimes
+            self._context = context
+            self._mtimes = mtimes
         return self._context
 
 

@@ -54,7 +54,8 @@ class KvFeeds:
     async def _follow(self, launch: str) -> None:
         cursor = START
         while (record := self._table.record(launch)) is not None and self._wanted(record):
-            asked, pause = self._context.now(), RETRY
+            asked = self._context.now()
+            pause = RETRY
             try:
                 reply = _decode(await self._daemons.kv_feed(record, self._table.api_key(launch), *cursor, TIMEOUT))
             except (TimeoutError, aiohttp.ClientError, OSError, ValueError, msgspec.MsgspecError) as error:
@@ -63,7 +64,8 @@ class KvFeeds:
                 self._context.metrics.count(KV_UPDATES, "failed")
                 cursor = self._drop(launch)
             else:
-                before, cursor = cursor, self.apply(launch, cursor, reply, asked)
+                before = cursor
+                cursor = self.apply(launch, cursor, reply, asked)
                 pause = SPACING if cursor != before else asked + RETRY - self._context.now()
             await asyncio.sleep(max(pause, len(self._tasks) / POLLS_PER_SECOND))
         self._drop(launch)
@@ -71,7 +73,8 @@ class KvFeeds:
 
     def apply(self, launch: str, cursor: Cursor, reply: KvFeedReply, asked: float) -> Cursor:
         """Apply the reply to a request that was sent at `asked`, and return where to continue."""
-        count, replicas = self._context.metrics.count, self._table.prefixes.get(launch)
+        count = self._context.metrics.count
+        replicas = self._table.prefixes.get(launch)
         if replicas is None or reply.launch != launch:
             count(KV_UPDATES, "old-launch")
             return self._drop(launch)

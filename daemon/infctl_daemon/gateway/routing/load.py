@@ -51,7 +51,8 @@ class ClusterLoad:
             self._weigh(launch)
 
     def _weigh(self, launch: str) -> None:
-        ours, peer_load = self._ours.get(launch, 0), self.peer_load
+        ours = self._ours.get(launch, 0)
+        peer_load = self.peer_load
         others = peer_load.load.get(launch, 0) if launch in self._capacity else 0
         if not ours and not others:
             for known in (self.load, self.mine, self.soon):

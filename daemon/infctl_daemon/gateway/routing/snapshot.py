@@ -155,7 +155,8 @@ class SnapshotWriter:
     async def _write(self, *, changed: bool) -> None:
         if self._table.source != "store" or self._table.replaced:
             return
-        snapshot, old = self._table.capture(), self._written
+        snapshot = self._table.capture()
+        old = self._written
         if not changed and old is not None and snapshot.taken_ms - old.taken_ms < SPACING * 1000.0:
             return  # nothing new from etcd
         try:
@@ -167,4 +168,5 @@ class SnapshotWriter:
                 log.warning("snapshot.unwritable", file=str(self._file.path), why=why, hint=hint)
             self._failed = True
             return
-        self._failed, self._written = False, snapshot
+        self._failed = False
+        self._written = snapshot

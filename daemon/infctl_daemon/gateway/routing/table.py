@@ -99,7 +99,8 @@ class RoutingTable:
     # queries
     def candidates(self) -> Candidates:
         """Return the endpoints that may get work. The object is the same until they change."""
-        open_circuits, limits = self.open_circuits(), self.cluster_load.limits
+        open_circuits = self.open_circuits()
+        limits = self.cluster_load.limits
         inputs = open_circuits, self.unverified.barred(), self._tokenizers.count, limits
         if self._candidates is None or self._candidates[0] != inputs:
             views = [self._current_view(one, open_circuits) for one in self._records.values() if self._routable(one)]
@@ -111,7 +112,8 @@ class RoutingTable:
 
     def _current_view(self, record: EndpointRecord, open_circuits: Set[str]) -> Endpoint:
         """Return the endpoint's current view. An open circuit or a quarantine makes it the last resort."""
-        view, launch = self._views[record.group], record.launch
+        view = self._views[record.group]
+        launch = record.launch
         if (revision := self.revisions.resolve(record.revision, record.tokenizer)) != view.revision:
             view = replace(view, revision=revision)
         if (limit := self.cluster_load.limits.get(launch)) is not None:
@@ -243,7 +245,8 @@ class RoutingTable:
 
     def observe_load(self, launch: str, *, kv_pressure: bool) -> None:
         """Record whether the launch is under KV pressure, in which case new requests wait in the gateway."""
-        record, before = self._launches.get(launch), self.cluster_load.limits.get(launch)
+        record = self._launches.get(launch)
+        before = self.cluster_load.limits.get(launch)
         if record is None or not (kv_pressure or before):
             return
         self.cluster_load.observe_load(launch, self._views[record.group].capacity, kv_pressure=kv_pressure)

@@ -38,7 +38,8 @@ class Variants:
         """Return the variants that can take new requests, the least loaded first. `pin`: in this group only."""
         candidates = self._table.candidates()
         if candidates is not self._candidates:
-            self._candidates, self._known = candidates, {}
+            self._candidates = candidates
+            self._known = {}
         if (found := self._known.get((model, pin))) is None:
             endpoints = answering((e for e in candidates.endpoints if e.model == model), pin)
             found = [self._served(some) for some in by_variant(endpoints).values()]
@@ -62,7 +63,8 @@ class Variants:
 
         Raises ClientError.
         """
-        table, digest = self._table, stream.tokenizer_digest
+        table = self._table
+        digest = stream.tokenizer_digest
         endpoints = [e for e in table.endpoints() if e.model == stream.model]
         readable = [e for e in endpoints if digest in ("", e.tokenizer_digest)]
         began = table.record(stream.launch)
@@ -82,7 +84,8 @@ class Variants:
     def _served(self, endpoints: Sequence[Endpoint]) -> ServedVariant:
         """Describe endpoints of one variant by a record that has the longest context among them."""
         lead = max(endpoints, key=lambda e: (e.role is not Role.PREFILL, e.context_length))
-        record, tokenizer = self._table.record(lead.launch), self._table.tokenizer(lead.tokenizer_digest)
+        record = self._table.record(lead.launch)
+        tokenizer = self._table.tokenizer(lead.tokenizer_digest)
         assert record is not None and tokenizer is not None  # it is routable
         # An older daemon's launch does not know the engine's special tokens. Its prompts must not differ for that.
         records = (record, *(self._table.record(e.launch) for e in endpoints))

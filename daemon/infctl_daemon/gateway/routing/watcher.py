@@ -100,7 +100,8 @@ class RoutingWatcher(RoutingTable):
 
     async def run(self) -> None:
         """List, then watch, and start over after an error. Runs until cancelled."""
-        delay, logged = RETRY_FIRST, ""
+        delay = RETRY_FIRST
+        logged = ""
         while True:
             try:
                 revision = await (self._list() if self.source else self._begin())
@@ -114,14 +115,16 @@ class RoutingWatcher(RoutingTable):
                 continue
             if logged:
                 log.info("store.available", revision=revision)
-            delay, logged = RETRY_FIRST, ""
+            delay = RETRY_FIRST
+            logged = ""
             self._interrupted.clear()
             self.source = "store"
             self.ready.set()
             try:
                 async with asyncio.TaskGroup() as group:
                     if self._earlier is not None:
-                        earlier, self._earlier = self._earlier, None
+                        earlier = self._earlier
+                        self._earlier = None
                         group.create_task(self._compare(earlier))
                     for prefix in self._prefixes:
                         watch = self._store.watch(prefix, start_revision=revision + 1)
@@ -186,7 +189,8 @@ class RoutingWatcher(RoutingTable):
             self.put_endpoint(record, proven=False, until=now + left)
         self._lost("")
         self._store.expect(snapshot.cluster_id, snapshot.revision)
-        self.cluster_id, self.revision = snapshot.cluster_id, snapshot.revision
+        self.cluster_id = snapshot.cluster_id
+        self.revision = snapshot.revision
         self.fresh_at = now - snapshot.age()
         self.source = "snapshot"
         self.ready.set()
@@ -357,10 +361,13 @@ class RoutingWatcher(RoutingTable):
 
     async def _fetch_tokenizer(self, digest: str, local: ConfigError) -> None:
         """Try the path and the node of each endpoint with this digest in turn, until one works or none is left."""
-        delay, turn, logged = RETRY_FIRST, 0, False
+        delay = RETRY_FIRST
+        turn = 0
+        logged = False
         try:
             while records := [r for r in self.records() if r.tokenizer_digest == digest]:
-                record, turn = records[turn % len(records)], turn + 1
+                record = records[turn % len(records)]
+                turn = turn + 1
                 try:
                     await self._try_tokenizer(record)
                 except ConfigError as error:

@@ -81,7 +81,8 @@ class WorkerRpc:
         """
         data = b"" if body is None else _encode(body)
         passed: set[str] = set()
-        lost, why = 0, "none is ready"
+        lost = 0
+        why = "none is ready"
         disconnected: EndpointRecord | None = None
         for _ in range(TRIES):
             revision = self.table.revisions.resolve(like.revision, like.tokenizer)

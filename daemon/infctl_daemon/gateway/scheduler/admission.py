@@ -176,7 +176,8 @@ class Admission:
 
     def _left(self) -> TokenBucket:
         if earned := self._earned:
-            self._retries, self._earned = self._retries.give(earned, self._now()), 0.0
+            self._retries = self._retries.give(earned, self._now())
+            self._earned = 0.0
         return self._retries
 
     async def _wait(self, key: QueueKey, waiter: Waiter, seconds: float) -> None:

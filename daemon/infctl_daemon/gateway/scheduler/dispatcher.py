@@ -141,7 +141,9 @@ class Dispatcher(StreamObserver):
         return result
 
     def _dispatch(self, stream: Stream, effect: ev.Dispatch) -> Attempt | ev.NoWorker | FinishHere | None:
-        job, epoch, table = stream.job, effect.epoch, self.table
+        job = stream.job
+        epoch = effect.epoch
+        table = self.table
         cost = job.prompt_tokens + len(stream.tokens)
         if (held := self.replays.blocker(stream, epoch, cost, recovering=effect.recovering)) is not None:
             return held

@@ -65,14 +65,16 @@ class Booking:
 
     def end(self, stream: Stream, now: float, *, has_output: bool) -> None:
         """Add the output, which the next turn of a chat repeats; or withdraw a prompt that was never computed."""
-        blocks, cache = self.blocks, self.replica.cache
+        blocks = self.blocks
+        cache = self.replica.cache
         self.replica.running -= 1
         self.replica.reserved -= self.reserved
         if self.uncached:
             self.first_token()
             cache.forget([block ^ self.space for block in blocks[self.known :]], self.at)
         elif has_output and blocks:
-            prompt, start = _prompt(stream.job), len(blocks) * BLOCK
+            prompt = _prompt(stream.job)
+            start = len(blocks) * BLOCK
             rest = prompt[start:] + stream.tokens[max(0, start - len(prompt)) : -1]  # the last token has no KV
             if more := block_hashes(rest, blocks[-1]):
                 cache.add(blocks + more, self.space, now)
@@ -133,7 +135,9 @@ class PrefixLookup:
     def state_on(self, replica: Replica) -> CacheState:
         if not self._uses_index(replica):
             return CacheState(0, replica.queued(self._now), replica.rate)
-        cache, now, salt = replica.cache, self._now, replica.salt
+        cache = replica.cache
+        now = self._now
+        salt = replica.salt
         space = self._spaces[salt] if salt in self._spaces else self._space(salt)
         matched = self._matched = cache.match(self._blocks, space, self._matched)
         return CacheState(matched * BLOCK, replica.queued(now), replica.rate, cache.retention(now))
@@ -198,7 +202,8 @@ class PrefixLookup:
         Without KV events, or with a shared KV store, all of them may be cached.
         """
         replica, _ = self._found.get(endpoint.launch) or self._find(endpoint)
-        record, followed = self._table.record(endpoint.launch), endpoint.launch in self._table.prefixes.followed
+        record = self._table.record(endpoint.launch)
+        followed = endpoint.launch in self._table.prefixes.followed
         if replica is None or not (self._uses_index(replica) and followed) or record is None or record.kv_identity:
             return 0, 0.0
         return self.tokens - max(state.cached for _, state in self._found.values()), replica.rate or 0.0

@@ -79,7 +79,9 @@ async def prepare(
 
 
 async def _jobs(batch: RequestBatch, served: ServedVariant, *, seed_requests: bool) -> list[GenerationJob]:
-    record, tokenizer, each = served.record, served.tokenizer, batch.per_prompt
+    record = served.record
+    tokenizer = served.tokenizer
+    each = batch.per_prompt
     prompts = [request.prompt for request in batch.answers[::each]]
     texts = [one for one in prompts if isinstance(one, str)]
     new = min((request.max_new or 0) * request.limit_given for request in batch.answers) if texts else 0
@@ -174,12 +176,14 @@ class PreparedVariants:
 
         Raises ClientError.
         """
-        caller, jobs = prepared.caller, prepared.jobs
+        caller = prepared.caller
+        jobs = prepared.jobs
         tokens = sum(job.prompt_tokens for job in jobs[:: prepared.batch.per_prompt])
         cost = sum(expected_cost(job.prompt_tokens, job.sampling.max_new) for job in jobs)
         waiter = Waiter(caller.tenant, len(jobs), tokens, cost, prepared.arrived_at)
         for left in reversed(range(ADMISSIONS)):
-            key, before = self._queue_key(prepared), self._variants.of(self._model, self._pin)
+            key = self._queue_key(prepared)
+            before = self._variants.of(self._model, self._pin)
             await self._admission.enter(key, waiter, self._timeout)
             if (
                 len(before) == 1

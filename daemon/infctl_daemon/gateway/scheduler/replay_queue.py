@@ -78,7 +78,8 @@ class ReplayQueue:
 
     def on_failure(self, stream: Stream, event: ev.AttemptBroken) -> None:
         """Fail over after a broken connection. A marked stream first waits briefly for the fault notice."""
-        launch, now = event.launch, self._context.now()
+        launch = event.launch
+        now = self._context.now()
         if launch not in self._left and len(self._left) >= MAX_LAUNCHES:
             del self._left[next(iter(self._left))]
         left = self._left.setdefault(launch, {})
@@ -100,12 +101,15 @@ class ReplayQueue:
 
     def ended(self, notice: FaultNotice, running: Iterable[Stream]) -> None:
         """Fail over the streams of an ended launch, except one that is shown to have crashed it."""
-        launch, why = notice.launch, f"{notice.reason} ({notice.fault_id})"
-        here, held = list(running), [stream for stream, _ in self._held.pop(launch, ())]
+        launch = notice.launch
+        why = f"{notice.reason} ({notice.fault_id})"
+        here = list(running)
+        held = [stream for stream, _ in self._held.pop(launch, ())]
         if not traits(notice.reason).planned:  # the held streams were counted when their connections broke
             self._context.metrics.count(BROKEN, Break.FAULT, by=len({s.id for s in here} - {s.id for s in held}))
         here += held
-        now, streams = self._context.now(), self._registry.streams
+        now = self._context.now()
+        streams = self._registry.streams
         gone = {sid for sid, at in self._left.pop(launch, {}).items() if sid in streams and now - at < NOTICE_WINDOW}
         on_trial = self._trials.pop(launch, set())
         for stream in here:
@@ -133,7 +137,8 @@ class ReplayQueue:
         others: int = 0,
     ) -> None:
         """Assign blame for an unexplained exit, and fail over the streams that were still on the launch (`here`)."""
-        launch, before = notice.launch, self.marks
+        launch = notice.launch
+        before = self.marks
         verdict = Blame(before)
         if unexplained := traits(notice.reason).unexplained:
             verdict = blame(before, suspects, on_trial, others + len(self._peers.trials.get(launch, ())))
@@ -197,7 +202,8 @@ class ReplayQueue:
 
     def too_late(self, stream: Stream, epoch: Epoch, tokens: int, engine_rate: float) -> ev.NoWorker | None:
         """Return the error if `tokens` cannot be prefilled before the deadline, going by the best recent rate."""
-        state, now = stream.state, self._context.now()
+        state = stream.state
+        now = self._context.now()
         rate = self._speeds.get(stream.job.request.model, BestRate()).trusted(now)
         if not rate or tokens < LONG or in_time(tokens, max(rate, engine_rate), state.deadline - now):
             return None
@@ -206,7 +212,8 @@ class ReplayQueue:
 
     def barred(self, stream: Stream) -> Iterable[str]:
         """Return the launches where it could be confused with other suspects on trial."""
-        mine, elsewhere = self.marks.get(stream.id, 0), self._peers.trials
+        mine = self.marks.get(stream.id, 0)
+        elsewhere = self._peers.trials
         model = stream.job.request.model
         if mine < TRIED and (self.marks or elsewhere) and self.has_one_engine(model) and not stream.tokens:
             # if it crashed the engine, a suspect would be blamed
@@ -288,7 +295,8 @@ class ReplayQueue:
 
     def _retry_waiting(self) -> None:
         self._wake_scheduled = False
-        waiting, self._waiting = self._waiting, {}
+        waiting = self._waiting
+        self._waiting = {}
         for stream in self.in_order(stream for stream, *_ in waiting.values()):
             _, epoch, cost = waiting[stream.id]
             if stream.state.epoch != epoch or not stream.state.waiting:
@@ -326,7 +334,8 @@ class ReplayQueue:
     def _judge(self) -> None:
         """End the trials of streams that have left, or have passed the point at which their last engine exited."""
         self._judge_scheduled = False
-        streams, over = self._registry.streams, False
+        streams = self._registry.streams
+        over = False
         for launch, tried in list(self._trials.items()):
             held = {stream.id for stream, _ in self._held.get(launch, ())}  # still awaiting the fault notice
             for sid in list(tried):
@@ -371,7 +380,8 @@ class ReplayQueue:
     def take_over(self, stream: Stream, marks: int, tokens: int) -> None:
         """Restore what `held_against` returned on the previous gateway."""
         if marks > 0:
-            self.marks[stream.id], self._tokens_at_crash[stream.id] = marks, tokens
+            self.marks[stream.id] = marks
+            self._tokens_at_crash[stream.id] = tokens
 
     def stats(self) -> dict[str, Any]:
         return {

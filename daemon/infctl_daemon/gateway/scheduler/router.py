@@ -144,7 +144,8 @@ class Router:
 
     def can_migrate(self, stream: Stream, group: str) -> bool:
         """Return whether another ready worker, of `group` if one is named, could run the stream to its end."""
-        job, state = stream.job, stream.state
+        job = stream.job
+        state = stream.state
         wanted = replace(
             self._requirements(stream),
             context_length=context_needed(job.sampling, job.prompt_tokens, state.committed),
@@ -155,7 +156,10 @@ class Router:
     def _route(
         self, stream: Stream, effect: ev.Dispatch, policy: Policy, is_busy: IsBusy, *, about_prompt: bool
     ) -> Route | NoRoute:
-        epoch, exclude, recovering, retry = effect.epoch, effect.exclude, effect.recovering, effect.retry
+        epoch = effect.epoch
+        exclude = effect.exclude
+        recovering = effect.recovering
+        retry = effect.retry
         wanted = self._requirements(stream)
         if epoch.attempt > 1 or epoch.term > 1 or any(self._replays.barred(stream)):
             wanted = self._wanted_again(stream, exclude, recovering=recovering, retry=retry)

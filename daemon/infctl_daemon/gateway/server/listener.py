@@ -61,7 +61,8 @@ class Listener:
         return server
 
     async def _connection_options(self) -> dict[str, Any]:
-        loop, tls = asyncio.get_running_loop(), self._tls
+        loop = asyncio.get_running_loop()
+        tls = self._tls
         connection = partial(
             _Connection,
             self._runner.server or await self._set_up(),

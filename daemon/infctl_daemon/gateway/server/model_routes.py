@@ -59,7 +59,8 @@ class ModelRoutes:
 
     def _cards(self, request: web.Request) -> list[dict[str, Any]]:
         """Describe each model, followed by its aliases and adapters."""
-        endpoints, aliases = self.names.table.endpoints(), self.names.table.aliases()
+        endpoints = self.names.table.endpoints()
+        aliases = self.names.table.aliases()
         cards = []
         models = self.names.allowed(request)
         listed = set(models)

@@ -145,7 +145,8 @@ class Pipeline:
                 self.idempotency.release(binding)
             raise
         request_id = request.pop(REQUEST_ID, request_id)
-        created, resume = int(time.time()), caller.options.resume
+        created = int(time.time())
+        resume = caller.options.resume
         streams = self._start(request_id, created, prepared, caller, mode)
         try:
             headers = {"x-infctl-request-id": request_id, "x-infctl-recovery": recovery_header(prepared.contracts)}
@@ -196,7 +197,8 @@ class Pipeline:
         self, request_id: str, created: int, prepared: PreparedRequest, caller: RequestContext, mode: JournalMode
     ) -> list[Stream]:
         """Create a stream for each job and dispatch it."""
-        several, sync = len(prepared.jobs) > 1, mode is JournalMode.SYNC
+        several = len(prepared.jobs) > 1
+        sync = mode is JournalMode.SYNC
         streams = [
             self.dispatcher.admit(
                 f"{request_id}{number:02x}" if several else request_id, job, contract, caller, prepared
@@ -214,7 +216,8 @@ class Pipeline:
                 )
 
         for stream in streams:
-            stream.shows_meta, stream.journal = APIS[prepared.api].native, mode
+            stream.shows_meta = APIS[prepared.api].native
+            stream.journal = mode
             if sync:
                 self.records.state_changed(stream)
         if sync:
@@ -259,7 +262,8 @@ class Pipeline:
             self._encoder(client_request.id, created, prepared),
         )
         for stream, job, contract in zip(client_request.streams, prepared.jobs, prepared.contracts, strict=True):
-            stream.job, stream.detok = job, detokenizer_of(job, prepared.served)
+            stream.job = job
+            stream.detok = detokenizer_of(job, prepared.served)
             stream.contract, stream.contract_reason = contract
             pin(stream, prepared.served)
             self.records.state_changed(stream)

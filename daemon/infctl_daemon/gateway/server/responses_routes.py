@@ -38,8 +38,10 @@ class ResponsesRoutes:
         return await self.launch_queue.serve_reconnect(request, lambda: self._retrieve(request))
 
     async def _retrieve(self, request: web.Request) -> web.StreamResponse:
-        response, principal = request.match_info["id"], principal_of(request)
-        stream, after = bool_param(request, "stream", default=False), starting_after(request)
+        response = request.match_info["id"]
+        principal = principal_of(request)
+        stream = bool_param(request, "stream", default=False)
+        after = starting_after(request)
         record = await self.responses.find(response, principal)
         if not stream:
             return json_response(record.response)
@@ -77,11 +79,13 @@ class ResponsesRoutes:
 
         The newest comes first: its response usually has all the others in its input, also those that have expired.
         """
-        resolved, reads = [], 0
+        resolved = []
+        reads = 0
         known: dict[str, Item] = {}
         used: set[str] = set()
         for number, item in reversed(list(enumerate(items))):
-            reference, where = reference_of(item), f"input[{number}].id"
+            reference = reference_of(item)
+            where = f"input[{number}].id"
             if reference is not None and reference not in known:
                 check_at_most(reads := reads + 1, MAX_REFERENCED, "references to separate conversations", "input")
                 record = await self._ended(response_of_item(reference), principal, where)

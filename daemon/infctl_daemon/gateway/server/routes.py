@@ -207,7 +207,8 @@ class ClientRoutes:
 
     async def cancel(self, request: web.Request) -> web.Response:
         """End a stream, whichever gateway has it."""
-        name, principal = request.match_info["id"], principal_of(request)
+        name = request.match_info["id"]
+        principal = principal_of(request)
         if not (streams := self.registry.find(name)):
             return json_response(await self.canceller.cancel(name, principal))
         if not all(principal.may_access(stream.caller.principal.name) for stream in streams):
@@ -240,7 +241,8 @@ def _size_of(parsed: ParsedRequest, body_bytes: int) -> RequestSize:
 
 async def _read_body(request: web.Request, limit: int, seconds: float) -> bytes:
     """Return a body of at most `limit` bytes that arrives within `seconds`. Raises ClientError."""
-    content, size = request.content, request.content_length or 0
+    content = request.content
+    size = request.content_length or 0
     chunks = []
     if size <= limit:
         chunks.append(content.read_nowait())  # usually all of it came with the headers

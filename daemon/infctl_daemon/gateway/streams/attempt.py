@@ -98,7 +98,8 @@ class Attempt:
 
     def expect_receipts(self, carried: int, launches: set[str]) -> None:
         """Require each launch to confirm that it has restored the state of `carried` tokens."""
-        self._carried, self._unconfirmed = carried, launches
+        self._carried = carried
+        self._unconfirmed = launches
 
     def check_receipt(self, launch: str, frame: Frame) -> str:
         """Take the launch's receipt from a frame, if one is outstanding. Return what is wrong with it, or ""."""
@@ -156,7 +157,8 @@ class Attempt:
 
     def release_held(self) -> None:
         """Pass on the frames that came before the prefill worker's receipt."""
-        held, self._held = self._held, []
+        held = self._held
+        self._held = []
         for frame in held:
             if not self._closed:
                 self.on_frame(frame)
@@ -166,7 +168,9 @@ class Attempt:
         return Break.NOT_RESTORED if kind is Break.ERROR_FRAME and self._unconfirmed else kind
 
     def on_frame(self, frame: Frame) -> None:
-        now, stream, ids = self.last_seen.frame(self.launch), self.stream, frame.ids
+        now = self.last_seen.frame(self.launch)
+        stream = self.stream
+        ids = frame.ids
         reason = frame.meta.finish_reason if frame.meta is not None else None
         if reason is not None and reason.get("type") == "abort":
             self._broken(*_of_abort(reason))  # its ids are not real: SGLang fills in a 0 when it refuses a prompt
@@ -230,7 +234,8 @@ class Attempt:
             self.prefill = None  # breaks a reference cycle
 
     def _finished(self, reason: dict[str, Any]) -> None:
-        total, matched = self.base + self.upstream.frames.count, reason.get("matched")
+        total = self.base + self.upstream.frames.count
+        matched = reason.get("matched")
         self._ended_well = True
         self.stream.job.meta = self.upstream.frames.last_meta
         self._release()
@@ -286,7 +291,8 @@ class PrefillAttempt:
         elif reason is not None and self._release():
             if (transfer := attempt.placement.transfer) is not None:
                 seconds = self.upstream.frames.last_meta.get("after_prefill")  # with --enable-metrics
-                transfer.done_ms, transfer.seconds = time.time() * 1000.0, seconds if type(seconds) is float else None
+                transfer.done_ms = time.time() * 1000.0
+                transfer.seconds = seconds if type(seconds) is float else None
             attempt.failures.transfer_ended(self.launch, attempt.launch, "completed")
             attempt.failures.attempt_succeeded(self.launch)
             attempt.stream.feed(ev.TransferDone(attempt.epoch, attempt.launch))
@@ -315,7 +321,8 @@ class PrefillAttempt:
 
     def _release(self) -> bool:
         """Return whether it was still open."""
-        was_open, self.open = self.open, False
+        was_open = self.open
+        self.open = False
         if was_open:
             self._attempt.events.leave(self.launch, self._attempt)
         return was_open
@@ -336,7 +343,8 @@ def _of_error(error: dict[str, Any]) -> tuple[Break, str]:
 
 def _of_abort(reason: dict[str, Any]) -> tuple[Break, str]:
     """Classify a `finish_reason` of type abort."""
-    status, message = reason.get("status_code"), first_line(str(reason.get("message", "")))
+    status = reason.get("status_code")
+    message = first_line(str(reason.get("message", "")))
     if status == 400:
         return Break.ERROR_FRAME, message
     if status in (429, 503):

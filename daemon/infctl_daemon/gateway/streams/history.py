@@ -59,5 +59,6 @@ class AttemptHistory:
     def left(self, why: str, now: float, last_token_at: float) -> None:
         """Record that the current attempt failed or was migrated away."""
         if self.tried and not (last := self.tried[-1]).left:
-            last.left, last.left_ms = why, time.time() * 1000.0
+            last.left = why
+            last.left_ms = time.time() * 1000.0
             last.last_token_ms = last.left_ms - (now - last_token_at) * 1000.0 if last_token_at else 0.0

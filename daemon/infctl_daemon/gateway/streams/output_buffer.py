@@ -37,7 +37,8 @@ class OutputBuffer:
 
     def end(self, notify: Notify) -> None:
         """Queue the end of the stream behind its last token."""
-        self._end, self.ending = notify, True
+        self._end = notify
+        self.ending = True
         self.release(self.count)
 
     def release(self, upto: int) -> None:
@@ -49,7 +50,9 @@ class OutputBuffer:
             for subscriber in self._subscribers:
                 subscriber.tokens(*frame)
         if self._end is not None and not self._waiting:
-            notify, self._end, self.ending = self._end, None, False
+            notify = self._end
+            self._end = None
+            self.ending = False
             for subscriber in self._subscribers:
                 notify(subscriber)
 

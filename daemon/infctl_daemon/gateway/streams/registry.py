@@ -114,7 +114,8 @@ class StreamRegistry:
 
     def _dequeued(self, attempt: LiveAttempt) -> bool:
         """Stop counting the attempt as waiting in its engine's queue, and return whether it was."""
-        was_silent, attempt.silent = attempt.silent, False
+        was_silent = attempt.silent
+        attempt.silent = False
         if was_silent:
             self._table.silent[attempt.placement.launch] -= 1
         return was_silent

@@ -166,12 +166,14 @@ class Stream:
         if self.fast_path is not None:
             self.fast_path.sync()
         if self._ahead:
-            self._state, self._ahead = machine.grown(self._state, self._state.committed + self._ahead), 0
+            self._state = machine.grown(self._state, self._state.committed + self._ahead)
+            self._ahead = 0
         return self._state
 
     @state.setter
     def state(self, state: machine.Request) -> None:
-        self._state, self._ahead = state, 0
+        self._state = state
+        self._ahead = 0
 
     @property
     def decoding(self) -> bool:
@@ -250,7 +252,8 @@ class Stream:
     def passed(self, count: int, crc: int, last_token_at: float) -> None:
         """Account for `count` tokens that the fast path has added to `tokens`."""
         self._ahead += count
-        self.crc, self.last_token_at = crc, last_token_at
+        self.crc = crc
+        self.last_token_at = last_token_at
 
     def failed(self, error: Exception) -> None:
         """End this stream, in whatever state, after a bug in the gateway."""
@@ -269,7 +272,8 @@ class Stream:
             self._close()
 
     def _step(self, event: ev.RequestEvent, ids: list[int] | None = None) -> None:
-        now, recorder = self.context.now(), self.context.recorder
+        now = self.context.now()
+        recorder = self.context.recorder
         self._state, effects = machine.step(self.state, event, now)
         if recorder.on:
             recorder.step("request", self.id, now, event, effects)
@@ -349,7 +353,8 @@ class Stream:
         """Pass the newest tokens to the subscribers."""
         if (note := self.note) and self.subscribers:
             self.note = ""
-        count, crc = len(self.tokens), self.crc
+        count = len(self.tokens)
+        crc = self.crc
         if self.buffer is not None:
             self.buffer.tokens(ids, text, count, crc, note)
             return
@@ -366,7 +371,8 @@ class Stream:
     # takeover
     def restore(self, tokens: list[int]) -> None:
         """Load the tokens that a previous owner committed."""
-        self.tokens, self.crc = tokens, crc_of(tokens)
+        self.tokens = tokens
+        self.crc = crc_of(tokens)
         known = self.job.logprobs
         if known is None or len(known.offsets) == len(tokens):
             self.detok.feed(tokens)
@@ -374,7 +380,8 @@ class Stream:
             known.offsets = self.detok.feed_each(tokens)[1]
 
     def finished(self, reason: str, matched: str | int | None) -> None:
-        self.finish_reason, self.matched = reason, matched
+        self.finish_reason = reason
+        self.matched = matched
         self._final_text = self.detok.finish(matched)
 
     def pause(self) -> None:
@@ -408,9 +415,14 @@ class Stream:
     def show(self, subscriber: Subscriber, position: int = 0) -> None:
         """Subscribe from `position`, delivering what is already committed, and the end if it was reached."""
         self.close_fast_path()
-        tokens, text, crc, buffer = self.tokens, self.text, self.crc, self.buffer
+        tokens = self.tokens
+        text = self.text
+        crc = self.crc
+        buffer = self.buffer
         if buffer is not None:
-            tokens, text, crc = tokens[: buffer.count], text[: buffer.length], buffer.crc
+            tokens = tokens[: buffer.count]
+            text = text[: buffer.length]
+            crc = buffer.crc
         if self._meta:
             subscriber.on_meta(self._meta)
         if position:
@@ -419,7 +431,8 @@ class Stream:
             subscriber.skip(known, before)
             text = text[len(before) :]
         if position < len(tokens):
-            note, self.note = self.note, ""
+            note = self.note
+            self.note = ""
             subscriber.tokens(tokens[position:], text, len(tokens), crc, note)
         if self.error is not None:
             subscriber.fail(*self.error)
@@ -433,7 +446,8 @@ class Stream:
     @property
     def needs_prompt_write(self) -> bool:
         """Whether to write it to etcd promptly: its client may reconnect elsewhere, or it has been interrupted."""
-        options, epoch = self.caller.options, self._state.epoch
+        options = self.caller.options
+        epoch = self._state.epoch
         return options.resume or bool(options.key) or self.buffer is not None or (epoch is not FIRST and epoch > FIRST)
 
     @property
@@ -471,7 +485,9 @@ class Stream:
 
     # attempts
     def _dispatch(self, effect: ev.Dispatch) -> None:
-        epoch, recovering, self.target_group = effect.epoch, effect.recovering, effect.to
+        epoch = effect.epoch
+        recovering = effect.recovering
+        self.target_group = effect.to
         self.pause()
         if recovering:
             self.history.left(self._state.lost, self.context.now(), self.last_token_at)
@@ -485,8 +501,10 @@ class Stream:
         elif isinstance(result, FinishHere):
             self.complete(ev.NothingLeft(epoch, result.reason), result.matched)
         elif result is not None:
-            self.attempt, self.placement = result, result.placement
-            at, base = result.placement, result.base
+            self.attempt = result
+            self.placement = result.placement
+            at = result.placement
+            base = result.base
             began_ms = time.time() * 1000.0
             self.history.began(AttemptRecord(epoch, at.group, at.launch, at.node, began_ms, base, at.transfer))
             self.replayed += base if recovering else 0

@@ -89,7 +89,8 @@ class FaultImpactTracker:
             fault.fault_id = "" if launch else stamp.fault_id()
             if len(self._faults) > MAX_FAULTS:
                 del self._faults[next(iter(self._faults))]
-        fault.touched, fault.dirty = self._context.now(), True
+        fault.touched = self._context.now()
+        fault.dirty = True
         self._changed.set()
         return fault
 

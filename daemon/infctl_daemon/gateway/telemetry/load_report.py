@@ -44,7 +44,8 @@ class LoadReport(StreamObserver):
         self.latency.first_token(stream.attempt, stream.placement.launch, stream.waited(), self.context.now())
         if not stream.caller.pin:
             self.served.add(stream.placement.launch, self.context.now())
-        attempt, choice = stream.attempt, stream.placement.routing
+        attempt = stream.attempt
+        choice = stream.placement.routing
         if attempt is not None and not attempt.base and choice is not None:  # a replay's hits are not recorded
             for metric, tokens in (
                 (PROMPT_TOKENS, choice.tokens), (PREDICTED_TOKENS, choice.cached), (CACHED_TOKENS, stream.job.cached)
@@ -68,10 +69,12 @@ class LoadReport(StreamObserver):
 
     def loads(self) -> dict[str, LaunchLoad]:
         """Return our streams, their tokens and the latency, by launch."""
-        running, now = self.registry.received(), self.context.now()
+        running = self.registry.received()
+        now = self.context.now()
         latencies = self.latency.latencies(running, now)
         found: dict[str, LaunchLoad] = {}
-        attempts, failures = self.attempts.totals(now), self.failures.totals(now)
+        attempts = self.attempts.totals(now)
+        failures = self.failures.totals(now)
         served = self.served.totals(now)
         probes = self.probes.totals(now)
         unpaired = self.unpaired()

@@ -80,7 +80,8 @@ def trace_context_of(stream: Stream, epoch: Epoch, *, sampled: bool) -> TracePar
 
 def spans_of(stream: Stream, table: RoutingTable) -> list[Span]:
     """Return the spans of a stream that has just ended or moved to another gateway."""
-    state, tried = stream.state, list(stream.history.tried)
+    state = stream.state
+    tried = list(stream.history.tried)
     now = time.time() * 1000.0
     ago = now - stream.context.now() * 1000.0  # offset from the loop's clock to Unix time
     # after a takeover, the earlier spans belong to the previous gateway
@@ -123,7 +124,8 @@ def _attempt(
     stream: Stream, table: RoutingTable, top: str, one: AttemptRecord, last_token: float, now: float, failed: str
 ) -> list[Span]:
     """Return an attempt's spans. `last_token` and `now` apply only to the last attempt."""
-    named, why = attempt_span(stream, one.epoch), _kind_of(one.left)
+    named = attempt_span(stream, one.epoch)
+    why = _kind_of(one.left)
     end = one.left_ms or now
     attributes: SpanAttributes = {
         "infctl.attempt": one.epoch.attempt,

@@ -43,7 +43,9 @@ def _describe(stream: Stream, journalled: int | None) -> dict[str, Any]:
     Tokens are `received` from engines, `committed` to the output, `shown` (released) to subscribers, and `written` to
     each connection.
     """
-    state, job, attempt = stream.state, stream.job, stream.attempt
+    state = stream.state
+    job = stream.job
+    attempt = stream.attempt
     now = stream.context.now()
     over = state.phase in TERMINAL
     return {

@@ -92,7 +92,8 @@ class StreamMetrics(StreamObserver):
             self._log("debug", stream, event)
 
     def _resumed(self, stream: Stream, event: ev.Announce) -> None:
-        attempt, tried = stream.attempt, stream.history.tried
+        attempt = stream.attempt
+        tried = stream.history.tried
         self._metrics.count(of.REPLAYED, by=stream.job.prompt_tokens + (attempt.base if attempt else 0))
         if (move := self._moves.pop(stream.id, None)) is None:
             return
@@ -156,7 +157,9 @@ class StreamMetrics(StreamObserver):
         """Queue a log line with the request, its position and the worker."""
         if not is_enabled(level):
             return
-        state, table, launch = stream.state, self._table, event.launch or stream.placement.launch
+        state = stream.state
+        table = self._table
+        launch = event.launch or stream.placement.launch
         notice, record = (table.faulted(launch), table.record(launch)) if launch else (None, None)
         fields = {
             "request_id": request_of(stream.id) or stream.id,

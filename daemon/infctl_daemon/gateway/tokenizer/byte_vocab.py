@@ -65,7 +65,8 @@ def last_ids(tokenizer: Tokenizer, ids: Sequence[int], count: int) -> list[int]:
 
     A byte-fallback decoder replaces a whole run of byte tokens with U+FFFD if any part of the run is invalid.
     """
-    raw, start = bytes_of(tokenizer), max(0, len(ids) - count)
+    raw = bytes_of(tokenizer)
+    start = max(0, len(ids) - count)
     limit = max(0, start - SPLIT + 1)
     while start > limit and b"\x80" <= raw[ids[start]] < b"\xc0":
         start -= 1

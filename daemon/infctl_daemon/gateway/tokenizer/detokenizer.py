@@ -104,7 +104,9 @@ class Detokenizer:
 
     def _feed_joined(self, ids: Sequence[int]) -> str:
         """Join the bytes from the first character boundary to the last complete token; feed the other ids singly."""
-        emitted, begin, end = "", 0, len(ids)
+        emitted = ""
+        begin = 0
+        end = len(ids)
         while begin < end and self._ready is None and self._pieces is not None:
             emitted += self.feed((ids[begin],))
             begin += 1
@@ -122,7 +124,8 @@ class Detokenizer:
 
     def _hold_stop_token(self, ids: Sequence[int]) -> Sequence[int]:
         """Hold back a trailing stop token, which may be the stream's last."""
-        ids, self._end = [*self._end, *ids], []
+        ids = [*self._end, *ids]
+        self._end = []
         if ids and ids[-1] in self._ends:
             self._end = [ids.pop()]
         return ids
@@ -171,7 +174,10 @@ class Detokenizer:
         """Restart the incremental decoder after the first `end` ids."""
         before = last_ids(self._tokenizer, [*self._context, *self._ids[max(0, end - 2 * CONTEXT) : end]], CONTEXT)
         text = self._tokenizer.decode(before, skip_special_tokens=self._skip)
-        self._silent, self._late, self._behind, self._surplus = 0, [], False, 0
+        self._silent = 0
+        self._late = []
+        self._behind = False
+        self._surplus = 0
         if text.endswith("\ufffd"):  # after a partial character, the library repeats the context
             before, self._late, self._surplus = [], before, len(text)
         self._stream = DecodeStream(ids=before, skip_special_tokens=self._skip)

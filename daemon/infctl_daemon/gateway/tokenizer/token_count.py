@@ -46,7 +46,8 @@ async def exceeds(tokenizer: Tokenizer, text: str, limit: int) -> bool:
         for tokens in counts:
             # If the text fits, the remaining pieces have at most this mean, and `evidence` does not grow on average.
             mean = (limit + 1 - counted) / (len(starts) - done)
-            counted, done = counted + tokens, done + 1
+            counted = counted + tokens
+            done = done + 1
             if counted > limit or (evidence := evidence * (1 + tokens / mean) / 2) >= CERTAINTY:
                 return True
         estimate = counted * len(starts) / done

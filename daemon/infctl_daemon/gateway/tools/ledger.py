@@ -68,7 +68,8 @@ class ToolLedger:
             compares, ops = ([], []) if known else await self._admit(key, principal, read)
             if not self.space.budget.has_room(principal, RECORD_BYTES + len(arguments), started=bool(known)):
                 raise ledger_full(BudgetExceeded(principal).message)
-            now, data = now_text(), ToolData(arguments=arguments)
+            now = now_text()
+            data = ToolData(arguments=arguments)
             record = ToolRecord(
                 execution=execution,
                 lease_seconds=lease_seconds,

@@ -71,7 +71,8 @@ class RewindGuard:
         with ledger_errors(), contextlib.suppress(StoreDenied):
             counts = (await self.store.range(self.keys.tool_counts(principal))).kvs
             if not isinstance(room := await self.space.reserve(principal, counts), str):  # if full, claims fail anyway
-                calls, count = self.keys.tool_calls_of(earlier, principal), room[1]
+                calls = self.keys.tool_calls_of(earlier, principal)
+                count = room[1]
                 unclaimed = Compare(calls, Target.CREATE, Relation.EQUAL, 0, prefix=True)
                 mark = Put(self.keys.tool_restart(earlier, principal), encode(Record()), count.lease)
                 try:

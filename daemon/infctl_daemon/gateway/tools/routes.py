@@ -83,12 +83,14 @@ class ToolRoutes:
         return json_response(_document(entry, data) | (granted if execution.held_by(claim.id) else refused))
 
     async def renew(self, parse: BodyParser, request: web.Request) -> web.Response:
-        key, body = _key(request), await parse(request, partial(decode, _renew))
+        key = _key(request)
+        body = await parse(request, partial(decode, _renew))
         with ledger_errors():
             return json_response(_document(*await self.ledger.renew(key, principal_of(request).name, body.claim_id)))
 
     async def record(self, parse: BodyParser, request: web.Request) -> web.Response:
-        key, body = _key(request), await parse(request, partial(decode, _result))
+        key = _key(request)
+        body = await parse(request, partial(decode, _result))
         limit = self.ledger.space.settings.max_result_bytes
         check_at_most(len(msgspec.json.encode(body.result)), limit, "bytes", "result")
         data = ToolData(result=body.result, result_omitted=body.result_omitted, error=body.error[:STORED_ERROR])

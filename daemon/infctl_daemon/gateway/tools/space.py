@@ -36,7 +36,9 @@ class LedgerSpace:
         self._store = store
         self._keys = keys
         self._period = settings.retention / PERIODS
-        self._lease, self._uses, self._until = 0, 0, 0.0
+        self._lease = 0
+        self._uses = 0
+        self._until = 0.0
 
     def covers(self, request: str) -> bool:
         """Return whether every record of this request must still exist. Clocks may differ by a period."""

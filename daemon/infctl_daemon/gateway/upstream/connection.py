@@ -91,7 +91,8 @@ class EngineConnection(asyncio.Protocol):
         """Connect in the background and report the outcome to the listener. TLS uses neither `poller` nor `pool`."""
         self._poller = None if tls else poller
         if not tls and pool is not None:
-            self._pool, self._address = pool, (host, port)
+            self._pool = pool
+            self._address = (host, port)
             if (ready := pool.take(self._address)) is not None:
                 ready.set_protocol(self)
                 self.connection_made(ready)
@@ -285,7 +286,8 @@ class EngineConnection(asyncio.Protocol):
         self.abort()
 
     def _report_end(self, connected: bool, why: str, *, bug: bool = False, reset: bool = False) -> None:
-        listener, self._listener = self._listener, None
+        listener = self._listener
+        self._listener = None
         if listener is not None:
             body = bytes(self._buffer) if self._status != 200 else b""
             listener.on_end(

@@ -153,7 +153,8 @@ class Poller:
         for number, events in ready:
             if size > CACHE_BYTES:
                 self._handle(pieces)
-                pieces, size = [], 0
+                pieces = []
+                size = 0
             if events == READABLE:
                 try:
                     if data := read(number, READ_SIZE):
@@ -174,7 +175,8 @@ class Poller:
     def _by_fast_paths(self, pieces: list[tuple[int, bytes]]) -> list[tuple[int, bytes]]:
         """Send what the fast paths accept, and return the remaining data."""
         now = self._last_seen.awake()  # first, because a process pause closes all fast paths
-        fast_paths, last = self._fast_paths, self._last_seen.last
+        fast_paths = self._fast_paths
+        last = self._last_seen.last
         chunks: list[Chunk] = []
         rest: list[tuple[int, bytes]] = []
         for number, data in pieces:

@@ -75,7 +75,8 @@ class ConnectionPool:
 
     def renew(self, at: Address) -> None:
         """Open a connection in advance if none is idle. Skipped during a burst, where it would delay other requests."""
-        before, self._renewed_at = self._renewed_at, time.monotonic()
+        before = self._renewed_at
+        self._renewed_at = time.monotonic()
         if self._renewed_at > before + BURST and at not in self._opening and not self.has(at):
             self._opening[at] = asyncio.get_running_loop().create_task(self._open(at))
 
@@ -101,7 +102,8 @@ class ConnectionPool:
             self._sweeping = asyncio.get_running_loop().call_later(IDLE_TIMEOUT / 3, self._sweep)
 
     def _sweep(self, ahead: float = 0.0) -> None:
-        self._sweeping, now = None, time.monotonic() + ahead
+        self._sweeping = None
+        now = time.monotonic() + ahead
         for at, ready in list(self._ready.items()):
             while ready and ready[0].until <= now:
                 ready.pop(0).transport.abort()

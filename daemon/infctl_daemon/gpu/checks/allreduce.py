@@ -51,7 +51,8 @@ def wrong(torch: Any, tensor: Any, size: int, world: int) -> str:
 
 def as_rank(kind: str, meeting: str, deadline: int) -> int:
     """Run as one rank: join, reduce, verify and print a verdict."""
-    rank, world = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+    rank = int(os.environ["RANK"])
+    world = int(os.environ["WORLD_SIZE"])
     try:
         torch = importlib.import_module("torch")
         distributed = importlib.import_module("torch.distributed")
@@ -149,7 +150,9 @@ def start_ranks(kind: str, count: int, deadline: int, folder: str) -> tuple[list
         with open(path, "wb") as out:
             ranks.append(subprocess.Popen(argv, env=env, stdin=subprocess.DEVNULL, stdout=out))
     try:
-        running, failed_at, importing = set(ranks), 0.0, True
+        running = set(ranks)
+        failed_at = 0.0
+        importing = True
         while running:  # the alarm ends this, whatever the ranks do
             running -= {each for each in running if each.poll() is not None}
             failed = any(each.returncode for each in ranks)

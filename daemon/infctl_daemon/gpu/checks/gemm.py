@@ -37,7 +37,8 @@ def matrices(kind: str, size: int, inner: int) -> tuple[Matrix, Matrix, Matrix]:
     """Return (left, right, product) as lists of integer rows. Equal rows are shared."""
     lefts = [[left(kind, i, k) for k in range(inner)] for i in range(7)]
     columns = [[right(kind, k, j) for k in range(inner)] for j in range(5 if kind == "float32" else 3)]
-    period, turns = (7 if kind == "float32" else 3), len(columns)
+    period = 7 if kind == "float32" else 3
+    turns = len(columns)
     dots = [[sum(a * b for a, b in zip(row, column)) for column in columns] for row in lefts[:period]]  # noqa: B905
     rows = [[dots[i][j % turns] for j in range(size)] for i in range(period)]
     across = [[columns[j % turns][k] for j in range(size)] for k in range(inner)]

@@ -108,7 +108,8 @@ class LineAggregator:
         self._changes = []
         if self._lost and (everything or self._lost_sent + EVERY <= now):
             events.append(RecordsLost(self._lost))
-            self._lost, self._lost_sent = 0, now
+            self._lost = 0
+            self._lost_sent = now
         if self._waiting:
             ready = [e for e in self._entries.values() if e.count and (everything or e.due <= now)]
             verdicts = {e.line.pci for e in ready if e.line.action is not None}
@@ -120,7 +121,8 @@ class LineAggregator:
                 ]
             for entry in sorted({id(e): e for e in ready}.values(), key=lambda e: (e.seq, e.at)):
                 events.append(LineSeen(entry.line, entry.at, entry.count, entry.seq, entry.replayed))
-                entry.count, entry.told = 0, now
+                entry.count = 0
+                entry.told = now
                 self._waiting -= 1
         self._sweep(now)
         return events

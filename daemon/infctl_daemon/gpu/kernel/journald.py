@@ -60,7 +60,8 @@ class JournaldSource:
 
     def run(self, intake: LogPipeline, up: Callable[[], None]) -> None:
         assert self._child.stdout is not None and self._child.stderr is not None
-        out, err = self._child.stdout.fileno(), self._child.stderr.fileno()
+        out = self._child.stdout.fileno()
+        err = self._child.stderr.fileno()
         os.set_blocking(out, False)
         os.set_blocking(err, False)
         poll = select.poll()
@@ -114,7 +115,8 @@ class JournaldSource:
                 self._seen = True
                 up()
         if len(self._rest) > _LINE:
-            self._rest, self._dropping = b"", True
+            self._rest = b""
+            self._dropping = True
         intake.save_position()
 
     def _entry(self, line: bytes, intake: LogPipeline) -> bool:
@@ -135,10 +137,8 @@ class JournaldSource:
         if text is None:
             intake.lose(1)
             return True
-        mono, wall = (
-            parse_timestamp(fields.get("__MONOTONIC_TIMESTAMP")),
-            parse_timestamp(fields.get("__REALTIME_TIMESTAMP")),
-        )
+        mono = parse_timestamp(fields.get("__MONOTONIC_TIMESTAMP"))
+        wall = parse_timestamp(fields.get("__REALTIME_TIMESTAMP"))
         intake.entry(
             text,
             kernel=fields.get("SYSLOG_FACILITY") == "0",

@@ -78,7 +78,9 @@ class KmsgSource:
 
     def _burst(self, intake: LogPipeline) -> bool:
         """Read a batch of records. Return True if there are no more."""
-        fd, read, record = self._fd, self._read, intake.record
+        fd = self._fd
+        read = self._read
+        record = intake.record
         for _ in range(_BURST):
             try:
                 raw = read(fd, RECORD)

@@ -106,7 +106,8 @@ class LogPipeline:
 
     def tick(self) -> None:
         """Read the clocks. Records until the next tick share this time."""
-        self._mono, self._wall = time.monotonic(), time.time()
+        self._mono = time.monotonic()
+        self._wall = time.time()
 
     def save_position(self) -> None:
         """Save the position, unless events await delivery."""

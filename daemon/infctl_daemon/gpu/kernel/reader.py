@@ -216,13 +216,15 @@ class KernelLog:
 
     def _reading(self) -> None:
         self._since = time.monotonic()
-        self._up, self._why = True, ""
+        self._up = True
+        self._why = ""
         self._log.info("reading the kernel log", source=self._source, path=str(self._path))
         self._pipeline.change(ReaderChanged(True))
 
     def _failed(self, why: str) -> None:
         told = not self._up and why == self._why
-        self._up, self._why = False, why
+        self._up = False
+        self._why = why
         if not told:
             self._log.warning("cannot read the kernel log; retrying", why=why)
             self._pipeline.change(ReaderChanged(False, why))

@@ -94,7 +94,8 @@ class GpuReader:
             return
         by_id = dict(zip(ids, answers, strict=True))
         for probe in due:
-            parts, first = [], None
+            parts = []
+            first = None
             for one in probe.ids:
                 try:
                     parts.append(field_value(by_id[one]))

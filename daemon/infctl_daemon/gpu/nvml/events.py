@@ -28,7 +28,8 @@ TIMEOUT = 10
 WAIT_MS = 2000
 EARLY = 0.05  # pause after a wait that returns empty sooner than this
 PAUSE = 0.1
-BACKOFF_MIN, BACKOFF_MAX = 1.0, 60.0
+BACKOFF_MIN = 1.0
+BACKOFF_MAX = 60.0
 IDLE_POLL = 5.0  # seconds between checks for a GPU that supports events
 WINDOW = 1.0  # seconds in which equal events are coalesced
 MAX_KINDS = 256  # different events in one window
@@ -72,7 +73,8 @@ class EventCoalescer:
         if now < self._since + WINDOW:
             return []
         out = list(self._more.values())
-        self._since, self.taken = now, 0
+        self._since = now
+        self.taken = 0
         self._first.clear()
         self._more.clear()
         return out
@@ -95,7 +97,9 @@ class EventThread(threading.Thread):
 
     def __init__(self, nv: Any, handles: Callable[[], tuple[GpuReader, ...]], notify: Callable[[Line], None]) -> None:
         super().__init__(name="nvml-events", daemon=True)
-        self._nv, self._handles, self._notify = nv, handles, notify
+        self._nv = nv
+        self._handles = handles
+        self._notify = notify
         self._fold = EventCoalescer()
         self._again = BACKOFF_MIN
         self._why = ""
@@ -117,7 +121,8 @@ class EventThread(threading.Thread):
 
     def _watch(self) -> None:
         """Wait for events until the handles change. Raises NvmlCallError."""
-        nv, readers = self._nv, self._handles()
+        nv = self._nv
+        readers = self._handles()
         events = call(nv, nv.nvmlEventSetCreate) if readers else None
         try:
             if events is None or not self._register(events, readers):
@@ -134,7 +139,9 @@ class EventThread(threading.Thread):
 
     def _register(self, events: Any, readers: tuple[GpuReader, ...]) -> bool:
         """Register the GPUs for events, and return whether any supports them. Raises NvmlCallError."""
-        nv, some, why = self._nv, False, None
+        nv = self._nv
+        some = False
+        why = None
         for one in readers:
             try:
                 mask = WANTED & call(nv, lambda one=one: nv.nvmlDeviceGetSupportedEventTypes(one.handle))  # type: ignore[misc]

@@ -33,7 +33,8 @@ from infctl_daemon.runtime.log import Logger
 MAX_CHILDREN = 2  # including stuck ones
 KILL_WAIT = 3.0  # seconds after SIGKILL until a child counts as stuck
 EXIT_WAIT = 1.0
-BACKOFF_MIN, BACKOFF_MAX = 1.0, 60.0
+BACKOFF_MIN = 1.0
+BACKOFF_MAX = 60.0
 MAX_PAUSE = 3600.0
 
 
@@ -52,11 +53,14 @@ class NvmlMonitor:
         python: str = sys.executable,
         env: Mapping[str, str] | None = None,
     ) -> None:
-        self._notify, self._log = notify, log
+        self._notify = notify
+        self._log = log
         self._argv = [python, "-P", "-m", "infctl_daemon.gpu.nvml_child", "--interval", str(interval)]
         self._argv += ["--library", library] if library else []
         self._env = child_env(os.environ) | dict(env or {})
-        self._interval, self._init_deadline, self._sample_deadline = interval, init_deadline, sample_deadline
+        self._interval = interval
+        self._init_deadline = init_deadline
+        self._sample_deadline = sample_deadline
         self.last: NodeSample | None = None
         self.restarts = 0
         self.events_why = ""  # why NVML events are unavailable, or ""
@@ -147,7 +151,8 @@ class NvmlMonitor:
     async def _run_child(self) -> None:
         self._over = asyncio.get_running_loop().create_future()
         self._asked = self._answered = 0
-        self._exit_expected, self.events_why = False, ""
+        self._exit_expected = False
+        self.events_why = ""
         try:
             self._child = NvmlProcess(
                 self._argv, self._env, on_line=self._line, on_end=self._ended, on_protocol_error=self._protocol_error
@@ -201,12 +206,14 @@ class NvmlMonitor:
         until_next = max(self._interval - sample.took_ms / 1e3, 0.0) if self._answered == self._asked else 0.0
         self._arm("sample", until_next + self._sample_deadline)
         if self._once_more is not None and self._answered == self._asked:
-            pcis, self._once_more = self._once_more, None
+            pcis = self._once_more
+            self._once_more = None
             self.request_sample(pcis)
         self._answer(sample)
 
     def _answer(self, sample: NodeSample) -> None:
-        self.last, self._last_at = sample, time.monotonic()
+        self.last = sample
+        self._last_at = time.monotonic()
         self._exit_expected = bool(sample.error)
         self._log_change("error", f"NVML: {sample.error_text}" if sample.error else "", code=sample.error)
         self._log_change("silent", "")
@@ -228,7 +235,8 @@ class NvmlMonitor:
     def _disarm(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer, self._phase = None, ""
+        self._timer = None
+        self._phase = ""
 
     def _missed(self, phase: str) -> None:
         self._disarm()
@@ -248,7 +256,8 @@ class NvmlMonitor:
 
     def _ended(self, how: str) -> None:
         self._wake.set()
-        child, over = self._child, self._over
+        child = self._child
+        over = self._over
         if child is None or over is None or over.done() or not child.gone:
             return
         if not self._exit_expected:

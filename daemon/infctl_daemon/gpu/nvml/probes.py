@@ -14,9 +14,15 @@ from typing import Any
 from infctl.domain.gpu.sample import NOT_SUPPORTED, MigInstance, Owner
 
 LOST, RESET_REQUIRED = 15, 16  # nvml.h: nvmlReturn_t
-UNSUPPORTED, _NO_PERMISSION, NO_FUNCTION = 3, 4, 13
-_INVALID_ARGUMENT, _NOT_FOUND, _CORRUPTED_INFOROM, _OTHER_VERSION = 2, 6, 14, 25
-SLOW, RARE = 60.0, 600.0
+UNSUPPORTED = 3
+_NO_PERMISSION = 4
+NO_FUNCTION = 13
+_INVALID_ARGUMENT = 2
+_NOT_FOUND = 6
+_CORRUPTED_INFOROM = 14
+_OTHER_VERSION = 25
+SLOW = 60.0
+RARE = 600.0
 MAX_OWNERS = 256
 MAX_LINKS = 36
 _MAX_INSTANCES = 16
@@ -111,7 +117,8 @@ def _links(nv: Any, gpu: Any) -> tuple[int, int]:
             if refused.code in (_INVALID_ARGUMENT, UNSUPPORTED) and (count or refused.code == _INVALID_ARGUMENT):
                 break
             raise
-        count, up = count + 1, up + bool(state)
+        count = count + 1
+        up = up + bool(state)
     return count, up
 
 

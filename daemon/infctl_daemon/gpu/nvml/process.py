@@ -47,7 +47,9 @@ class NvmlProcess:
         on_end: Callable[[str], None],
         on_protocol_error: Callable[[str], None],
     ) -> None:
-        self._on_line, self._on_end, self._on_protocol_error = on_line, on_end, on_protocol_error
+        self._on_line = on_line
+        self._on_end = on_end
+        self._on_protocol_error = on_protocol_error
         self._loop = asyncio.get_running_loop()
         self._rest = bytearray()
         self._tail = b""
@@ -179,7 +181,8 @@ class NvmlProcess:
         self._on_end(exit_text(status))
 
     def _close_pipes(self) -> None:
-        fds, self._fds = self._fds, []
+        fds = self._fds
+        self._fds = []
         for fd in fds:
             self._loop.remove_reader(fd)
             os.close(fd)

@@ -103,7 +103,8 @@ class HostSampler:
 
     def sample(self, named: Collection[str] = ()) -> NodeSample:
         """Sample every GPU. Those in `named` are read in full, even during a quiet period."""
-        at, now = time.time(), time.monotonic()
+        at = time.time()
+        now = time.monotonic()
         error = self._count(now)
         gpus = () if error else tuple(self._one(slot, now, named) for slot in self.slots)
         if not error:

@@ -16,7 +16,8 @@ from infctl_daemon.node.api.errors import ApiError, invalid
 from infctl_daemon.node.api.node_status import NodeReporter
 from infctl_daemon.proc import log_tail
 
-LINES, MAX_LINES = 200, 10_000
+LINES = 200
+MAX_LINES = 10_000
 MOST_FOLLOWERS = 16
 FOLLOW_INTERVAL = 0.25  # seconds between polls of the file
 MAX_FOLLOW_TIME = 6 * 3600.0
@@ -44,11 +45,13 @@ class LineRedactor:
         if len(self._rest) > MAX_LINE:
             # hold back what could be the start of a key
             rest = redact(self._rest)
-            ready, self._rest = ready + rest[:-_KEY_LENGTH], rest[-_KEY_LENGTH:]
+            ready = ready + rest[:-_KEY_LENGTH]
+            self._rest = rest[-_KEY_LENGTH:]
         return ready
 
     def end(self) -> bytes:
-        rest, self._rest = self._rest, b""
+        rest = self._rest
+        self._rest = b""
         return redact(rest)
 
 
@@ -67,7 +70,8 @@ class LogRoutes:
         path = self._facts.log_path(launch)
         found = await self._facts.in_thread(log_tail.tail, path, lines)
         response = web.StreamResponse(headers={"x-infctl-cut": "1"} if found.cut else None)
-        response.content_type, response.charset = "text/plain", "utf-8"
+        response.content_type = "text/plain"
+        response.charset = "utf-8"
         self._following += follow
         try:
             async with asyncio.timeout(MAX_FOLLOW_TIME if follow else WRITE_DEADLINE):
@@ -85,7 +89,8 @@ class LogRoutes:
         return response
 
     async def _parts(self, group: str, launch: str, found: log_tail.Tail, *, follow: bool) -> AsyncIterator[bytes]:
-        lines, at = LineRedactor(), found.end
+        lines = LineRedactor()
+        at = found.end
         if ready := lines.take(found.text):
             yield ready
         while follow:

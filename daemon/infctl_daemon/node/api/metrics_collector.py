@@ -17,7 +17,8 @@ from infctl_daemon.runtime.process_metrics import process_metrics
 def node_metrics(context: NodeContext, loops: Mapping[str, GroupLoop], member: Membership) -> Iterator[Family]:
     """Yield the node's metrics. A multi-host group is reported by its owner only."""
     yield from process_metrics("noded", context.node)
-    tally, specs = context.tally, context.world.specs
+    tally = context.tally
+    specs = context.world.specs
     known: dict[Metric, Rows] = {
         metrics.STUCK: {(): sum(bool(loop.executor.stuck) for loop in loops.values())},
         metrics.DRAINING: {(): tally.draining},

@@ -60,7 +60,8 @@ class ReadApiRoutes:
             ("/v1/status", self.status), ("/v1/groups/{group}/launches", self.launches), ("/metrics", self.metrics)
         ):  # fmt: skip
             app.router.add_get(path, self._with_token(closed))
-        one, saved = "/v1/incidents/{incident}", self._incidents
+        one = "/v1/incidents/{incident}"
+        saved = self._incidents
         told_of = (("/v1/incidents", saved.listed), (one, saved.one), (f"{one}/bundle", saved.bundle))
         for path, told in (("/v1/gpus", self.gpus), *told_of):
             app.router.add_get(path, self._with_token(told))
@@ -200,7 +201,8 @@ class ReadApiRoutes:
         launch = next((one for one in self._facts.current() if same(key, digest_of(one.api_key))), None)
         if launch is None:
             raise unauthorized("the key matches no launch on this node")
-        model, wanted = launch.model, request.match_info["digest"]
+        model = launch.model
+        wanted = request.match_info["digest"]
         if model is None or model.tokenizer_digest != wanted:
             raise not_found(f"launch {launch.name} uses a different tokenizer")
         with contextlib.suppress(OSError):
@@ -210,7 +212,8 @@ class ReadApiRoutes:
 
     @staticmethod
     def _launch_of(request: web.Request) -> tuple[str, str]:
-        group, launch = request.match_info["group"], request.match_info["launch"]
+        group = request.match_info["group"]
+        launch = request.match_info["launch"]
         if not is_launch_id(launch, group):
             raise not_found(f"{launch[:80]!r} is not a launch of group {group[:80]!r}")
         return group, launch

@@ -105,7 +105,9 @@ class ReadApiServer:
 
     async def open(self) -> bool:
         """Try to open the listeners that are not open yet. Log a failure and return False."""
-        api, main, gateways = self._api, self._main, self._gateways
+        api = self._api
+        main = self._main
+        gateways = self._gateways
         host = "127.0.0.1" if api.host == "localhost" else api.host
         try:
             if not main.url:

@@ -53,7 +53,8 @@ class Assignments:
 
     def hosts(self, group: str) -> set[str]:
         """Return the nodes in the group's specification or in a launch that has not ended, and one that holds it."""
-        values, nodes = self.groups.get(group, {}), set[str]()
+        values = self.groups.get(group, {})
+        nodes = set[str]()
         for parts, value in values.items():
             launch = _read(LaunchRecord, values.get(parts[:-1]))
             if (spec := spec_in(parts, value)) is not None and not (launch and launch.ended_at):

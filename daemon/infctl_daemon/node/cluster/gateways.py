@@ -15,7 +15,8 @@ from infctl.ports.store import Store
 from infctl_daemon.node.cluster.watcher import Put
 from infctl_daemon.runtime.log import Logger
 
-MAX_INTERVAL, MIN_INTERVAL = 5.0, 0.1
+MAX_INTERVAL = 5.0
+MIN_INTERVAL = 0.1
 RETRY = 0.5
 
 

@@ -35,7 +35,8 @@ class RotatingLease:
         now = asyncio.get_running_loop().time()
         if not self._lease or now >= self._until or self._uses >= EVENT_KEYS:
             self._lease = (await self._store.grant(self._ttl)).id
-            self._until, self._uses = now + self._rotation, 0
+            self._until = now + self._rotation
+            self._uses = 0
         self._uses += 1
         return self._lease
 
@@ -56,7 +57,8 @@ class SpareLease:
 
     async def take(self) -> int:
         """Return a lease for one notice, granting one if there is no spare. Raises StoreError."""
-        lease, self._lease = self._lease, 0
+        lease = self._lease
+        self._lease = 0
         self._wanted.set()
         return lease or (await self._store.grant(self._ttl)).id
 

@@ -64,7 +64,9 @@ class NodeWatcher(StoreWatcher):
                 self._watches[prefix] = self._tasks.create_task(watch, name=f"watch {prefix}")
 
     async def _deliver(self, prefix: str, changes: Sequence[Change], *, gap: bool) -> None:
-        groups, intents, search = set[str](), set[str](), gap and prefix == self._keys.node(self._node)
+        groups = set[str]()
+        intents = set[str]()
+        search = gap and prefix == self._keys.node(self._node)
         for key, value, revision in changes:
             parts = self._keys.parts(key)
             if needed := self._needs(key, value):
@@ -118,7 +120,8 @@ class NodeWatcher(StoreWatcher):
         self, groups: set[str], intents: set[str], search: bool
     ) -> tuple[Listing, dict[str, set[str]], set[str]]:
         """List what is not watched yet; return it with the new groups and intents. Raises StoreError."""
-        keys, listing = self._keys, Listing(self._store)
+        keys = self._keys
+        listing = Listing(self._store)
         if search:
             everything = await self._assignments(listing, [keys.groups, keys.intents])
             groups = groups | self._running() | {g for g in everything.groups if everything.concerns(g, self._node)}

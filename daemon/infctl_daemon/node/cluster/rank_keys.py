@@ -96,7 +96,9 @@ class RankKeys:
 
     async def _write(self, key: str, part: RankPart, lease: int) -> None:
         """Write one key. For an ended launch this is a no-op; the watch notifies its loop."""
-        keys, group, launch = self._keys, part.group, part.launch
+        keys = self._keys
+        group = part.group
+        launch = part.launch
         registered = Compare(keys.group_launch(group, launch), Target.VERSION, Relation.GREATER, 0)
         put: list[Op] = [Put(key, encode(msgspec.structs.replace(part, at=now_text())), lease)]
         await self._store.txn([registered, Compare.absent(keys.fault(group, launch))], put, timeout=TIMEOUT)

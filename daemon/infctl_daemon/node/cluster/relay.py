@@ -36,7 +36,10 @@ class NotificationRelay:
             while True:
                 await self._work.wait()
                 self._work.clear()
-                groups, intents, self._groups, self._intents = self._groups, self._intents, set(), set()
+                groups = self._groups
+                intents = self._intents
+                self._groups = set()
+                self._intents = set()
                 try:
                     await self._notify(groups, intents)
                 except StoreError:
@@ -60,7 +63,8 @@ class NotificationRelay:
         """Raises StoreError."""
         known = self._assignments
         targets = {f"group/{group}" for group in groups}  # an open intent passes to a group's new owner
-        groups_of, intents_of = defaultdict[str, set[str]](set), defaultdict[str, set[str]](set)
+        groups_of = defaultdict[str, set[str]](set)
+        intents_of = defaultdict[str, set[str]](set)
         for group in groups:
             for node in known.hosts(group):
                 groups_of[node].add(group)

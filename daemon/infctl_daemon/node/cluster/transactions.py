@@ -115,7 +115,8 @@ class GroupTransactions:
 
         It gets the id `standby`, unless a claim whose response was lost has used that id up.
         """
-        group, keys = spec.name, self._keys
+        group = spec.name
+        keys = self._keys
         key = keys.group_generation(group)
         reads = [Get(key), Get(f"{keys.group(group)}launches/", prefix=True), Get(keys.group_spec(group))]
         before = await self._store.txn([], reads)
@@ -199,9 +200,11 @@ class GroupTransactions:
         """
         if (known := self._known.get(group)) is not None and known.launch == launch:
             return None
-        generation_key, record_key = self._keys.group_generation(group), self._keys.group_launch(group, launch)
+        generation_key = self._keys.group_generation(group)
+        record_key = self._keys.group_launch(group, launch)
         found = await self._store.txn([], [Get(generation_key), Get(record_key)], timeout=TXN_TIMEOUT)
-        kv, begun = _first(found, 0), _first(found, 1)
+        kv = _first(found, 0)
+        begun = _first(found, 1)
         registered = decode(Generation, kv.value) if kv else None
         if kv is None or registered is None or registered.launch != launch:
             return None
@@ -212,7 +215,9 @@ class GroupTransactions:
 
     async def publish(self, endpoint: EndpointRecord, secret: Secret, lease: int) -> ClaimRejected | None:
         """Write the endpoint and its key under the node's lease. Raises StoreError."""
-        group, launch, keys = endpoint.group, endpoint.launch, self._keys
+        group = endpoint.group
+        launch = endpoint.launch
+        keys = self._keys
         known = self._known.get(group)
         if known is None or known.launch != launch:
             return ClaimRejected("this daemon did not claim the launch")
@@ -257,7 +262,9 @@ class GroupTransactions:
 
         Returns False if another launch is registered. If the store is full, only the deletes are done.
         """
-        group, launch, keys = notice.group, notice.launch, self._keys
+        group = notice.group
+        launch = notice.launch
+        keys = self._keys
         known = self._known.get(group)
         for _ in range(_TRIES):
             if known is None or known.launch != launch or not self._begun(group, launch):
@@ -294,7 +301,8 @@ class GroupTransactions:
 
     async def _explain(self, told: KeyValue, begun: KeyValue | None, notice: FaultNotice) -> None:
         """Replace the first notice's cause if `notice` explains it: a secondary failure can be reported first."""
-        first, keys = decode(FaultNotice, told.value), self._keys
+        first = decode(FaultNotice, told.value)
+        keys = self._keys
         earlier = traits(first.reason).unexplained and 0 < first.precedence < notice.precedence
         if not (earlier or explains(notice.reason, first.reason)) or begun is None:
             return
@@ -314,7 +322,8 @@ class GroupTransactions:
             fields={"launch": notice.launch, "caused_by": cause},
         )
         record = msgspec.structs.replace(decode(LaunchRecord, begun.value), ended_why=notice.reason)
-        key, launch_key = keys.fault(notice.group, notice.launch), keys.group_launch(notice.group, notice.launch)
+        key = keys.fault(notice.group, notice.launch)
+        launch_key = keys.group_launch(notice.group, notice.launch)
         done = await self._store.txn(
             [Compare.unchanged(key, told.mod_revision), Compare.unchanged(launch_key, begun.mod_revision)],
             [
@@ -352,8 +361,11 @@ class GroupTransactions:
 
 async def write_plan(store: Store, keys: Keys, plan: LaunchPlan) -> ClaimRejected | None:
     """Write the plan of a multi-host launch that is registered and has not ended. Idempotent. Raises StoreError."""
-    group, launch = plan.group, plan.launch
-    key, generation, fault = keys.launch_plan(group, launch), keys.group_generation(group), keys.fault(group, launch)
+    group = plan.group
+    launch = plan.launch
+    key = keys.launch_plan(group, launch)
+    generation = keys.group_generation(group)
+    fault = keys.fault(group, launch)
     record = keys.group_launch(group, launch)
     unended = Compare(record, Target.VERSION, Relation.EQUAL, 1)  # ending it writes the second version
     for _ in range(_TRIES):

@@ -33,7 +33,8 @@ class Listing:
         """Raises StoreError."""
         if prefix not in self.kvs:
             found = await self._store.range(prefix, revision=self.revision)
-            self.revision, self.kvs[prefix] = self.revision or found.revision, found.kvs
+            self.revision = self.revision or found.revision
+            self.kvs[prefix] = found.kvs
         return self.kvs[prefix]
 
 

@@ -124,7 +124,8 @@ class GpuActions:
         if group in self._loops and self._loops[group].state.launch == launch:
             self._notify_loop(key, doubts, finding)
         elif group in self._parts:
-            why, ends = "; ".join(doubts.here.values()), bool(doubts.ends)
+            why = "; ".join(doubts.here.values())
+            ends = bool(doubts.ends)
             said = GpuSuspicion(why, ends, next(iter(doubts.ends or doubts.here), ""))
             if said != self._context.gpu_doubts.get(launch, GpuSuspicion()):
                 self._context.gpu_doubts[launch] = said

@@ -60,8 +60,11 @@ class GpuAdmission:
         here = next((i for i, host in enumerate(spec.placement) if host.node == self._context.node), 0)
         if not uses_gpus(spec, here):
             return ""
-        state, now, sample = self._state(), time.time(), self._sources.last
-        wanted, uses = self._named(spec), self._uses()
+        state = self._state()
+        now = time.time()
+        sample = self._sources.last
+        wanted = self._named(spec)
+        uses = self._uses()
         # use the age of the whole sample, so that one lost GPU does not block the others
         young = self._sources.age <= PERIODS * self._sources.period and not state.silent and state.monitor_up
         # a pending check is started below and is no reason to refuse
@@ -69,7 +72,8 @@ class GpuAdmission:
         ours = frozenset(use.pid for use in uses if use.pid) | standby_pids
         if sample is not None and weight_cache.is_client(spec.engine_args):
             ours |= weight_cache.find_daemons(sample)
-        rules, ranks = self._rules, spec.ranks_per_host
+        rules = self._rules
+        ranks = spec.ranks_per_host
         if sample is None and time.monotonic() - self._began < FIRST_SAMPLE:
             rules = replace(rules, require_nvml=True)
         gpus = self._gpus(spec)
@@ -96,7 +100,9 @@ class GpuAdmission:
 
     def start_checks(self) -> None:
         """Start the requested checks on idle GPUs."""
-        state, sample, now = self._state(), self._sources.last, time.time()
+        state = self._state()
+        sample = self._sources.last
+        now = time.time()
         if not state.canary_asked or sample is None or sample.error:
             return
         self._refresh(state.canary_asked)
@@ -106,7 +112,8 @@ class GpuAdmission:
             if not self._check:
                 self._notify(ev.CanaryEnded(level, (pci,), tried=False))
                 continue
-            spec, device = self._group_for(pci), devices.named(sample.gpus, pci)
+            spec = self._group_for(pci)
+            device = devices.named(sample.gpus, pci)
             if spec is None or device is None:
                 continue
             peers = self._gpus(spec)
@@ -119,7 +126,8 @@ class GpuAdmission:
 
         If none is held, also refresh an old sample, which may list a process that has exited.
         """
-        sample, open_ = self._sources.last, self._state().open.values()
+        sample = self._sources.last
+        open_ = self._state().open.values()
         held = {one.pci for one in open_ if one.fault_class.holds or not one.settled}
         gpus = {gpu.pci: gpu for gpu in sample.gpus if not pcis or gpu.pci in pcis} if sample is not None else {}
         if alone := tuple(pci for pci, gpu in gpus.items() if gpu.left_alone and pci not in held):

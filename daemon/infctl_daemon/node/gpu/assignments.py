@@ -74,7 +74,8 @@ class GpuAssignments:
         return tuple(use for launch in running for use in self._of(launch, sample))
 
     def _of(self, launch: Launch, sample: NodeSample | None) -> Iterable[GpuAssignment]:
-        spec, ours = launch.spec, launch.node_rank == 0
+        spec = launch.spec
+        ours = launch.node_rank == 0
         ranks = _rank_pids(launch)
         named = spec.placement[launch.node_rank].gpus
         gpus: tuple[str, ...] = ()

@@ -55,9 +55,11 @@ class GpuCanaries:
             self._running.update(dict.fromkeys(gpus, task))
 
     async def _run(self, spec: GroupSpec, gpus: dict[str, str], level: int, incident: bool) -> None:
-        names, pcis = tuple(gpus.values()), tuple(gpus)
+        names = tuple(gpus.values())
+        pcis = tuple(gpus)
         try:
-            env, user = group_env(spec), self._context.containers.user
+            env = group_env(spec)
+            user = self._context.containers.user
             python = python_of(spec)
             scripts = Mount(str(canary.CHECKS), str(canary.CHECKS))
             run = partial(self._context.images.run, spec, [scripts]) if spec.image else None

@@ -27,7 +27,8 @@ async def finish(context: NodeContext, loop: GroupLoop, launch: str, why: str, f
     if spec is None:
         return
     clock = asyncio.get_running_loop().time
-    began, empty = clock(), 0
+    began = clock()
+    empty = 0
     until = began + spec.drain.sigterm
     served = loop.state.phase in (Phase.READY, Phase.PUBLISHING)
     context.events.emit("gpu.drain", f"group/{loop.name}", message=why, fault_id=finding, launch=launch)

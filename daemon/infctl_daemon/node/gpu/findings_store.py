@@ -90,7 +90,8 @@ class FindingsStore:
             self._wanted = None
             try:
                 await asyncio.to_thread(write_durably, self._folder / "findings.json", msgspec.json.encode(kept))
-                self._written, self._failed = kept, ""
+                self._written = kept
+                self._failed = ""
             except OSError as error:
                 if str(error) != self._failed:
                     self._failed = str(error)

@@ -63,9 +63,11 @@ class IncidentRecorder:
         uses = [use for use in self.uses() if not finding.pci or use.pci == finding.pci]
         groups = sorted({use.group for use in uses})
         launches = sorted({use.launch for use in uses})
-        processes, secrets = [], []
+        processes = []
+        secrets = []
         for group in groups:
-            loop, part = self._loops.get(group), self._parts.get(group)
+            loop = self._loops.get(group)
+            part = self._parts.get(group)
             launch = (loop.executor.launch if loop else None) or (part.work.launch if part else None)
             if launch is None:
                 continue

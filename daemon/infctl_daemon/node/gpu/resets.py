@@ -84,7 +84,8 @@ class GpuResetter:
         return next((one for one in sample.gpus if one.pci == pci), None) if sample is not None else None
 
     def _why_not(self, view: GpuView) -> str:
-        policy, uses = self._context.world.policy.gpu_reset, self._uses()
+        policy = self._context.world.policy.gpu_reset
+        uses = self._uses()
         now = time.time()
         return refuse(
             self._seen(view.pci) if self._sources.age < SETTLE + self._sources.period else None,
@@ -101,7 +102,8 @@ class GpuResetter:
         )
 
     async def _reset(self, view: GpuView, finding: str) -> None:
-        name, now = view.uuid or view.pci, time.time()
+        name = view.uuid or view.pci
+        now = time.time()
         seen = self._seen(view.pci)
         persistent = seen is not None and seen.persistence is True
         times = [*(at for at in self._tried.at.get(view.pci, []) if now - at < DAY), now]

@@ -51,11 +51,14 @@ def conditions(settings: GpuSettings, watch: GpuWatch | None) -> list[dict[str, 
     if watch is not None and not watch.blind:
         return []
     if settings.watch == "off":
-        reason, why = "Disabled", "gpu.watch is off"
+        reason = "Disabled"
+        why = "gpu.watch is off"
     elif _others():
-        reason, why = "NotNvidia", f"NVML does not see this host's {_others()} non-NVIDIA accelerators"
+        reason = "NotNvidia"
+        why = f"NVML does not see this host's {_others()} non-NVIDIA accelerators"
     elif watch is not None:
-        reason, why = "NoNvml", "NVML shows no GPU and gpu.requireNvml is false"
+        reason = "NoNvml"
+        why = "NVML shows no GPU and gpu.requireNvml is false"
     else:
         return []
     return [{"type": "GpuHealth", "status": "False", "reason": reason, "message": f"{why}; serving without GPU health"}]
@@ -98,7 +101,8 @@ def make(
         context, sources, loops, members.loops, changed, incidents.opened,
         canaries=settings.canary and not settings.simulated, canary_seconds=settings.canary_seconds, rules=rules,
     )  # fmt: skip
-    incidents.uses, incidents.records = watch.uses, lambda: watch.records()[0]
+    incidents.uses = watch.uses
+    incidents.records = lambda: watch.records()[0]
     watch.on_close = incidents.close
     context.gpus = watch
     members.watch_gpus(watch)

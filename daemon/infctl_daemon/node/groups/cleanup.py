@@ -38,7 +38,8 @@ class Cleanup:
             await asyncio.sleep(min(INTERVAL, self.after))
 
     def sweep(self, folder: Path, gone: Container[str], now: float) -> None:
-        states, marks = _states(folder), folder / "deleted"
+        states = _states(folder)
+        marks = folder / "deleted"
         for group in _groups(folder):
             with contextlib.suppress(OSError, InfctlError):  # tried again next time
                 mark = marks / group

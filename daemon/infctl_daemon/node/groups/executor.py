@@ -130,7 +130,8 @@ class GroupExecutor:
 
     async def _guard(self, effect: GroupEffect, work: Coroutine[Any, Any, None]) -> None:
         """Turn any exception from an effect into an event."""
-        name, launch = type(effect).__name__, getattr(effect, "launch", "")
+        name = type(effect).__name__
+        launch = getattr(effect, "launch", "")
         failure: InfctlError | Exception
         try:
             await work

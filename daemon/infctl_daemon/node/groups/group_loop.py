@@ -213,7 +213,8 @@ class GroupLoop:
         if not world.listed or self.name not in world.watched or (owner != self._context.node and owner in world.nodes):
             return
         self._publish_launch_time()
-        state, launch = self.state, self.executor.launch
+        state = self.state
+        launch = self.executor.launch
         launch = launch if launch and launch.name == state.launch else None
         tree = launch.tree if launch else None
         processes = len(tree.living) if tree else 0

@@ -62,7 +62,8 @@ class LocalLaunch:
 
 def of_group(loop: GroupLoop) -> LocalLaunch:
     """Describe the launch of a group that this node owns."""
-    state, alive = loop.state, loop.state.phase in ALIVE
+    state = loop.state
+    alive = loop.state.phase in ALIVE
     return LocalLaunch(
         group=loop.name,
         launch=state.launch,
@@ -79,7 +80,8 @@ def of_group(loop: GroupLoop) -> LocalLaunch:
 
 def of_part(loop: MemberLoop) -> LocalLaunch:
     """Describe this node's member of a launch that another node owns."""
-    state, running = loop.state, _named(loop.work.launch, loop.state.launch)
+    state = loop.state
+    running = _named(loop.work.launch, loop.state.launch)
     return LocalLaunch(
         group=loop.name,
         launch=state.launch,

@@ -131,7 +131,8 @@ class MemberExecutor:
                 asyncio.get_running_loop().call_later(1.0, self.start, ev.KillPart(launch, reason))
 
     async def _spawn_part(self, name: str) -> None:
-        context, plan = self._context, self._plan_of(name)
+        context = self._context
+        plan = self._plan_of(name)
         if plan is None:
             self._post(ev.PartRefused(name, "its plan is gone", Cause.SUPERSEDED))
             return

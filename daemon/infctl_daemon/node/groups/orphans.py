@@ -106,7 +106,8 @@ class OrphanReaper:
         return here is not None and (life is None or here.incarnation == life.incarnation)
 
     async def _read(self, name: str, before: str) -> list[_Orphan]:
-        context, ours = self._context, self._launches()
+        context = self._context
+        ours = self._launches()
         until = asyncio.get_running_loop().time() + context.limits.resume_window  # then the records have expired
         while ours:
             try:
@@ -163,7 +164,8 @@ class OrphanReaper:
 
     async def _end(self, left: _Orphan, revision: int) -> None:
         """Fence the stream's record and, if that succeeds, abort its request. Raises StoreError."""
-        context, work = self._context, left.work
+        context = self._context
+        work = left.work
         why = f"its gateway {work.owner} is gone, and no other gateway took it over"
         over = msgspec.structs.replace(
             left.record, term=work.term + 1, owner=f"node/{context.node}", state="FAILED",

@@ -45,7 +45,8 @@ async def count(
     """
     loop = asyncio.get_running_loop()
     until = loop.time() + SETTLE
-    moved, open_ = 0, list(streams)
+    moved = 0
+    open_ = list(streams)
     cut = 0
     while open_:
         left: list[str] = []

@@ -88,7 +88,8 @@ class GroupDrain:
 
     async def run(self) -> Drain:
         """Run the drain and return its final state. Cancellation leaves everything as it is."""
-        name, tally = self.state.group, self._context.tally
+        name = self.state.group
+        tally = self._context.tally
         tally.draining += 1
         self._view.enter()
         self._view.on_gateways.add(self._gateways)
@@ -232,7 +233,8 @@ class GroupDrain:
         if pool is None:
             self.feed(ev.Permitted())  # a deleted pool has no disruption budget
             return
-        group, order = self.state.group, self._order
+        group = self.state.group
+        order = self._order
         patient = order.replace_first and asyncio.get_running_loop().time() < self.state.replace_by
         wait: DisruptionBlock | None = REPLACE_FIRST
         if not (patient and await self._budget.awaits_replacement(group, pool.name, order.intent)):

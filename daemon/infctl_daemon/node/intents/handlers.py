@@ -56,9 +56,11 @@ class IntentHandlers:
 
     def groups_on(self, node: str) -> list[str]:
         """Return this node's groups that are placed on, running on or held by a drain of `node`."""
-        world, found = self._context.world, []
+        world = self._context.world
+        found = []
         for group, (spec, _) in sorted(world.specs.items()):
-            loop, hold = self._loop_of(group), world.holds.get(group)
+            loop = self._loop_of(group)
+            hold = world.holds.get(group)
             hosts = {host.node for host in spec.placement}
             if loop is not None and loop.processes_left and loop.executor.launch is not None:
                 hosts |= {host.node for host in loop.executor.launch.spec.placement}
@@ -96,12 +98,15 @@ class IntentHandlers:
 
     # drain
     async def drain(self, entry: IntentEntry, groups: list[str], by: str, resumed: bool) -> None:
-        context, intent, keys = self._context, entry.intent, self._context.keys
+        context = self._context
+        intent = entry.intent
+        keys = self._context.keys
         holds = context.world.holds
         todo = []
         joined = self._removals(groups) if by.startswith("node/") else {}
         for group in groups:
-            hold, busy = holds.get(group), self._drain_of.get(group)
+            hold = holds.get(group)
+            busy = self._drain_of.get(group)
             if group in joined:
                 continue
             if resumed and (hold is None or hold.intent != intent.intent):
@@ -198,7 +203,8 @@ class IntentHandlers:
         self, entry: IntentEntry, status: IntentStatus, groups: list[str], *, restart: bool = False, resumed: bool
     ) -> dict[str, GroupDrain]:
         """Drain the groups concurrently, within the disruption budget, and report progress in the status."""
-        intent, specs = entry.intent, self._context.world.specs
+        intent = entry.intent
+        specs = self._context.world.specs
         began = asyncio.get_running_loop().time() - max(0.0, now_ms() - status.began_ms) / 1000.0
         moved = asyncio.Event()
         drains: dict[str, GroupDrain] = {}
@@ -249,7 +255,8 @@ class IntentHandlers:
 
     async def _end(self, entry: IntentEntry, ended: dict[str, GroupDrain], good: str, ops: list[Op]) -> None:
         results = {g: d.state.result for g, d in ended.items()}
-        cut, moved = sum(d.cut for d in ended.values()), sum(d.moved for d in ended.values())
+        cut = sum(d.cut for d in ended.values())
+        moved = sum(d.moved for d in ended.values())
         outcome = good
         for worse in (Result.UNDRAINED, Result.FAILED):
             if worse in results.values():
@@ -268,7 +275,8 @@ class IntentHandlers:
     # undrain
     async def undrain_group(self, entry: IntentEntry, group: str) -> None:
         active = await self._cancel_drains([group], entry.intent.actor)
-        keys, world = self._context.keys, self._context.world
+        keys = self._context.keys
+        world = self._context.world
         if not active and group not in world.holds:
             await self.close(entry, State.DONE, "unchanged", "is not drained")
             return
@@ -280,7 +288,9 @@ class IntentHandlers:
 
     async def undrain_node(self, entry: IntentEntry, node: str) -> None:
         """Lift the holds of the node's drain. On that node itself, uncordon it in the same transaction."""
-        keys, context, intent = self._context.keys, self._context, entry.intent
+        keys = self._context.keys
+        context = self._context
+        intent = entry.intent
 
         def held() -> list[str]:
             ours = [g for g, hold in context.world.holds.items() if hold.by == f"node/{node}"]

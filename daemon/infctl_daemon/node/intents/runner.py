@@ -113,7 +113,8 @@ class IntentRunner:
 
     async def _delete_hold(self, group: str) -> None:
         """Delete the hold if the group has no specification. The compare makes this safe on any node."""
-        keys, store = self._context.keys, self._context.store
+        keys = self._context.keys
+        store = self._context.store
         await _retried(lambda: store.txn([Compare.absent(keys.group_spec(group))], [Delete(keys.group_hold(group))]))
 
     async def _sweep(self, open_: set[str]) -> None:
@@ -168,7 +169,8 @@ class IntentRunner:
         key = self._context.keys.group_generation(name) if kind == "group" else ""
         if not await _retried(partial(entry.refresh, key)):
             return
-        status, intent = entry.status, entry.intent
+        status = entry.status
+        intent = entry.intent
         verdict = judge(
             generation=intent.generation,
             not_after_ms=await _retried(partial(start_deadline_ms, self._context.store, intent)),

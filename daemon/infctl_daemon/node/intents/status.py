@@ -66,12 +66,14 @@ class IntentEntry:
             self._lease.forget()
             raise
         if done.succeeded:
-            self._revision, self.status = done.revision, status
+            self._revision = done.revision
+            self.status = status
             return True
         kv = done.gets[0][0] if done.gets and done.gets[0] else None
         if kv is not None and kv.mod_revision != self._revision:
             # written by an unacknowledged attempt of ours, or by a previous run
-            self._revision, self.status = kv.mod_revision, decode(IntentStatus, kv.value)
+            self._revision = kv.mod_revision
+            self.status = decode(IntentStatus, kv.value)
             return kv.value == value
         return False
 
@@ -82,7 +84,8 @@ class IntentEntry:
         """
         others = [node for node in self.intent.executors if node != self._node]
         seen = await self._store.txn([], [Get(self._key), *(Get(self._status_of(node)) for node in others)])
-        intent, said = seen.gets[0], [kvs[0] for kvs in seen.gets[1:] if kvs]
+        intent = seen.gets[0]
+        said = [kvs[0] for kvs in seen.gets[1:] if kvs]
         unchanged = Compare.unchanged(self._key, intent[0].mod_revision if intent else 0)
         if len(said) < len(others) or not all(_is_closed(kv.value) for kv in said):
             return unchanged, 0, []
@@ -116,9 +119,11 @@ class IntentEntry:
         if kv is None:
             return False
         try:
-            self.intent, self._value = decode(Intent, kv.value), kv.value
+            self.intent = decode(Intent, kv.value)
+            self._value = kv.value
             if said is not None:
-                self.status, self._revision = decode(IntentStatus, said.value), said.mod_revision
+                self.status = decode(IntentStatus, said.value)
+                self._revision = said.mod_revision
             if generation_key and seen.gets[2]:
                 self.generation = decode(Generation, seen.gets[2][0].value).generation
         except BadRecord:

@@ -104,7 +104,8 @@ def _all_alive(state: GroupState, how: str = "") -> None:
 
 
 def _rebuilt(context: NodeContext, state: GroupState) -> Launch:
-    spec, pool = _converted(state.spec, GroupSpec), _converted(state.pool, PoolSpec)
+    spec = _converted(state.spec, GroupSpec)
+    pool = _converted(state.pool, PoolSpec)
     model = _converted(state.model or state.embedding_model, ModelIdentity)
     path = key_path(context, state.launch)
     try:
@@ -114,10 +115,14 @@ def _rebuilt(context: NodeContext, state: GroupState) -> Launch:
     if spec is None or pool is None or model is None or not isinstance(key, str):
         raise AdoptionFailed(Cause.DAEMON_RESTARTED, f"{path} or the launch's state record is missing")
     launch = Launch(state.launch, spec, pool, state.generation, lease=state.lease, api_key=key, model=model)
-    launch.node_rank, launch.plan = state.node_rank, _converted(state.plan, LaunchPlan)
-    launch.address, launch.port, launch.encrypted = state.address, state.port, state.encrypted
+    launch.node_rank = state.node_rank
+    launch.plan = _converted(state.plan, LaunchPlan)
+    launch.address = state.address
+    launch.port = state.port
+    launch.encrypted = state.encrypted
     launch.bootstrap_port = state.bootstrap_port
-    launch.started, launch.key_path = state.started, path
+    launch.started = state.started
+    launch.key_path = path
     launch.running_limit = state.running_limit
     launch.kv_tokens = state.kv_tokens
     launch.kv_feed = KvFeed(launch.name, count_caches(spec)) if state.kv_events else None
@@ -125,12 +130,14 @@ def _rebuilt(context: NodeContext, state: GroupState) -> Launch:
     launch.standby_inputs = state.standby_inputs
     launch.start_seconds = state.start_seconds
     launch.kv_identity = state.kv_identity
-    launch.capabilities, launch.plugin_problem = state.capabilities, state.plugin_problem
+    launch.capabilities = state.capabilities
+    launch.plugin_problem = state.plugin_problem
     launch.checked = state.stage == "checked"
     canary = attach_engine(context, launch, model)
     canary.engine.task = state.task
     canary.resume(tuple(state.answer), context.store, context.keys)
-    launch.token_limit, canary.engine.cache_salt = state.token_limit, state.cache_salt
+    launch.token_limit = state.token_limit
+    canary.engine.cache_salt = state.cache_salt
     return launch
 
 

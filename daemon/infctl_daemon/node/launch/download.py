@@ -75,7 +75,8 @@ class _Download:
             await asyncio.gather(task, return_exceptions=True)
 
     async def _fetch(self, repo: Repo | None) -> None:
-        context, launch = self.context, self.launch
+        context = self.context
+        launch = self.launch
         if launch.spec.image:
             await context.images.fetch(launch.spec)
             self._report("")
@@ -103,7 +104,8 @@ class _Download:
 
     async def await_hosts(self) -> None:
         """Wait until every host of the launch has the model. The owner first writes the plan that they start from."""
-        context, launch = self.context, self.launch
+        context = self.context
+        launch = self.launch
         if launch.plan is None:
             return
         hosts.publish_state(context, launch, "loading")

@@ -12,7 +12,8 @@ from infctl_daemon.node.launch.state import Launch
 
 def record(context: NodeContext, launch: Launch, generation: int, state: str) -> EndpointRecord:
     """Build the record of a prepared launch."""
-    model, spec = launch.model, launch.spec
+    model = launch.model
+    spec = launch.spec
     assert model is not None
     plain_defaults = value_of(spec.engine_args, "--sampling-defaults") == "openai"  # the model's own are ignored
     return EndpointRecord(

@@ -91,7 +91,8 @@ def _read_stages(settings: dict[str, Any]) -> dict[str, float]:
 
 async def _learn_content(launch: Launch) -> None:
     """Try once to find the content revision of a launch that an older daemon started."""
-    model, spec = launch.model, launch.spec
+    model = launch.model
+    spec = launch.spec
     if model is None or model.content or launch.content_tried:
         return
     launch.content_tried = True

@@ -41,7 +41,8 @@ def exit_of(context: NodeContext, launch: Launch, one: WatchedProcess) -> Proces
     xid = context.gpus.xid_of(one.ident.pid)
     seen = replace(evidence(code, log, killed), xid=xid, starting=not launch.checked)
     if first:
-        launch.first_end, launch.precedence = one, precedence(code, seen.output)
+        launch.first_end = one
+        launch.precedence = precedence(code, seen.output)
     cause = classify(seen)
     if xid is not None:
         status += f" after Xid {xid}"

@@ -52,7 +52,8 @@ class HealthWatch:
 
     async def run(self) -> None:
         """Run checks until cancelled."""
-        context, group = self._context, self._launch.spec.name
+        context = self._context
+        group = self._launch.spec.name
         context.stalled[group] = False
         context.recorder.initial("health", group, self.health)
         self.feed(ev.Began())
@@ -80,7 +81,8 @@ class HealthWatch:
 
     def feed(self, event: HealthEvent) -> None:
         """Step the state machine and execute its effects."""
-        context, group = self._context, self._launch.spec.name
+        context = self._context
+        group = self._launch.spec.name
         if group not in context.stalled:
             return  # the watch has ended
         now = asyncio.get_running_loop().time()
@@ -106,17 +108,20 @@ class HealthWatch:
             log = context.log_of(group, self._launch.name, self._launch.generation)
             log.warning("at least half of the groups look unhealthy; suspending kills")
         self._held = self.health.hold
-        found, deadline = machine.findings(self.health, now), machine.kill_deadline(self.health, now)
+        found = machine.findings(self.health, now)
+        deadline = machine.kill_deadline(self.health, now)
         if deadline != self._deadline:
             self.kill_at = "" if deadline is None else text_of(now_ms() + (deadline - now) * 1000.0)
         if (found, deadline) != (self.findings, self._deadline):
-            self.findings, self._deadline = found, deadline
+            self.findings = found
+            self._deadline = deadline
             self._changed()
 
     def _wait(self, layer: Layer, delay: float) -> None:
         if layer in self._waits:
             self._waits[layer].cancel()
-        loop, poll = asyncio.get_running_loop(), self.health.policy.process.interval
+        loop = asyncio.get_running_loop()
+        poll = self.health.policy.process.interval
         due = loop.time() + delay
         if delay >= poll:
             due = last_tick(due, poll)  # together with the other groups' polls
@@ -142,7 +147,8 @@ class HealthWatch:
         self.feed(event)
 
     async def _poll(self, timeout: float) -> HealthEvent:
-        engine, hold = self._launch.engine, self._context.hold
+        engine = self._launch.engine
+        hold = self._context.hold
         assert engine is not None
         try:
             loads = await engine.loads(timeout)

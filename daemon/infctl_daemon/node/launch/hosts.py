@@ -25,7 +25,8 @@ LOADED = "loaded"
 
 def not_ready(context: NodeContext, spec: GroupSpec) -> str:
     """Return why a launch on these hosts cannot start now, or ""."""
-    world, others = context.world, [h.node for h in spec.placement[1:]]
+    world = context.world
+    others = [h.node for h in spec.placement[1:]]
     if not others:
         return ""
     if away := [node for node in others if node not in world.nodes]:

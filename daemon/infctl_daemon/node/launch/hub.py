@@ -39,7 +39,8 @@ async def commit_of(context: NodeContext, pool: str, repo: Repo) -> str:
     """
     if repo.pinned:
         return repo.ref
-    key, commit = context.keys.pool_commit(pool, str(repo)), ""
+    key = context.keys.pool_commit(pool, str(repo))
+    commit = ""
     while True:
         try:
             if (known := await context.store.get(key)) is not None:

@@ -115,7 +115,9 @@ class KvFeed:
             self._reset(replica, complete=False)
 
     def _apply(self, number: int, event: _Event, at: float) -> None:
-        replica, pages, tier = self._replicas[number], event.block_hashes, event.medium or "GPU"
+        replica = self._replicas[number]
+        pages = event.block_hashes
+        tier = event.medium or "GPU"
         if event.type == "AllBlocksCleared":
             self._reset(number, complete=True)
         elif event.medium not in _TIERS or not pages:
@@ -159,7 +161,9 @@ class KvFeed:
             if not wait:
                 raise TimeoutError
             await asyncio.sleep(paused)
-        snapshot, changes, skip = None, [], len(self._changes) - (self._sequence - sequence)
+        snapshot = None
+        changes = []
+        skip = len(self._changes) - (self._sequence - sequence)
         if feed == self._id and 0 <= skip <= len(self._changes):
             changes = [msgspec.structs.replace(c, at=c.at - arrived) for c in islice(self._changes, skip, None)]
         else:

@@ -44,7 +44,8 @@ async def arguments(
     context: NodeContext, launch: Launch, version: Version, warn: Callable[[str], None]
 ) -> tuple[str, ...]:
     """Give the launch a KV identity if it can use the store, and return the engine's arguments for that."""
-    store, spec = launch.pool.kv_store, launch.spec
+    store = launch.pool.kv_store
+    spec = launch.spec
     if store is None or spec.role == Role.DECODE:  # a decode worker gets its KV from a prefill worker
         return ()
     mount_problem = await _create_folder(context, launch) if spec.image else ""
@@ -87,7 +88,8 @@ def _settings_of(launch: Launch) -> str:
 
 def note_failure(context: NodeContext, launch: Launch, log: bytes) -> None:
     """Decide whether the next launch with these settings goes without the store, now that this one was killed."""
-    failures, settings = context.kv_store_failures, _settings_of(launch)
+    failures = context.kv_store_failures
+    settings = _settings_of(launch)
     if launch.kv_identity and kv_store.blamed(log):
         failures[settings] = FAILURES
     elif launch.kv_identity and not launch.checked:
@@ -106,7 +108,9 @@ async def drop_blocks(context: NodeContext, launch: Launch) -> None:
 
 
 async def _clean(context: NodeContext, launch: Launch, **order: Any) -> FolderReport:
-    store, user, pool = launch.pool.kv_store, context.containers.user, launch.spec.pool
+    store = launch.pool.kv_store
+    user = context.containers.user
+    pool = launch.spec.pool
     assert store is not None
     report = await sweep(
         folder_of(store.path, context.keys.cluster, pool),
@@ -129,9 +133,11 @@ async def keep_swept(context: NodeContext, launch: Launch) -> None:
     while True:
         try:
             report = await _clean(context, launch, launches={group: launch.name}, fresh=SWEEP_EVERY / 2)
-            launch.kv_bytes, problem = report.bytes, ""
+            launch.kv_bytes = report.bytes
+            problem = ""
         except KvFolderUnusable as error:
-            launch.kv_bytes, problem = None, f"{error.message}; prompts are computed meanwhile"
+            launch.kv_bytes = None
+            problem = f"{error.message}; prompts are computed meanwhile"
         if launch.is_kv_usable == bool(problem):
             launch.is_kv_usable = not problem
             kind = "kvstore.available" if launch.is_kv_usable else "kvstore.unavailable"
@@ -141,7 +147,8 @@ async def keep_swept(context: NodeContext, launch: Launch) -> None:
 
 async def keep_counting(context: NodeContext, launch: Launch, publish_status: Callable[[], None]) -> None:
     """Add what the launch's ranks on this host report to the node's counters and the group's status."""
-    folder, seen = temporary_of(context, launch.name) / COUNTS, Counter[str]()
+    folder = temporary_of(context, launch.name) / COUNTS
+    seen = Counter[str]()
     while True:
         now = seen | await asyncio.to_thread(_counts, folder)
         for metric, words in metrics.KV_COUNTS.items():

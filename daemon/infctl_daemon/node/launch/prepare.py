@@ -156,7 +156,8 @@ async def _identify(context: NodeContext, launch: Launch, spec: GroupSpec) -> Mo
     """
     plan = launch.plan
     older = {name for name, lease in context.world.nodes.items() if not lease.content_revisions}
-    folder, user = context.state_dir / "tokenizers", context.containers.user
+    folder = context.state_dir / "tokenizers"
+    user = context.containers.user
     tokenizer = await tokenizer_for(spec, folder, _env(context, spec), user, context.images if spec.image else None)
     model = await asyncio.to_thread(
         identity.identify,
@@ -210,7 +211,8 @@ async def _older_daemon_exists(context: NodeContext, spec: GroupSpec) -> bool:
 
 def attach_engine(context: NodeContext, launch: Launch, model: ModelIdentity) -> Canary:
     """Create the launch's engine client and canary, once its address, key and model are known."""
-    role, tls = Role(launch.spec.role), context.engine_tls.context if context.engine_tls else None
+    role = Role(launch.spec.role)
+    tls = context.engine_tls.context if context.engine_tls else None
     half = role is not Role.UNIFIED
     launch.engine = EngineClient(context.http, context.kept, launch.url, launch.api_key, tls, half=half)
     launch.canary = Canary(
@@ -226,7 +228,8 @@ def _rendezvous(context: NodeContext, launch: Launch) -> int:
     if launch.plan is not None:
         return launch.plan.rendezvous
     count = context.state.read(launch.spec.name).count
-    hosts, most = len(launch.spec.placement), command_line.RENDEZVOUS_PORTS
+    hosts = len(launch.spec.placement)
+    most = command_line.RENDEZVOUS_PORTS
     tries = (command_line.rendezvous_port(launch.port, count + i, hosts) for i in range(most))
     wanted = [command_line.bootstrap_port] if launch.spec.role == Role.PREFILL else []
     for port in tries:
@@ -262,7 +265,8 @@ async def _port(context: NodeContext, spec: GroupSpec) -> int:
     """Return the group's fixed port, its previous port, or a free one. Raises StartFailed."""
     owner = context.port_owner(spec.name)
     had = context.ports.get(owner) or context.state.read(spec.name).port
-    wanted, wait = spec.port or had, PORT_WAIT if spec.port else 1.0
+    wanted = spec.port or had
+    wait = PORT_WAIT if spec.port else 1.0
     promised = await asyncio.to_thread(procfs.promised_ports)
     port = 0
     if wanted and wanted not in promised and await ports.wait_free(wanted, wait, context.address):

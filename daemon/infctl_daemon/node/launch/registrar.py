@@ -108,7 +108,8 @@ class Registrar:
     async def _raised(self, launch: Launch | None, generation: int, lease: int) -> None:
         """Save a newly claimed generation to the state file."""
         if launch is not None:
-            launch.generation, launch.lease = generation, lease
+            launch.generation = generation
+            launch.lease = lease
             await lifecycle.record(self._context, launch)
 
     async def publish(self, launch: Launch, generation: int, state: str, draining: Callable[[], bool]) -> GroupEvent:
@@ -133,7 +134,8 @@ class Registrar:
             await engine_info.learn_version(launch)
         written = endpoint.record(self._context, launch, generation, state)
         secret = Secret(launch=name, api_key=launch.api_key)
-        lease, claims = self._context.lease(), self._context.claims
+        lease = self._context.lease()
+        claims = self._context.claims
         async with asyncio.timeout(STORE_DEADLINE):
             registered = await claims.recall(self._group, name)
             if registered is not None and registered.generation > generation:

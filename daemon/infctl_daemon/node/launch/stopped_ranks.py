@@ -26,7 +26,8 @@ def stopped_ranks(launch: Launch) -> tuple[tuple[str, int], ...]:
 
 async def wait_for_stopped_rank(launch: Launch, interval: float) -> str:
     """Poll until a stopped rank proves a hang, and return the evidence."""
-    loop, stopped = asyncio.get_running_loop(), StoppedRanks()
+    loop = asyncio.get_running_loop()
+    stopped = StoppedRanks()
     while not (evidence := stopped.evidence(loop.time())):
         await next_tick(interval)
         if launch.checked:  # until it has loaded, the load deadline applies

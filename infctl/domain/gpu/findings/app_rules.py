@@ -17,7 +17,8 @@ from infctl.domain.gpu.types import FaultClass
 from infctl.domain.gpu.xid.meaning import XidMeaning
 
 SUSPECTING = frozenset({13, 31, 43})
-BURST, DAY = 180.0, 86400.0
+BURST = 180.0
+DAY = 86400.0
 LOOK = 5.0  # seconds in which other GPUs may show the same fault
 STRANGER = 30.0  # seconds in which a process may still turn out to be ours
 AGAIN = 10.0  # seconds in which a line without a pid, or an Xid 45, belongs to the same fault

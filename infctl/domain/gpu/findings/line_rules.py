@@ -21,7 +21,8 @@ from infctl.domain.gpu.xid.meaning import XidMeaning
 GONE = 79  # Xid: the GPU fell off the bus
 VERDICT = 154  # Xid: the driver's recovery action changed
 NOT_AN_XID = 999  # NVML's value for an unknown Xid
-XID_EVENT, LOOK_EVENTS = 0x8, frozenset({0x2, 0x400, 0x800, 0x1000, 0x2000, 0x4000, 0x8000})
+XID_EVENT = 0x8
+LOOK_EVENTS = frozenset({0x2, 0x400, 0x800, 0x1000, 0x2000, 0x4000, 0x8000})
 SAME = 10.0  # seconds between the line and the event of one fault
 JOIN = 5.0  # seconds between the parts of one record
 
@@ -93,7 +94,8 @@ def _numbered(turn: Transition, seen: ev.LineSeen) -> None:
 
 
 def _known(turn: Transition, seen: ev.LineSeen, key: str, meaning: XidMeaning, switch: bool) -> None:
-    line, wanted = seen.line, meaning.fault_class
+    line = seen.line
+    wanted = meaning.fault_class
     if meaning.derived or line.caused_by is not None:
         _follow_up(turn, seen, key)
         return

@@ -29,7 +29,9 @@ from infctl.domain.gpu.findings.verdict import alarm, certain, close, due, judge
 from infctl.domain.gpu.types import FaultClass, normal_pci
 from infctl.domain.gpu.xid.meaning import XidMeaning
 
-HOUR, DAY, SWEEP = 3600.0, 86400.0, 60.0
+HOUR = 3600.0
+DAY = 86400.0
+SWEEP = 60.0
 SOONEST = 0.01  # seconds: the shortest wake delay
 LONGEST_STEP = 1e8  # seconds that can pass between two steps
 Step = tuple[Findings, tuple[GpuEffect, ...]]

@@ -19,7 +19,8 @@ from infctl.domain.gpu.types import FaultClass, normal_pci
 
 LOST, RESET_REQUIRED, MISMATCH = 15, 16, 18  # return codes of NVML
 TWICE = 2
-_ACTION, _FAILED = "recovery-action", "init-failed"
+_ACTION = "recovery-action"
+_FAILED = "init-failed"
 _RESET = "reset"  # not a finding: counts consecutive samples that show a reset
 
 
@@ -171,7 +172,8 @@ def _action(turn: Transition, gpu: GpuSample, at: float, began: float) -> bool:
 def _checked(turn: Transition, pci: str, check: Check, at: float) -> None:
     if check.answer is CheckResult.UNKNOWN:
         return
-    name, state = (pci, check.key), turn.state
+    name = (pci, check.key)
+    state = turn.state
     if check.answer is CheckResult.OK:
         one = state.of(pci, check.key) if name in state.bad or check.fades else None
         _over(turn, pci, check.key)

@@ -19,7 +19,12 @@ from infctl.domain.gpu.types import FaultClass
 from infctl.domain.gpu.xid.meaning import XidMeaning
 from infctl.domain.ids import base32
 
-MOST_OPEN, MOST_CLOSED, MOST_COUNTERS, MOST_PIDS, MOST_NAMES, MOST_GPUS = 512, 256, 4096, 32, 256, 256
+MOST_OPEN = 512
+MOST_CLOSED = 256
+MOST_COUNTERS = 4096
+MOST_PIDS = 32
+MOST_NAMES = 256
+MOST_GPUS = 256
 LONGEST = 1024  # characters kept of a line
 OTHERS = ("", -1)  # the overflow key of the counters
 LATEST = 1e11  # epoch seconds; later values are invalid

@@ -61,11 +61,14 @@ def suppressed(text: str) -> KernelLine | None:
 
 
 def _hint(kind: LineKind, text: str) -> KernelLine:
-    pci, instance = "", None
+    pci = ""
+    instance = None
     if found := _GPU.match(text):
-        pci, text = normal_pci(found[1]), text[found.end() :]
+        pci = normal_pci(found[1])
+        text = text[found.end() :]
     elif found := _INSTANCE.match(text):
-        instance, text = int(found[1]), text[found.end() :]
+        instance = int(found[1])
+        text = text[found.end() :]
     if not pci and (found := _INSIDE.search(text)):
         pci = normal_pci(found[1])
     # join a multi-line record

@@ -87,14 +87,16 @@ def join_lost(part1: KernelLine, part3: KernelLine) -> KernelLine:
 
 def parse_stream(lines: Iterable[str]) -> Iterator[tuple[int, KernelLine]]:
     """Yield each GPU line with its line number, from 1, joining split records."""
-    first, first_at = None, 0
+    first = None
+    first_at = 0
     for number, text in enumerate(lines, 1):
         line = parse(text)
         if line is None:
             continue
         if line.kind is LineKind.LOST_PART1:
             # inconclusive alone: other messages start the same way
-            first, first_at = line, number
+            first = line
+            first_at = number
             continue
         if line.kind is LineKind.GPU_LOST and not line.pci and first is not None and line.text.startswith(LOST):
             if number - first_at <= _APART:

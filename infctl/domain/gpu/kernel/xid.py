@@ -83,7 +83,8 @@ def xid_line(text: str, at: int = 0) -> KernelLine | None:
     if name and "<unknown>" not in name:
         line.process = name.strip()[:_MOST_NAME]
     if gi is not None:
-        line.gi, line.ci = gi, ci
+        line.gi = gi
+        line.ci = ci
     if "caused by" in rest and (cause := _CAUSE.search(rest)):
         line.caused_by = int(cause[1])
     if xid in NVLINK5:
@@ -99,7 +100,10 @@ def _add_nvlink(line: Any, text: str) -> None:
     parts = nvlink_parts(text)
     if parts is None:
         return
-    line.unit, line.severity, line.link, line.injected = parts.unit, parts.severity, parts.link, parts.injected
+    line.unit = parts.unit
+    line.severity = parts.severity
+    line.link = parts.link
+    line.injected = parts.injected
     line.registers = parts.registers
     if parts.registers:
         line.subcode = parts.registers[0] >> 20 & 0x3F
@@ -113,7 +117,8 @@ def sxid_line(text: str, at: int = 0) -> KernelLine | None:
     if found is None:
         return None
     switch, inside, number, rest = found.groups()
-    severity, link = None, None
+    severity = None
+    link = None
     rest = rest[:MOST_TEXT].rstrip()
     if rest.startswith(_DETAILS):
         severity = Severity.DETAIL
@@ -121,7 +126,8 @@ def sxid_line(text: str, at: int = 0) -> KernelLine | None:
         severity = Severity(word[1].lower().replace("-", ""))
         rest = word[2]
         if behind := _LINK.match(rest):
-            link, rest = int(behind[1]), behind[2]
+            link = int(behind[1])
+            rest = behind[2]
     return made(
         LineKind.SXID, pci=_place(inside)[0], xid=int(number), text=rest, severity=severity, link=link,
         switch=int(switch),

@@ -50,15 +50,17 @@ def nvlink_event(line: KernelLine, row: XidMeaning, table: tuple[NvlinkRow, ...]
         verdict = FaultClass.RESET if fatal else FaultClass.INFO
         advice = f"reported as {line.severity}: follow the recovery action{', or else reset' if fatal else ''}"
         return _with(row, name, verdict, True, _injected(line, advice))
-    verdict, follow, advice = found.fault_class, found.follow_driver, found.advice
+    verdict = found.fault_class
+    follow = found.follow_driver
+    advice = found.advice
     if fatal and found.severity is not Severity.FATAL:
-        verdict, follow, advice = (
-            FaultClass.RESET,
-            True,
-            "reported as fatal, although the catalogue lists it as non-fatal: reset the GPU",
-        )
+        verdict = FaultClass.RESET
+        follow = True
+        advice = "reported as fatal, although the catalogue lists it as non-fatal: reset the GPU"
     elif not fatal and found.severity is Severity.FATAL and verdict.kills:
-        verdict, follow, advice = FaultClass.DRAIN_RESET, True, f"reported as {line.severity}: drain, then reset"
+        verdict = FaultClass.DRAIN_RESET
+        follow = True
+        advice = f"reported as {line.severity}: drain, then reset"
     return _with(row, name, verdict, follow, _injected(line, advice))
 
 

@@ -24,7 +24,8 @@ class Availability:
     def __init__(
         self, spec: PoolSpec, groups: Sequence[Group], roles: Mapping[str, Replicas], unproven: Set[str], nodes: Nodes
     ) -> None:
-        self._spec, self._roles = spec, roles
+        self._spec = spec
+        self._roles = roles
         serving = [group for group in groups if group.ready and not group.drained_by]
         self._ready = Counter(group.role for group in serving)
         self._by_hand = Counter(group.role for group in serving if not group.template_hash)

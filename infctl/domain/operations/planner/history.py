@@ -17,7 +17,8 @@ MAX_HISTORY = 10
 
 def record_spec(pool: Pool, stamp: str) -> PoolStatus:
     """Return the stored status, with the pool's spec as its newest revision."""
-    spec, status = pool.spec, pool.status or PoolStatus(pool.spec.name, State.PROGRESSING)
+    spec = pool.spec
+    status = pool.status or PoolStatus(pool.spec.name, State.PROGRESSING)
     history = list(status.history)
     if history and history[0].template_hash == pool.template_hash:
         return replace(status, history=(replace(history[0], roles=spec.roles), *history[1:]))
@@ -50,7 +51,8 @@ def revision(status: PoolStatus, template_hash: str) -> PoolRevision | None:
 
 def role_specs(status: PoolStatus, template_hash: str) -> Mapping[str, RoleSpec]:
     """Return a revision's templates and placement, with the counts that the spec asks for now."""
-    found, current = revision(status, template_hash), status.history[0].roles
+    found = revision(status, template_hash)
+    current = status.history[0].roles
     return {
         role: replace(current.get(role, spec), template=spec.template, placement=spec.placement)
         for role, spec in (found.roles.items() if found else ())

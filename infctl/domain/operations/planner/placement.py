@@ -73,7 +73,10 @@ class Placer:
         failures: Sequence[HostFailure] = (),
     ) -> None:
         self._inventory = inventory
-        self._pool, self._role, self._hash, self._spec = pool, role, template_hash, spec
+        self._pool = pool
+        self._role = role
+        self._hash = template_hash
+        self._spec = spec
         self.port = spec.template.port
         self.hosts = spec.placement.hosts
         self.gpus_per_group = spec.template.ranks if spec.placement.use_gpus else 0
@@ -100,7 +103,8 @@ class Placer:
     def _place(self, count: int, peers: Iterable[Group], model: str | None, avoided: Set[str]) -> Iterator[Group]:
         if count <= 0:
             return
-        nodes, label = self._inventory.nodes, self._spec.placement.spread_by
+        nodes = self._inventory.nodes
+        label = self._spec.placement.spread_by
         on_node = Counter(host.node for group in peers for host in group.hosts)
         in_zone: Counter[str] = Counter()
         for name, groups in on_node.items():
@@ -176,7 +180,8 @@ class Placer:
             yield from self._make_room(candidates, gone, model)
 
     def _make_room(self, candidates: Sequence[Group], gone: Set[str], model: str | None) -> Iterator[list[Group]]:
-        nodes, gone = self._inventory.nodes, set(gone)
+        nodes = self._inventory.nodes
+        gone = set(gone)
         slots = {name: self._slots(node, gone, model) for name, node in nodes.items()}
         histogram = Counter(slots.values())
         capacity = self._whole_groups(histogram)
@@ -192,7 +197,8 @@ class Placer:
                     useful.update((one.name, one) for one in tried.pop(host.node))
             if (now := self._whole_groups(histogram)) > capacity:
                 yield list(useful.values())
-                capacity, useful = now, {}
+                capacity = now
+                useful = {}
 
     def reasons(self) -> dict[str, str]:
         """Say for each node why one more group does not fit, up to `MAX_REASONS` nodes, the likeliest ones first."""
@@ -229,7 +235,8 @@ class Placer:
         return unused
 
     def _unused(self, node: Node, gone: Set[str]) -> list[Gpu]:
-        users, usable = self._inventory.users[node.name], self._inventory.usable[node.name]
+        users = self._inventory.users[node.name]
+        usable = self._inventory.usable[node.name]
         placement = self._spec.placement
         if placement.gpus:
             usable = {gpu_name(gpu): gpu for gpu in self._allowed(node) if is_usable(gpu)}
@@ -272,7 +279,8 @@ class Placer:
         return (self._spec.placement.max_per_node or MAX_PER_NODE) - peers
 
     def _port_user(self, node: Node, gone: Set[str] = _NOBODY) -> str:
-        port, here = self.port, self._inventory.groups_on[node.name]
+        port = self.port
+        here = self._inventory.groups_on[node.name]
         return next((g.name for g in here if ports_overlap(g.port, port) and g.name not in gone), "")
 
     def _whole_groups(self, nodes_by_slots: Counter[int]) -> int:
@@ -297,7 +305,8 @@ class Placer:
         if self._slots(node):
             same_model = " with the same GPU model" if len(self._models) > 1 else ""
             return f"has room, but a group needs {self.hosts} such nodes{same_model}"
-        allowed, free = self._allowed(node), len(self._free(node))
+        allowed = self._allowed(node)
+        free = len(self._free(node))
         if free >= self.gpus_per_host:
             if max(map(len, self._by_model(node, _NOBODY, None)), default=0) < self.gpus_per_host:
                 return f"needs {self.gpus_per_host} GPUs of one model, but its {free} free ones differ"

@@ -101,7 +101,9 @@ def _problem(spec: PoolSpec) -> str:
     if ("prefill" in spec.roles) != ("decode" in spec.roles):
         return "prefill and decode need each other"
     for role, one in spec.roles.items():
-        ranks, hosts, scale = one.template.ranks, one.placement.hosts, one.autoscale
+        ranks = one.template.ranks
+        hosts = one.placement.hosts
+        scale = one.autoscale
         if min(one.replicas, one.spares, one.placement.max_per_node) < 0:
             return "replicas, spares and placement.maxPerNode must not be negative"
         if min(ranks, hosts, one.template.max_running) < 1 or ranks % hosts:

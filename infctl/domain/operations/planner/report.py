@@ -17,7 +17,8 @@ RETRY_HINT = (
 
 
 def role_status(replicas: Replicas, before: RoleStatus, outcome: Outcome, target: str) -> RoleStatus:
-    staying, groups = replicas.new + replicas.old, replicas.groups
+    staying = replicas.new + replicas.old
+    groups = replicas.groups
     # new groups must get requests to be judged; a spare that has taken over keeps its warm cache and stays in service
     spares = sorted(staying, key=lambda g: (g.template_hash != target, not g.ready, g.name in before.spares, g.name))
     count = min(replicas.size, len(staying)) - replicas.desired

@@ -93,7 +93,8 @@ def _works(rollout: Assessment, steps: Steps) -> bool:
 
 def _describe_state(rollout: Assessment, status: PoolStatus, steps: Steps) -> tuple[State, str, str]:
     """Return the pool's state, message and hint."""
-    newest, name = status.history[0], f"pool/{status.pool}"
+    newest = status.history[0]
+    name = f"pool/{status.pool}"
     waiting, hint = describe(status.pool, rollout.roles, steps.outcomes, rollout.available)
     if rollout.is_retrying:
         return State.PROGRESSING, "removing the failed groups, to try again", ""

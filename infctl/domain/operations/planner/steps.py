@@ -61,8 +61,11 @@ class Steps:
         missing_images: Mapping[str, str] | None = None,
     ) -> None:
         self._missing_images = missing_images or {}
-        self._spec, self._status, self._roles = spec, status, roles
-        self._available, self._context = available, context
+        self._spec = spec
+        self._status = status
+        self._roles = roles
+        self._available = available
+        self._context = context
         self._retired: set[str] = set()
         self._down = {
             group.name
@@ -97,7 +100,8 @@ class Steps:
 
     def retire(self, group: Group, reason: str) -> None:
         """Take the next step in removing a group, if there is one and the disruption budget allows it."""
-        nodes, owner = self._context.nodes, group.hosts[0].node
+        nodes = self._context.nodes
+        owner = group.hosts[0].node
         if group.name in self._retired:
             return
         if group.stopped:
@@ -148,7 +152,8 @@ class Steps:
 
     def _limit(self, replicas: Replicas, stage: Stage) -> int:
         """Return how many groups the role may have, with those of other templates that are still draining."""
-        surge, canary = self._spec.rollout.max_surge, self._spec.rollout.canary
+        surge = self._spec.rollout.max_surge
+        canary = self._spec.rollout.canary
         return replicas.wanted + (max(surge, canary) if surge and stage is Stage.CANARY else surge)
 
     def _total(self, replicas: Replicas) -> int:
@@ -177,7 +182,8 @@ class Steps:
                     self._retired.add(group.name)
 
     def _grow(self, replicas: Replicas, spec: RoleSpec, goal: int, stage: Stage) -> None:
-        outcome, target = self.outcomes[replicas.role], self._status.target
+        outcome = self.outcomes[replicas.role]
+        target = self._status.target
         # the surge waits for a plan without a gap, because other roles and pools may have freed GPUs for theirs
         total = self._total(replicas)
         allowed = (replicas.wanted if total < replicas.wanted else self._limit(replicas, stage)) - total
@@ -195,7 +201,8 @@ class Steps:
 
     def _create(self, replicas: Replicas, template_hash: str, spec: RoleSpec, count: int, peers: list[Group]) -> int:
         """Create up to `count` groups, and return how many did not fit."""
-        outcome, placer = self.outcomes[replicas.role], self._placer(replicas, template_hash, spec)
+        outcome = self.outcomes[replicas.role]
+        placer = self._placer(replicas, template_hash, spec)
         reason = f"the pool needs {replicas.size} groups"
         if replicas.evicted:
             name = replicas.evicted[0].name
@@ -208,12 +215,15 @@ class Steps:
             outcome.created += 1
             count -= 1
         if count > 0 and not outcome.unplaced:
-            outcome.unplaced, outcome.reasons = count, placer.reasons()
+            outcome.unplaced = count
+            outcome.reasons = placer.reasons()
         return max(0, count)
 
     def _shrink(self, replicas: Replicas, goal: int, stage: Stage) -> None:
         """Retire the groups that the role can do without."""
-        new, old, wanted = replicas.new, replicas.old, replicas.wanted
+        new = replicas.new
+        old = replicas.old
+        wanted = replicas.wanted
         if replicas.spec is None:
             # a removed role serves until the roles that replace it are complete
             others = [one for one in self._roles.values() if one.spec]
@@ -259,7 +269,8 @@ class Steps:
 
     def _by_value(self, replicas: Replicas, groups: Sequence[Group]) -> list[Group]:
         """Sort groups so that the first is missed least, and the rest stay spread."""
-        nodes, label = self._context.nodes.by_name, replicas.spec.placement.spread_by if replicas.spec else ""
+        nodes = self._context.nodes.by_name
+        label = replicas.spec.placement.spread_by if replicas.spec else ""
         crowd: Counter[tuple[str, str]] = Counter()
         ranks: dict[str, tuple[int, ...]] = {}
         for group in sorted(groups, key=lambda one: (len(one.name), one.name)):
@@ -304,7 +315,8 @@ class Steps:
         if self._total(replicas) > replicas.wanted:
             outcome.unplaced, outcome.reasons = 0, {}  # the surge in progress will free a place
             return
-        placer, going = self._placer(replicas, self._status.target, spec), self._going()
+        placer = self._placer(replicas, self._status.target, spec)
+        going = self._going()
         room = placer.capacity(going)
         staying = len(replicas.new) + outcome.created + sum(group.name not in going for group in replicas.old)
         coming = min(room, self._limit(replicas, stage) - staying)
@@ -332,7 +344,9 @@ class Steps:
                 if any(group.name not in self._retired for group in groups):
                     break
         if coming > 0 or (outcome.refusal and any(group not in self._available for group in replicas.new)):
-            outcome.unplaced, outcome.reasons, outcome.refusal = 0, {}, ""
+            outcome.unplaced = 0
+            outcome.reasons = {}
+            outcome.refusal = ""
 
     def _find_missing_image(self, groups: Sequence[Group]) -> str:
         """Return why a host of these groups could not start their successor yet, or "". Only serving groups wait."""

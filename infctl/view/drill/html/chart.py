@@ -8,9 +8,14 @@ from html import escape
 
 from infctl.view.drill.report import DrillAnswerView, DrillMarkView, DrillReportView
 
-WIDTH, LEFT, RIGHT = 960.0, 52.0, 12.0
+WIDTH = 960.0
+LEFT = 52.0
+RIGHT = 12.0
 _LETTER = 6.1  # upper estimate of the width of an 11 px character
-_ROW, _RATE, _AXIS, _GAP = 16, 84, 20, 26
+_ROW = 16
+_RATE = 84
+_AXIS = 20
+_GAP = 26
 _MAX_LANES = 340.0
 _MAX_STEPS = 160
 _QUIET = ("traffic flows", "every group is ready", "taken back")
@@ -37,7 +42,8 @@ class Scale:
 
 def round_step(span: float, most: int) -> float:
     """Return the smallest of 1, 2, 5, 10 … that divides `span` into at most `most` steps."""
-    step, turn = 1.0, 0
+    step = 1.0
+    turn = 0
     while span / step > most:
         step *= (2.0, 2.5, 2.0)[turn % 3]
         turn += 1
@@ -119,14 +125,16 @@ def _rate(report: DrillReportView, scale: Scale, top: float) -> str:
         return ""
     step = round_step(highest, 2)
     most = -(-highest // step) * step
-    base, area = top + _RATE, _RATE - 18
+    base = top + _RATE
+    area = _RATE - 18
 
     def y(value: float) -> float:
         return base - value / most * area
 
     points = [f"{scale.x(scale.first):.1f},{base:.1f}"]
     for n, value in enumerate(rate):
-        start, end = n * every, (n + 1) * every
+        start = n * every
+        end = (n + 1) * every
         if end > scale.first:
             points += [f"{scale.x(start):.1f},{y(value):.1f}", f"{scale.x(end):.1f},{y(value):.1f}"]
     points.append(f"{scale.x(len(rate) * every):.1f},{base:.1f}")
@@ -159,18 +167,21 @@ def _lane(answer: DrillAnswerView, scale: Scale, y: float, height: float) -> str
 
 
 def _bar(kind: str, start: float, end: float, scale: Scale, y: float, thick: float) -> str:
-    x, width = scale.x(start), scale.x(end) - scale.x(start)
+    x = scale.x(start)
+    width = scale.x(end) - scale.x(start)
     return f'<rect class="{kind}" x="{x:.1f}" y="{y:.1f}" width="{max(0.5, width):.1f}" height="{thick:.1f}"/>'
 
 
 def _line(mark: DrillMarkView, scale: Scale, row: int, bottom: float) -> str:
-    x, kind = scale.x(mark.at_seconds), "quiet" if _quiet(mark) else "fault"
+    x = scale.x(mark.at_seconds)
+    kind = "quiet" if _quiet(mark) else "fault"
     return f'<line class="{kind}" x1="{x:.1f}" x2="{x:.1f}" y1="{row * _ROW + 3}" y2="{bottom:.0f}"/>'
 
 
 def _mark_label(mark: DrillMarkView, scale: Scale, row: int, before: bool) -> str:
     """Draw a mark's label; labels are drawn last so that no line crosses them."""
-    x, kind = scale.x(mark.at_seconds), "quiet" if _quiet(mark) else "fault"
+    x = scale.x(mark.at_seconds)
+    kind = "quiet" if _quiet(mark) else "fault"
     at, anchor = (x - 5, "end") if before else (x + 5, "start")
     text = escape(mark.what)
     return f'<text class="mark {kind}" x="{at:.1f}" y="{row * _ROW + 12}" text-anchor="{anchor}">{text}</text>'

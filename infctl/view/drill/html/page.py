@@ -61,7 +61,8 @@ def _summary(shown: Sequence[DrillReportView], runs: dict[str, list[DrillReportV
 
 
 def _run(report: DrillReportView, runs: Sequence[DrillReportView], *, alone: bool) -> str:
-    spec, status = report.spec, report.status
+    spec = report.spec
+    status = report.status
     facts = [
         ("Longest pause", f"{status.pause_seconds:.2f} s"),
         ("Maximum TTFT", _seconds(status.first_token_seconds)),

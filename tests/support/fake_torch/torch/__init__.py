@@ -21,7 +21,8 @@ def hang() -> None:
     time.sleep(600)
 
 
-float32, bfloat16 = "float32", "bfloat16"
+float32 = "float32"
+bfloat16 = "bfloat16"
 
 
 class Tensor:

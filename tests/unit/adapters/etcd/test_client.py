@@ -205,7 +205,8 @@ async def test_events_sent_twice_are_delivered_once_and_the_asked_for_header_is_
 ) -> None:
     """What 3.4.23 does: a progress answer ahead of the backlog, and duplicates; then the stream breaks."""
     starts: list[int] = []
-    event, kv = message("Event"), message("KeyValue")
+    event = message("Event")
+    kv = message("KeyValue")
 
     def answer(rpc: str, request: Any) -> Any:
         header = message("Header")(cluster_id=77, revision=100)
@@ -230,7 +231,8 @@ async def test_events_sent_twice_are_delivered_once_and_the_asked_for_header_is_
 
     answer.sent = False  # type: ignore[attr-defined]
     for member in members:
-        member.revision, member.answer = 100, answer
+        member.revision = 100
+        member.answer = answer
     watch = store.watch("p/", start_revision=6)
     got: list[int] = []
     interrupted = 0

@@ -41,7 +41,9 @@ class FakeLoop:
 
 class FakeTimer:
     def __init__(self, when: float, callback: Callable[[], None]) -> None:
-        self._when, self.callback, self.live = when, callback, True
+        self._when = when
+        self.callback = callback
+        self.live = True
 
     def when(self) -> float:
         return self._when

@@ -137,7 +137,8 @@ async def test_a_grant_by_a_replaced_database_is_refused(members: Any, store: Et
 async def test_a_watch_does_not_resume_in_another_history(members: Any, store: EtcdStore) -> None:
     """The revision has grown past the last event, but what happened at it is something else: restored, overtaken."""
     a, b = members
-    kv, event = message("KeyValue"), message("Event")
+    kv = message("KeyValue")
+    event = message("Event")
     there = [kv(key=b"p/k", mod_revision=6)]
     streams = 0
 
@@ -152,7 +153,8 @@ async def test_a_watch_does_not_resume_in_another_history(members: Any, store: E
         return message("WatchResponse")(header=a.header(), events=[event(kv=kv(key=b"p/k", mod_revision=mod))])
 
     for member in members:
-        member.revision, member.answer = 100, answer
+        member.revision = 100
+        member.answer = answer
     watch = store.watch("p/", start_revision=6)
     async with asyncio.timeout(10):
         first = await anext(watch)

@@ -11,7 +11,8 @@ from infctl.client.demo.report import Arrivals
 from infctl.client.demo.verdict import GroupLaunch, Observations, assemble
 from infctl.store.records import EventRecord, FaultNotice
 
-BEFORE, AFTER = GroupLaunch("a", "a-old", 1), GroupLaunch("a", "a-new", 2)
+BEFORE = GroupLaunch("a", "a-old", 1)
+AFTER = GroupLaunch("a", "a-new", 2)
 GOOD: dict[str, Any] = {"tokens": 20, "lost": 0, "repeated": 0, "exact": True, "differs_at": -1, "faults": []}
 
 

@@ -32,7 +32,8 @@ async def test_a_wait_that_is_cancelled_ends_though_a_change_comes_at_the_same_m
 
 async def test_a_cut_that_takes_no_endpoint_away_was_not_felt(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(injector, "LEASE_SLACK_S", 0.1)
-    keys, store = K, MemoryStore()
+    keys = K
+    store = MemoryStore()
     await store.put(keys.endpoint("a"), encode(cluster()[K.endpoint("a")]))
     standing = EndpointWatcher(store, keys)
     await standing.start()

@@ -27,7 +27,8 @@ class Book:
 
 
 def cluster(folder: Path, said: str) -> tuple[LocalCluster, Book]:
-    made, book = LocalCluster(Layout(folder), lambda _: None, listen="127.0.0.1:8080"), Book()
+    made = LocalCluster(Layout(folder), lambda _: None, listen="127.0.0.1:8080")
+    book = Book()
     made.book = book  # type: ignore[assignment]
     made.layout.logs.mkdir(parents=True)
     (made.layout.logs / "gateway.log").write_text(said)

@@ -39,10 +39,8 @@ async def test_a_bump_ends_the_launch_as_a_fault_does_and_says_who_and_why(store
     generation = await one(store, K.group_generation("a"), Generation)
     assert isinstance(generation, Generation) and (generation.generation, generation.fenced) == (4, False)
     assert await store.get(K.endpoint("a")) is None and await store.get(K.secret("a")) is None
-    notice, launch = (
-        await one(store, K.fault("a", LAUNCH), FaultNotice),
-        await one(store, K.group_launch("a", LAUNCH), LaunchRecord),
-    )
+    notice = await one(store, K.fault("a", LAUNCH), FaultNotice)
+    launch = await one(store, K.group_launch("a", LAUNCH), LaunchRecord)
     assert isinstance(notice, FaultNotice) and (notice.reason, notice.evidence) == ("operator", "bumped: hangs")
     assert isinstance(launch, LaunchRecord) and (launch.ended_why, launch.tp) == ("operator", 2)
     intent, status = (await store.range(K.intents)).kvs

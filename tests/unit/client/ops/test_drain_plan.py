@@ -216,6 +216,7 @@ def test_the_worst_of_several_ends_decides(said: list[IntentStatus], outcome: st
 
 
 def test_a_rule_is_why_only_where_it_was_the_worst() -> None:
-    guarded, bug = status("a", "failed", "MinReady: no"), status("b", "failed", "a bug")
+    guarded = status("a", "failed", "MinReady: no")
+    bug = status("b", "failed", "a bug")
     assert ended([status("b", "drained"), guarded]).guarded
     assert not ended([guarded, bug]).guarded

@@ -93,7 +93,9 @@ async def test_each_stream_has_its_outcome_and_few_are_moved_at_once() -> None:
 
 async def test_a_store_that_is_away_is_said_and_not_laid_on_the_gateway(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stream_batch, "TIMEOUT", 0.3)
-    store, said, found = MemoryStore(), list[str](), list[Outcome]()
+    store = MemoryStore()
+    said = list[str]()
+    found = list[Outcome]()
     await store.put(KEYS.gateway("gw1"), encode(GatewayRecord(gateway="gw1", incarnation="x", url="")))
 
     async def cut_off() -> None:

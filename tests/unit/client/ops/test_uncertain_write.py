@@ -45,7 +45,8 @@ async def test_it_may_have_happened(
     store = MemoryStore()
     await store.put(K.node_spec("n1"), encode(NodeSpec()))
     await store.put(K.pool_spec("p"), encode(PoolSpec(name="p", model="m")))
-    pool, before = await read_object(store, K, "pool/p"), store.revision
+    pool = await read_object(store, K, "pool/p")
+    before = store.revision
     store.unclear_writes = 1
     with pytest.raises(StoreUnavailable, match=said) as caught:
         await write(store, pool)

@@ -47,7 +47,8 @@ def recorded(path: Path) -> Recorder:
 def test_what_was_seen_is_seen_again(tmp_path: Path) -> None:
     recorded(tmp_path / "tape")
     assert b"very-secret" not in (tmp_path / "tape").read_bytes()
-    s, seen = Snapshot(), []
+    s = Snapshot()
+    seen = []
     with closing(Recording(tmp_path / "tape")) as tape:
         assert (tape.head.cluster, tape.head.origin) == ("c", "context x")
         for moment in tape.moments():

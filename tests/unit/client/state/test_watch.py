@@ -26,8 +26,10 @@ async def heard(live: LiveSnapshot, revision: int) -> None:
 
 
 async def test_it_is_what_a_new_reading_would_be() -> None:
-    store, records = MemoryStore(), cluster()
-    early, late = list(records.items())[::2], list(records.items())[1::2]
+    store = MemoryStore()
+    records = cluster()
+    early = list(records.items())[::2]
+    late = list(records.items())[1::2]
     for key, record in early:
         await store.put(key, encode(record))
     async with following(store, K, EVERYTHING) as live:
@@ -39,12 +41,14 @@ async def test_it_is_what_a_new_reading_would_be() -> None:
         last = await store.put(K.event("last"), encode(records[K.event("e1")]))
         await heard(live, last)
         fresh = await read_prefixes(store, K, EVERYTHING)
-        fresh.unreadable, fresh.revision = (), live.snapshot.revision
+        fresh.unreadable = ()
+        fresh.revision = live.snapshot.revision
         assert live.snapshot == fresh
 
 
 async def test_what_is_told_together_names_every_key_once_and_a_store_that_is_away_is_told() -> None:
-    store, pool = MemoryStore(), cluster()[K.pool_spec("p")]
+    store = MemoryStore()
+    pool = cluster()[K.pool_spec("p")]
     async with following(store, K, ("pools",)) as live:
         for name in ("x", "y", "x"):
             await store.put(K.pool_spec(name), encode(pool))
@@ -59,7 +63,8 @@ async def test_what_is_told_together_names_every_key_once_and_a_store_that_is_aw
 
 
 async def test_streams_are_read_when_everything_else_is_there() -> None:
-    store, records = MemoryStore(), cluster()
+    store = MemoryStore()
+    records = cluster()
     for key, record in records.items():
         await store.put(key, encode(record))
     async with gathering(store, K, EVERYTHING) as live, asyncio.timeout(20):
@@ -72,7 +77,9 @@ async def test_streams_are_read_when_everything_else_is_there() -> None:
 
 @given(st.permutations(list(cluster())))
 def test_whatever_was_put_is_gone_when_it_is_deleted(order: Iterable[str]) -> None:
-    snapshot, records, keys = Snapshot(), cluster(), Keys("golden")
+    snapshot = Snapshot()
+    records = cluster()
+    keys = Keys("golden")
     for key in order:
         change(snapshot, keys.parts(key), encode(records[key]), 7)
     assert snapshot != Snapshot()

@@ -108,7 +108,8 @@ def test_the_canonical_form_gives_the_same_policy_again() -> None:
 
 
 async def test_a_policy_is_applied_once_and_keeps_what_a_newer_version_wrote() -> None:
-    store, keys = MemoryStore(), Keys("policy")
+    store = MemoryStore()
+    keys = Keys("policy")
     spec = read(FULL)
     for outcome in (ApplyOutcome.CREATED, ApplyOutcome.UNCHANGED):
         assert [(a.address, a.outcome) async for a in apply_specs(store, keys, [spec])] == [("policy/default", outcome)]

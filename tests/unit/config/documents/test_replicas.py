@@ -160,7 +160,8 @@ def test_a_surprising_spec_gets_a_note(spec: dict[str, Any], note: str) -> None:
     ],
 )
 def test_a_change_rolls_out_if_the_template_hash_changes(before: Any, change: Any, field: str, when: str) -> None:
-    old, new = stored(before), stored(before | change)
+    old = stored(before)
+    new = stored(before | change)
     assert [(one.field, one.takes_effect) for one in changes(old, new)] == [(field, when)]
     assert (template_hash(old) != template_hash(new)) == (when == TakesEffect.ROLLOUT)
 

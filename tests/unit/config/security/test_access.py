@@ -15,7 +15,8 @@ from infctl.ports.tls import TlsFiles
 from infctl_daemon.gateway.main import main
 from tests.support.certs import HAVE_OPENSSL, Authority
 
-HERE, EVERYWHERE = "127.0.0.1", "0.0.0.0"
+HERE = "127.0.0.1"
+EVERYWHERE = "0.0.0.0"
 
 
 def secret(path: Path, text: str, mode: int = 0o600) -> Path:
@@ -79,7 +80,8 @@ def test_what_other_gateways_or_operators_would_refuse_is_found_by_check_config(
     authority.issue("client")
     with pytest.raises(ConfigError, match="admin listener"):
         check_access(Access(admin_tls=TlsFiles(None, *authority.files("gw").paths[1:])), HERE, EVERYWHERE)
-    ca, file = str(authority.folder / "ca.pem"), tmp_path / "gateway.yaml"
+    ca = str(authority.folder / "ca.pem")
+    file = tmp_path / "gateway.yaml"
 
     def said(name: str, **more: str) -> str:
         pair = {"cert": f"{authority.folder}/{name}.pem", "key": f"{authority.folder}/{name}.key"}

@@ -100,7 +100,8 @@ def test_a_file_that_everybody_can_write_is_refused(tmp_path: Path) -> None:
 
 def test_a_new_key_is_told_once_and_its_entry_joins_the_others(tmp_path: Path) -> None:
     file = tmp_path / "keys.yaml"
-    first, second = new_key("bob"), new_key("bob", operator=True, expires="2027-01-31T12:00:00Z")
+    first = new_key("bob")
+    second = new_key("bob", operator=True, expires="2027-01-31T12:00:00Z")
     add_entry(file, first.entry)
     add_entry(file, second.entry)
     assert [key.digest for key in load_keys(file)] == [

@@ -82,7 +82,8 @@ def test_no_daemon_is_asked_for_a_fault_that_it_may_not_or_cannot_make() -> None
 
 
 def test_a_cut_is_silent_on_the_lines_that_it_names_and_passes_again() -> None:
-    to, answers = hit(Fault(Act.CUT, Part.TO_WORKER)), hit(Fault(Act.CUT, Part.FROM_WORKER))
+    to = hit(Fault(Act.CUT, Part.TO_WORKER))
+    answers = hit(Fault(Act.CUT, Part.FROM_WORKER))
     assert (to.lines, to.ways) == (("to b",), ("up",))
     assert (answers.lines, answers.ways) == (("to b",), ("down",))
     off = hit(Fault(Act.CUT, Part.WORKER_ETCD))

@@ -12,7 +12,8 @@ from infctl.domain.gpu.sample import GpuSample, NodeSample
 from infctl.domain.gpu.types import FaultClass
 from infctl.domain.gpu.xid.meaning import XidMeaning
 
-A, B = "00000000:18:00", "00000000:2a:00"
+A = "00000000:18:00"
+B = "00000000:2a:00"
 UUIDS = {A: "GPU-aaaa", B: "GPU-bbbb"}
 EPOCH = 1_700_000_000.0
 _TABLE = {
@@ -73,9 +74,11 @@ class Script:
                 self.wake = self.now + effect.delay
 
     def go(self, seconds: float) -> tuple[ev.GpuEffect, ...]:
-        end, done = self.now + seconds, len(self.all)
+        end = self.now + seconds
+        done = len(self.all)
         while self.wake is not None and self.wake <= end:
-            self.now, self.wake = max(self.now, self.wake), None
+            self.now = max(self.now, self.wake)
+            self.wake = None
             self.feed(ev.Ticked())
         self.now = end
         return tuple(self.all[done:])

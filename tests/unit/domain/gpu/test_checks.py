@@ -64,7 +64,8 @@ def test_the_health_mask_of_the_fabric_in_words() -> None:
 
 def test_uncorrected_errors_are_bad_while_they_rise_and_a_counter_that_fell_began_anew() -> None:
     key = "ecc-uncorrected"
-    two, three = gpu(A, ecc_volatile_uncorrected=2), gpu(A, ecc_volatile_uncorrected=3)
+    two = gpu(A, ecc_volatile_uncorrected=2)
+    three = gpu(A, ecc_volatile_uncorrected=3)
     assert answer(key, two) is CheckResult.OK, "from before our time"
     assert answer(key, three, two) is CheckResult.BAD
     assert answer(key, three, three) is CheckResult.OK

@@ -171,7 +171,8 @@ def test_a_record_that_a_text_reader_tore_is_one_again() -> None:
         (4, LineKind.GPU_LOST, "00000000:b3:00"),
         (5, LineKind.XID, "00000000:3b:00"),
     ]
-    part1, part3 = parse(TORN[0]), parse(TORN[2])
+    part1 = parse(TORN[0])
+    part3 = parse(TORN[2])
     assert part1 is not None and part3 is not None
     assert join_lost(part1, part3) == found[0][1]
 

@@ -175,7 +175,8 @@ def test_ids_are_never_used_twice_even_for_one_millisecond() -> None:
 
 def test_a_step_changes_nothing_of_the_state_it_was_given() -> None:
     script = ready()
-    before, copy = script.state, repr(script.state)
+    before = script.state
+    copy = repr(script.state)
     machine.step(before, ev.LineSeen(KernelLine(LineKind.XID, A, 95, "x"), script.epoch), script.now, lambda line: _95)
     assert repr(before) == copy
 

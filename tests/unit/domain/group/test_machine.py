@@ -147,7 +147,8 @@ def test_an_event_of_another_launch_changes_nothing(state: Group) -> None:
 
 # the straight road
 def test_a_group_is_claimed_spawned_loaded_checked_and_published_in_that_order() -> None:
-    group, done = Group("a", POLICY), []
+    group = Group("a", POLICY)
+    done = []
     for event in (
         ev.LeaseHeld(1),
         ev.SpecApplied("v1"),
@@ -559,7 +560,8 @@ def test_whoever_gives_up_says_why_and_what_clears_it() -> None:
 
 
 def test_what_only_a_change_can_help_is_given_up_sooner_than_a_crash() -> None:
-    state, tries = BACKOFF, 0
+    state = BACKOFF
+    tries = 0
     while state.phase is not Phase.FAILED:
         tries += 1
         state = after(state, ev.TimerFired("relaunch", ""), now=11.0)

@@ -10,7 +10,9 @@ from infctl.domain.causes import Cause
 from infctl.domain.group import member_events as ev
 from infctl.domain.group.member import UNREACHED, Member, Phase, step
 
-ONE, TWO, THREE = "g-1", "g-2", "g-3"
+ONE = "g-1"
+TWO = "g-2"
+THREE = "g-3"
 DEAD = ev.ProcessExited(ONE, 7, "sglang::scheduler_TP1", "SIGKILL")
 AWAY = ev.LeaderProbed(ONE, False, "timed out")
 

@@ -20,7 +20,9 @@ from infctl.domain.request.machine import (
     straight,
 )
 
-E1, E2, E3 = Epoch(1, 1), Epoch(1, 2), Epoch(1, 3)
+E1 = Epoch(1, 1)
+E2 = Epoch(1, 2)
+E3 = Epoch(1, 3)
 NEW = Request("r", deadline=600.0, grace=15.0)
 
 
@@ -366,7 +368,8 @@ def test_a_stream_that_has_spoken_waits_for_room() -> None:
 
 
 def test_a_moving_request_waits_a_little_longer_each_time_it_finds_no_worker() -> None:
-    state, delays = MIGRATING, []
+    state = MIGRATING
+    delays = []
     for _ in range(8):
         state, effects = step(state, ev.NoWorker(E2, ErrorType.UNAVAILABLE, "none"), 1.0)
         assert isinstance(effects[0], ev.SetTimer) and effects[0].name == "retry"

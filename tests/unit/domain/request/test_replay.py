@@ -114,7 +114,8 @@ def test_two_moves_ask_for_the_same_as_one(
         assert once == twice
         return
     assert (once.max_new, once.min_new) == (twice.max_new, twice.min_new)
-    one, two = dict(once.logit_bias), dict(twice.logit_bias)
+    one = dict(once.logit_bias)
+    two = dict(twice.logit_bias)
     assert one.keys() == two.keys() and all(math.isclose(one[t], two[t]) for t in one)
 
 
@@ -167,7 +168,8 @@ EVERY = frozenset({"grammar", "penalties", "stop_regex", "thinking_budget", "see
     ],
 )
 def test_state_is_promised_only_with_its_capability_and_is_never_imitated_by_a_bias(changes, capability, reason):
-    sampling, others = replace(GREEDY, **changes), EVERY - {capability}
+    sampling = replace(GREEDY, **changes)
+    others = EVERY - {capability}
     assert replayability(sampling, deterministic=True, capabilities=EVERY) == (Contract.EXACT, "")
     assert replayability(sampling, deterministic=True, capabilities=others) == (Contract.NONE, reason)
     unseen = replayability(sampling, deterministic=True, capabilities=others, unseen=True)

@@ -25,7 +25,8 @@ def test_only_who_is_gone_loses_a_stream(heard: OwnerProbe, leased: bool, verdic
 
 @given(st.lists(st.integers(0, 9), max_size=30), st.lists(st.integers(1, 7), max_size=8), st.integers(1, 4))
 def test_segments_make_the_tokens_again_whatever_older_terms_left(ids: list[int], sizes: list[int], term: int) -> None:
-    segments, at = [], 0
+    segments = []
+    at = 0
     for size in [*sizes, 99]:
         segments.append((term, at, ids[at : at + size]))
         at += size

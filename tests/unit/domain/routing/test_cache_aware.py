@@ -93,7 +93,8 @@ def test_a_wrong_guess_does_not_change_a_match():
 
 
 def test_history_is_bounded_and_loses_the_ends_of_old_prompts_first():
-    cache, other = PrefixCache(), block_hashes(range(1, 5 * BLOCK))
+    cache = PrefixCache()
+    other = block_hashes(range(1, 5 * BLOCK))
     cache.capacity = 12
     assert cache.retention(1.0) == math.inf
     cache.add(BLOCKS, 0, 1.0)

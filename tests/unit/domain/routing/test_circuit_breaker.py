@@ -54,7 +54,9 @@ def test_after_the_rest_one_tries_it_and_the_others_wait_for_what_becomes_of_it(
 
 
 def test_rests_grow_up_to_the_longest() -> None:
-    breaker, now, rests = broken(FAILURES), 200.0, []
+    breaker = broken(FAILURES)
+    now = 200.0
+    rests = []
     for _ in range(8):
         breaker = breaker.sent(now).failed(now + 1.0)
         rests.append(breaker.closed_until - now - 1.0)

@@ -22,8 +22,10 @@ def worker(group: str, role: Role = Role.UNIFIED, **more: object) -> Endpoint:
     return replace(found, **more)  # type: ignore[arg-type]
 
 
-P1, P2 = worker("p1", Role.PREFILL), worker("p2", Role.PREFILL)
-D1, D2 = worker("d1", Role.DECODE), worker("d2", Role.DECODE)
+P1 = worker("p1", Role.PREFILL)
+P2 = worker("p2", Role.PREFILL)
+D1 = worker("d1", Role.DECODE)
+D2 = worker("d2", Role.DECODE)
 WANTED = Requirements("m")
 
 
@@ -90,7 +92,8 @@ def test_a_pair_of_another_revision_takes_what_one_has_no_room_for() -> None:
 
 
 def test_what_pairs_cannot_do_goes_to_unified_workers_where_there_are_some() -> None:
-    alone, other = worker("u"), worker("o", model="other")
+    alone = worker("u")
+    other = worker("o", model="other")
     assert undivided([P1, D1, alone, other], "m") == [alone, other]
     assert undivided([P1, D1, other], "m") == [P1, D1, other], "who is told why not"
 
@@ -121,7 +124,8 @@ def test_a_half_counts_only_with_its_other_half() -> None:
 
 
 def test_halves_pair_only_within_a_template() -> None:
-    new_p, new_d = replace(P2, template_hash="new"), replace(D2, template_hash="new")
+    new_p = replace(P2, template_hash="new")
+    new_d = replace(D2, template_hash="new")
     assert route([P1, new_d], WANTED, {}) is NoRoute.UNKNOWN_MODEL
     assert route([P1, new_p, D1, new_d], WANTED, {"p2-1": 3, "d1-1": 1}) == Route(new_d, new_p)
     crossed = {"p2-1": 8, "d1-1": 8}
@@ -130,7 +134,8 @@ def test_halves_pair_only_within_a_template() -> None:
 
 
 def test_a_pair_that_has_not_passed_its_canary_is_the_last_resort() -> None:
-    d1, d2 = replace(D1, passed=frozenset({"p2-1"})), replace(D2, passed=frozenset())
+    d1 = replace(D1, passed=frozenset({"p2-1"}))
+    d2 = replace(D2, passed=frozenset())
     assert route([P1, P2, d1, d2], WANTED, {"p2-1": 7, "d1-1": 7}) == Route(d1, P2)
     assert serving([P1, P2, d1, d2], WANTED) == [d1, P2], "admission counts only what routing would use"
     assert route([P1, P2, d1, d2], WANTED, {"d1-1": 8}) is NoRoute.ALL_FULL

@@ -37,7 +37,9 @@ def test_the_host_of_a_lost_worker_comes_last_but_comes() -> None:
     def on(group: str, node: str) -> Endpoint:
         return Endpoint(group, "p", 1, f"{group}-1", "", "m", "r", "d", 99, 99, 8, 0, node=node)
 
-    near, far, load = on("a", "n1"), on("b", "n2"), {"b-1": 5}
+    near = on("a", "n1")
+    far = on("b", "n2")
+    load = {"b-1": 5}
     wanted = Requirements("m", avoid_node="n1")
     assert pick([near, far], wanted, load, ignore_caps=True) == far
     assert pick([near, far], wanted, {"b-1": 8}, ignore_caps=True) == near, "a place beats a queue elsewhere"

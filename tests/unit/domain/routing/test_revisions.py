@@ -4,7 +4,9 @@ import pytest
 
 from infctl.domain.routing.revisions import Revisions
 
-OLD, BASE, TUNED = ("sizes", "", "/base"), ("base", "sizes", "/base"), ("tuned", "sizes", "/tuned")
+OLD = ("sizes", "", "/base")
+BASE = ("base", "sizes", "/base")
+TUNED = ("tuned", "sizes", "/tuned")
 
 
 @pytest.mark.parametrize(

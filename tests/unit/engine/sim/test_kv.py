@@ -34,7 +34,8 @@ def test_a_prompt_is_cached_up_to_its_last_token_once_it_was_computed(vocab: Voc
     first = request(vocab, [1, 2, 3, 4])
     assert memory.enter(first) == 4
     memory.remember(first)
-    again, longer = request(vocab, [1, 2, 3, 4]), request(vocab, [1, 2, 3, 4, 5])
+    again = request(vocab, [1, 2, 3, 4])
+    longer = request(vocab, [1, 2, 3, 4, 5])
     assert (memory.enter(again), again.cached, again.state) == (1, 3, first.state)
     assert (memory.enter(longer), longer.cached) == (1, 4)
     assert memory.enter(request(vocab, [1, 9, 3, 4])) == 3
@@ -68,7 +69,8 @@ def test_without_a_cache_everything_is_computed(vocab: Vocabulary):
 
 def test_kept_prefixes_give_way_the_least_used_first(vocab: Vocabulary):
     memory = Memory(8, 7, keep=True)
-    old, new = request(vocab, [1, 2, 3, 4]), request(vocab, [5, 6, 7, 8])
+    old = request(vocab, [1, 2, 3, 4])
+    new = request(vocab, [5, 6, 7, 8])
     for one in (old, new):
         memory.enter(one)
         memory.remember(one)

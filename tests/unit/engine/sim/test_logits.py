@@ -75,7 +75,8 @@ def test_penalties_see_output_only_so_a_naive_replay_differs(vocab: Vocabulary, 
 
 
 def test_a_bias_replaces_a_frequency_penalty_exactly(vocab: Vocabulary):
-    prompt, penalty = [300, 301, 302], 1.5
+    prompt = [300, 301, 302]
+    penalty = 1.5
     whole = generate(vocab, prompt, 200, (penalty, 0.0, 1.0, {}))
     for cut in (60, 140):
         bias: dict[int, float] = {}
@@ -119,7 +120,9 @@ def test_lists_as_they_stand_in_a_frame():
     )
     entry = (-0.5, 9, [(-0.25, 8)], [(-3.0, 5)])
     lists.take([(None, 7, None, None), entry], [entry])
-    one, top, ids = b'[-0.5,9,"<9>\\n"]', b'[[-0.25,8,"<8>\\n"]]', b'[[-3.0,5,"<5>\\n"]]'
+    one = b'[-0.5,9,"<9>\\n"]'
+    top = b'[[-0.25,8,"<8>\\n"]]'
+    ids = b'[[-3.0,5,"<5>\\n"]]'
     assert lists.body() == b"".join(
         (
             b'"input_token_logprobs":[[null,7,"<7>\\n"],', one, b'],"output_token_logprobs":[', one,

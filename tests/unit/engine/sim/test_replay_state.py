@@ -35,7 +35,8 @@ KINDS = {
 class Model:
     def __init__(self, folder):
         write_model(folder)
-        self.vocab, self.text = Vocabulary(folder), Tokenizer.from_file(str(folder / "tokenizer.json")).decode
+        self.vocab = Vocabulary(folder)
+        self.text = Tokenizer.from_file(str(folder / "tokenizer.json")).decode
 
     def request(self, params, carried=(), plugin="working"):
         params = {**params, "temperature": 0, "max_new_tokens": 150 - len(carried)}
@@ -49,7 +50,9 @@ class Model:
         return request
 
     def steps(self, *args, drafts=1, **more):
-        request, steps, done = self.request(*args, **more), [], False
+        request = self.request(*args, **more)
+        steps = []
+        done = False
         assert request.restore()
         while not done:
             updates, done = decode_step([request], 1, None, drafts)

@@ -53,7 +53,9 @@ async def test_what_an_engine_made_for_nobody_is_worked_out_by_its_pace() -> Non
     async def loads(launch: str, patience: float) -> list[Any]:
         return [SimpleNamespace(num_running_reqs=0, num_waiting_reqs=0, timestamp=next(stamps))]
 
-    tracker, book, clock = LatencyTracker(), MetricStore(), itertools.count(100.0)
+    tracker = LatencyTracker()
+    book = MetricStore()
+    clock = itertools.count(100.0)
     tracker.first_token("it", "a-1", 0.1, 0.0)
     tracker.ended("it", "a-1", tokens=11, now=1.0)  # a tenth of a second for each
     engines = SimpleNamespace(loads=loads)

@@ -100,10 +100,8 @@ def test_a_request_above_the_limit_waits_for_a_full_bucket(clock: Clock) -> None
 
 def test_two_keys_of_one_principal_share_what_was_used(clock: Clock) -> None:
     usage = PrincipalUsage()
-    old, new = (
-        RateLimiter(KeyLimits(requests_per_minute=60), usage),
-        RateLimiter(KeyLimits(requests_per_minute=30), usage),
-    )
+    old = RateLimiter(KeyLimits(requests_per_minute=60), usage)
+    new = RateLimiter(KeyLimits(requests_per_minute=30), usage)
     for _ in range(45):
         old.count_request()
     for _ in range(15):

@@ -11,7 +11,8 @@ from tests.support.stream_client import until
 
 
 async def test_many_who_go_at_once_leave_in_their_order_over_many_turns_of_the_loop() -> None:
-    queue, loop = DisconnectQueue(), asyncio.get_running_loop()
+    queue = DisconnectQueue()
+    loop = asyncio.get_running_loop()
     left: list[int] = []
     turns: list[int] = []
 
@@ -33,7 +34,8 @@ async def test_many_who_go_at_once_leave_in_their_order_over_many_turns_of_the_l
 
 
 async def test_who_goes_alone_leaves_at_once_also_after_many_did() -> None:
-    queue, left = DisconnectQueue(), []
+    queue = DisconnectQueue()
+    left = []
     for _ in range(50):
         queue.take(lambda: time.sleep(0.001))
     for _ in range(100):

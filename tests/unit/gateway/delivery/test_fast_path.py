@@ -55,7 +55,8 @@ def deltas_of(token: int):
 class Watched(Attempt):
     """Notes how its connection ended, instead of looking for another worker."""
 
-    fast_paths, why = True, ""
+    fast_paths = True
+    why = ""
 
     def on_drained(self, fast_paths, number):
         if self.fast_paths:
@@ -70,7 +71,8 @@ class Road:
 
     async def open(self, kind, fast_paths, stops):
         loop = asyncio.get_running_loop()
-        self.ids, self.got = [], b""
+        self.ids = []
+        self.got = b""
         stream = self.stream = stream_of(stops)
         self.is_parsed = kind == "parsed"
         if self.is_parsed:
@@ -90,7 +92,8 @@ class Road:
         attempt = self.attempt = stream.attempt = Watched(
             stream, Epoch(1, 1), stream.placement, b"", frames, SimpleNamespace(attempt_ended=id), None, self.heard
         )
-        attempt.fast_paths, attempt.upstream._poller = fast_paths, self.poller
+        attempt.fast_paths = fast_paths
+        attempt.upstream._poller = self.poller
         await loop.create_connection(lambda: attempt.upstream, sock=inward)
         await self.send(HEAD)
         for token in ids_of("one"):
@@ -165,7 +168,8 @@ WAYS = ["each", "each", "together", "two", "split", "again", "look", "join", "lo
 )
 def test_the_same_bytes_arrive_with_a_fast_path_and_without(kind, stops, steps):
     async def play(road):
-        stream, seen = road.stream, []
+        stream = road.stream
+        seen = []
         for way, text in steps:
             ids = ids_of(text)
             match way:
@@ -289,7 +293,8 @@ async def test_what_a_full_socket_does_not_take_follows_in_order_and_the_fast_pa
 
 async def test_a_fast_path_stays_open_at_the_time_for_a_keep_alive_unless_one_is_sent():
     async with road_of() as road:
-        fast_path, pinged = road.stream.fast_path, asyncio.Queue()
+        fast_path = road.stream.fast_path
+        pinged = asyncio.Queue()
         road.answer._keep_alive = 0
         road.answer._response = SimpleNamespace(write=lambda ping: pinged.put(road.stream.fast_path))
         road.answer._wake.clear()
@@ -326,7 +331,8 @@ async def test_a_gateway_that_stood_still_says_nothing_before_it_knows_whose_the
 
 async def test_frames_in_a_fast_path_are_signs_of_life_and_their_text_is_not_left_to_pile_up():
     async with road_of() as road:
-        fast_path, began = road.stream.fast_path, time.monotonic()
+        fast_path = road.stream.fast_path
+        began = time.monotonic()
         for _ in range(10):
             await road.say([70] * 64)
         assert road.stream.fast_path is fast_path and road.heard.last["a-1"] > began

@@ -102,7 +102,8 @@ class Reader:
 
     def read(self) -> None:
         self.answer._collect()
-        sent, self.answer._last = b"".join(self.answer._last), []
+        sent = b"".join(self.answer._last)
+        self.answer._last = []
         for line in sent.decode().split("\n"):
             if line.startswith("id: "):
                 self.marks.append(line[4:])
@@ -111,7 +112,8 @@ class Reader:
 
     def _frame(self, frame) -> None:
         if "output_ids" in frame:
-            self.ids, self.text = frame["output_ids"], frame["text"]
+            self.ids = frame["output_ids"]
+            self.text = frame["text"]
             self.end = str(frame["meta_info"]["finish_reason"] or "")
             return
         for choice in frame["choices"]:
@@ -137,7 +139,9 @@ def test_a_client_that_comes_back_anywhere_misses_nothing_and_sees_nothing_twice
 ):
     ids = ids_of(text)
     cut, back = min(cut, len(ids)), min(max(cut, back), len(ids))
-    stream, unbroken, first = stream_of(stops), Reader(kind), Reader(kind)
+    stream = stream_of(stops)
+    unbroken = Reader(kind)
+    first = Reader(kind)
     stream.show(unbroken.part)
     stream.show(first.part)
     for token in ids[:cut]:
@@ -174,7 +178,9 @@ def test_a_client_that_comes_back_anywhere_misses_nothing_and_sees_nothing_twice
 @pytest.mark.parametrize("slow", [False, True])
 def test_late_reader_gets_the_same_output(joins, slow):
     ids = ids_of("a 😀 for all of them")
-    stream, reader, late = stream_of(), Reader("generate"), Reader("completion")
+    stream = stream_of()
+    reader = Reader("generate")
+    late = Reader("completion")
     stream.show(reader.part)
     for number, token in enumerate(ids):
         say(stream, [token])
@@ -192,7 +198,8 @@ def test_late_reader_gets_the_same_output(joins, slow):
 
 def test_many_tokens_at_once_do_not_overtake_those_that_wait_for_a_slow_client():
     many = ids_of("many ") * 60
-    stream, reader = stream_of(), Reader("generate")
+    stream = stream_of()
+    reader = Reader("generate")
     stream.show(reader.part)
     for ids in ([65], [66], many, [67]):
         say(stream, ids)

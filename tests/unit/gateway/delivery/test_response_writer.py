@@ -173,7 +173,9 @@ async def test_the_first_error_ends_the_response_and_nothing_follows_it() -> Non
 async def test_a_bug_in_what_one_client_sees_ends_its_response_and_nobody_elses(
     fails: str, slow: bool, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    stream, sound, answer = stream_of(), Reader("completion"), answer_of(2)
+    stream = stream_of()
+    sound = Reader("completion")
+    answer = answer_of(2)
     transport = await begun(answer)
     transport.waiting = HIGH_WATER * slow
     other, part = answer.choices

@@ -28,7 +28,8 @@ class Gateway:
     async def answer(self, request: web.Request) -> web.StreamResponse:
         assert request.transport is not None
         self.clients.append(request.transport.get_extra_info("peername"))
-        answer, response = answer_of(1), SseResponse(request, HEADERS)
+        answer = answer_of(1)
+        response = SseResponse(request, HEADERS)
         self.answers.append(answer)
         answer.expect(response)
         answer.choices[0].tokens([5], "a", 1, crc_of([5]), "")

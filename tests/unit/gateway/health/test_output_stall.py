@@ -26,7 +26,9 @@ class World:
     """A worker `a-1` with three streams that are looked at each second."""
 
     def __init__(self, state: str = "ready", silent_steps: int = 0) -> None:
-        self.time, self.steps, self.left = 0.0, 0, list[str]()
+        self.time = 0.0
+        self.steps = 0
+        self.left = list[str]()
         self.schedulers = 1
         self.moved: list[int] = []
         self.table = SimpleNamespace(
@@ -73,7 +75,8 @@ async def test_streams_that_were_put_back_into_the_queue_are_waited_for() -> Non
 
 
 async def test_a_worker_that_decodes_and_says_nothing_is_left_by_all_and_one_that_prefills_is_not() -> None:
-    prefills, mute = World(), World()
+    prefills = World()
+    mute = World()
     for world in (prefills, mute):
         world.second(0, 1, 2)
     for _ in range(30):

@@ -86,7 +86,8 @@ async def test_how_long_a_heartbeat_stands_still_is_counted_from_the_beginning_o
     async with watching(worker) as (watch, frozen):
         watch._context.limits = replace(LIMITS, loads_poll=60.0, stall=2.0)
         await asyncio.sleep(0.1)
-        worker.beats, worker.moving = worker.beats + 1, False
+        worker.beats = worker.beats + 1
+        worker.moving = False
         last = watch.last["a-1"] = asyncio.get_running_loop().time()
         await until(lambda: frozen, 20, "frozen")
         assert asyncio.get_running_loop().time() - last < 30

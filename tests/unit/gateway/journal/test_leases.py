@@ -10,7 +10,8 @@ from infctl_daemon.gateway.journal.writer import JournalWriter
 
 async def test_a_rotating_lease_is_replaced_when_it_has_enough_keys():
     store = MemoryStore()
-    lease, journal = RotatingLease(store, ttl=900, every=3600), JournalWriter(store)
+    lease = RotatingLease(store, ttl=900, every=3600)
+    journal = JournalWriter(store)
     task = asyncio.create_task(lease.run())
     for number in range(1000):
         journal.put(f"/{number}", b"", lease.current)

@@ -31,12 +31,15 @@ class Scene:
 
     def __init__(self, *, holds: bool = True) -> None:
         self.store = MemoryStore()
-        self.stream, self.reader, self.time = stream_of(), Reader("completion"), 0.0
+        self.stream = stream_of()
+        self.reader = Reader("completion")
+        self.time = 0.0
         self.stream.show(self.reader.part)
         self.stream.fence = Fence(KEY, "a", 7, 1, lambda term: self.stream.feed(ev.TermSeen(term)))
         self.heard = SimpleNamespace(awake_until=3.0, on_wake=None)
         gateway = context(now=lambda: self.time, limits=SimpleNamespace(lease_ttl=10.0))
-        registry, lease = SimpleNamespace(streams={"r1": self.stream}), SimpleNamespace(holds=holds)
+        registry = SimpleNamespace(streams={"r1": self.stream})
+        lease = SimpleNamespace(holds=holds)
         self.wake = OwnershipCheck(gateway, registry, self.heard, JournalWriter(self.store), lease)
 
     def frame(self, token: int) -> None:

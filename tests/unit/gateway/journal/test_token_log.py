@@ -33,7 +33,8 @@ def fence_of(lost: list[int]) -> Fence:
 
 
 async def test_after_a_takeover_the_old_owner_overwrites_nothing() -> None:
-    store, lost = MemoryStore(), []
+    store = MemoryStore()
+    lost = []
     lease = (await store.grant(60)).id
     fence = fence_of(lost)
     async with running(store) as journal:
@@ -53,14 +54,16 @@ async def test_after_a_takeover_the_old_owner_overwrites_nothing() -> None:
 
 @pytest.mark.parametrize(("owner", "gone"), [("a-old-0007", False), ("a-old-0008", True)])
 async def test_a_replaced_process_knows_its_own_write_under_its_new_name(owner: str, gone: bool) -> None:
-    store, fence = MemoryStore(), fence_of([])
+    store = MemoryStore()
+    fence = fence_of([])
     await store.put(KEY, record(owner, 1))
     fence.observe(await store.get(KEY))
     assert fence.gone is gone
 
 
 async def test_a_write_that_was_applied_without_a_word_fences_nobody() -> None:
-    store, lost = MemoryStore(), []
+    store = MemoryStore()
+    lost = []
     lease = (await store.grant(60)).id
     fence = fence_of(lost)
     async with running(store) as journal:

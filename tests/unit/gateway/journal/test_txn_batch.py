@@ -47,7 +47,8 @@ async def test_who_goes_away_leaves_the_others_their_answers_and_an_error_is_eve
 
 @pytest.mark.parametrize(("count", "size"), [(0, 0), (3, 10), (250, 10), (5, MAX_BYTES // 2)])
 def test_what_is_too_much_for_one_transaction_goes_before_the_last(count: int, size: int) -> None:
-    puts, last = [Put(f"/{n}", b"x" * size) for n in range(count)], [Put("/last", b"")]
+    puts = [Put(f"/{n}", b"x" * size) for n in range(count)]
+    last = [Put("/last", b"")]
     made = batches(puts, last)
     assert last[0] in made[-1] and sorted(p.key for some in made for p in some) == sorted(p.key for p in puts + last)
     for some in made:

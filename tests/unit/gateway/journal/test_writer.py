@@ -113,7 +113,8 @@ async def test_a_value_without_a_lease_waits_and_does_not_hold_up_others():
 
 async def test_a_lease_that_is_gone_costs_no_value():
     store = Counting()
-    old, new = await store.grant(60), await store.grant(60)
+    old = await store.grant(60)
+    new = await store.grant(60)
     current = [old.id]
     await store.revoke(old.id)
     async with running(store) as journal:
@@ -157,7 +158,8 @@ async def test_the_end_of_a_stream_that_the_store_has_is_never_dropped(monkeypat
 
 
 async def test_who_waits_for_the_last_word_of_a_stream_has_it_with_the_next_write():
-    store, lease = Counting(), 0
+    store = Counting()
+    lease = 0
     async with running(store) as journal:
         journal.put("/streams/r1", b"v", lambda: lease)
         await asyncio.wait_for(journal.settled("r2", 60), 20)
@@ -196,7 +198,8 @@ async def test_many_values_fly_at_once_but_never_two_of_one_stream():
         def __init__(self):
             super().__init__()
             self.flying: list[set[str]] = []
-            self.most, self.shared = 0, False
+            self.most = 0
+            self.shared = False
 
         async def txn(self, compares, then, orelse=(), *, timeout=5.0):
             mine = {put.key.split("/")[2] for put in then}

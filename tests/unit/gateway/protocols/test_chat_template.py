@@ -104,7 +104,8 @@ async def test_a_render_that_times_out_is_not_tried_on_every_worker(
     monkeypatch: pytest.MonkeyPatch, stalls: bool, size: int, asked: int
 ) -> None:
     monkeypatch.setattr(module, "_allowed", lambda data: 2.0)
-    done, blocked = asyncio.Event(), []
+    done = asyncio.Event()
+    blocked = []
 
     async def answer(_: web.Request) -> web.Response:
         if stalls:

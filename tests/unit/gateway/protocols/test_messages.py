@@ -152,7 +152,8 @@ def test_a_resume_at_any_point_continues_the_same_blocks():
     first, then, done = ({"type": "text", "text": words} for words in ("First", " then", " done"))
     thinking = {"type": "thinking", "thinking": "Hm.", "signature": "unsigned"}
     for cut in range(1, len(output)):
-        before, after = encoder(), encoder()
+        before = encoder()
+        after = encoder()
         sent = b"".join(before.tokens([0], letter, b"\n", "") for letter in output[:cut])
         after.tokens([0] * cut, output[:cut], b"", "")
         sent += after.tokens([0], output[cut:], b"\n", "")

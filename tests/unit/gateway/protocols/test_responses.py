@@ -124,7 +124,8 @@ def test_native_frames_are_cumulative_and_carry_the_streams_id():
 
 
 def test_cached_and_fully_encoded_native_frames_are_equal():
-    quick, whole = native(), native_form(listed=True).choice_encoder(0, "r1", job())
+    quick = native()
+    whole = native_form(listed=True).choice_encoder(0, "r1", job())
     for ids, text in ([7], 'a"\\'), ([], "\n"), ([8, 9], "é😀\x01"), ([1], ""):
         (one,), (other,) = (
             blocks(choice_encoder.tokens(ids, text, b"id: 1-0\n\n", "note")) for choice_encoder in (quick, whole)

@@ -83,7 +83,8 @@ def test_a_hand_over_uses_no_sequence_number(served):
 
 
 def test_a_move_to_another_variant_repeats_no_event(served):
-    first, second = Reader(served), Reader(served)
+    first = Reader(served)
+    second = Reader(served)
     seen = first.tokens([])
     second.encoder.replace(first.encoder)
     second.choice = second.encoder.choice_encoder(0, "r1", second.job)

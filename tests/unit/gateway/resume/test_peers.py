@@ -26,7 +26,8 @@ async def test_who_has_no_key_is_refused_and_does_not_stay() -> None:
     key = PeerKey(nothing, Keys("test"))
     key.text = "secret"
     limiter = ConnectionLimiter(10, 0.3)
-    requests, tls = SimpleNamespace(find=lambda _: None), PeerTls(None, log.get("test"))
+    requests = SimpleNamespace(find=lambda _: None)
+    tls = PeerTls(None, log.get("test"))
     peers = Peers(context(), requests, nothing, JournalWriter(nothing), key, nothing, limiter, tls)
     listener = Listener(peers.app(), limiter, None, 75.0)
     at = address(await listener.open(("127.0.0.1", 0), "--peer"))

@@ -48,12 +48,14 @@ def takeover_at(loopback: str, store: MemoryStore) -> Takeover:
     async def probe(*asked: object) -> OwnerProbe:
         return OwnerProbe.REFUSED
 
-    requests, peers = SimpleNamespace(find=lambda _: None), SimpleNamespace(probe_owner=probe)
+    requests = SimpleNamespace(find=lambda _: None)
+    peers = SimpleNamespace(probe_owner=probe)
     return Takeover(context(loopback=loopback), store, store, requests, None, None, peers, None, lambda _: None, None)
 
 
 async def test_an_answer_whose_last_token_completed_a_stop_string_ends_where_it_comes_back() -> None:
-    stream, reader = stream_of(["STOP"]), Reader("completion")
+    stream = stream_of(["STOP"])
+    reader = Reader("completion")
     said = ids_of("a STOP")
     stream.state = replace(stream.state, phase=Phase.ADMITTED, epoch=Epoch(2, 0), launch="", committed=len(said))
     stream._dispatcher.dispatch = lambda *_, **__: pytest.fail("a worker would go on past the end")
@@ -74,7 +76,8 @@ async def test_a_refusal_at_our_own_loopback_says_nothing_of_an_owner_on_another
 
 async def test_a_later_process_with_the_owners_name_does_not_keep_the_owner_alive() -> None:
     store = MemoryStore()
-    takeover, key = takeover_at("here", store), Keys().gateway("a")
+    takeover = takeover_at("here", store)
+    key = Keys().gateway("a")
     assert not await takeover._leased(RECORD)
     for peer, leased in ((RECORD.owner_peer, True), ("http://127.0.0.1:8", False)):
         await store.put(key, encode(GatewayRecord(gateway="a", incarnation="x", url="", peer=peer)))
@@ -173,7 +176,9 @@ def test_only_an_answer_that_went_well_is_made_again_where_tokens_are_missing(st
 
 
 async def test_an_end_that_the_store_did_not_take_in_time_keeps_nobody_waiting() -> None:
-    stream, late, after = stream_of(), Reader("completion"), Reader("completion")
+    stream = stream_of()
+    late = Reader("completion")
+    after = Reader("completion")
     buffer = stream.held(lambda: None)
     say(stream, [5])
     stream.feed(ev.AttemptFinished(Epoch(1, 1), "a-1", "length", 1))

@@ -51,7 +51,8 @@ async def in_etcd(gateway):
 async def test_only_its_principal_or_an_operator_finds_a_response():
     async with in_process() as gateway:
         await gateway.response_store.put(ID, record())
-        find, delete = gateway.responses.find, gateway.responses.delete
+        find = gateway.responses.find
+        delete = gateway.responses.delete
         for call in (find, delete):
             with pytest.raises(ClientError) as refused:
                 await call(f"resp_{ID}", Principal("bob"))

@@ -42,9 +42,11 @@ async def kept_of(store: MemoryStore, term: int = 1) -> StoredRequest:
 
 @pytest.mark.parametrize("top", [1, 40])
 async def test_log_probabilities_of_each_answer_are_kept_with_its_tokens(top: int) -> None:
-    store, known = MemoryStore(), Logprobs()
+    store = MemoryStore()
+    known = Logprobs()
     lease = (await store.grant(60)).id
-    listed, plain = stream_of(f"{REQUEST}00", known), stream_of(f"{REQUEST}01")
+    listed = stream_of(f"{REQUEST}00", known)
+    plain = stream_of(f"{REQUEST}01")
     async with running(store) as journal:
         ledger = make_token_log(store, journal, lambda: lease, JournalSettings())
         for stream in (listed, plain):
@@ -78,7 +80,8 @@ async def test_log_probabilities_of_each_answer_are_kept_with_its_tokens(top: in
 async def test_an_answer_that_ended_is_kept_until_the_last_one_of_its_request_has() -> None:
     store = MemoryStore()
     lease = (await store.grant(60)).id
-    first, second = stream_of(f"{REQUEST}00"), stream_of(f"{REQUEST}01")
+    first = stream_of(f"{REQUEST}00")
+    second = stream_of(f"{REQUEST}01")
     async with running(store) as journal:
         ledger = make_token_log(store, journal, lambda: lease, JournalSettings(interval=0.01))
         work = asyncio.create_task(ledger.run())

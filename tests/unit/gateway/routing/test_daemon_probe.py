@@ -32,7 +32,8 @@ from tests.support.readapi import serving
 from tests.support.stream_client import until
 
 KEYS = Keys()
-LAUNCH, KEY = "a-abcdefgh", "k" + "1" * 48
+LAUNCH = "a-abcdefgh"
+KEY = "k" + "1" * 48
 GOOD = {"node": "n", "launch": LAUNCH, "serving": True, "over": False, "lease": "held", "generation": 1}
 
 
@@ -107,7 +108,8 @@ async def test_only_a_clear_answer_about_the_right_launch_is_evidence(
     said: object, status: int, word: ProbeResult
 ) -> None:
     async with hosted() as (host, url, http):
-        host.said, host.status = said, status
+        host.said = said
+        host.status = status
         assert await DaemonProbe(http).probe(endpoint(url), KEY, 20.0) is word
         assert host.asked == 1
 
@@ -149,7 +151,10 @@ class World:
     """A routing table over a store in memory, one published group, and the grace."""
 
     def __init__(self, host: Host, store: MemoryStore, table: RoutingWatcher, record: EndpointRecord) -> None:
-        self.host, self.store, self.table, self.record = host, store, table, record
+        self.host = host
+        self.store = store
+        self.table = table
+        self.record = record
 
     def routable(self) -> list[str]:
         return [e.launch for e in self.table.endpoints()]

@@ -38,7 +38,10 @@ def removed(ids, start=0, size=1, medium="GPU"):
 
 class Link:
     def __init__(self, gateway):
-        self.gateway, self.feed, self.cursor, self.sequence = gateway, kv_feed.KvFeed("a-1", 2), START, [0, 0]
+        self.gateway = gateway
+        self.feed = kv_feed.KvFeed("a-1", 2)
+        self.cursor = START
+        self.sequence = [0, 0]
         gateway.table.put_endpoint(RECORD)
 
     def publish(self, *events, replica=0, age=0.0):
@@ -70,7 +73,9 @@ async def link():
 
 @pytest.mark.parametrize("size", [1, 16, 48, 256])
 async def test_the_index_follows_a_tree_that_branches_and_is_evicted_anywhere(link, size):
-    chance, held, prompts = random.Random(size), set(), [[]]
+    chance = random.Random(size)
+    held = set()
+    prompts = [[]]
     for _ in range(40):
         base = chance.choice(prompts)
         ids = base[: chance.randint(0, len(base))] + chance.choices(range(9999), k=300)
@@ -126,7 +131,8 @@ async def test_a_late_removal_spares_a_prompt_that_was_sent_after_it(link):
 
 @pytest.mark.parametrize("fault", ["gap", "garbage", "mismatch"])
 async def test_after_a_missed_event_only_history_and_new_prompts_count(link, fault):
-    sent, new = IDS[::-1], IDS[1:]
+    sent = IDS[::-1]
+    new = IDS[1:]
     link.cache().add(block_hashes(sent), 0, 0.0)
     link.publish(stored(IDS[:256]))
     assert await link.cached() == 256

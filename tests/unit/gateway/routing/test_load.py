@@ -37,7 +37,8 @@ def test_others_count_while_they_are_heard_and_never_take_our_share() -> None:
 def test_however_many_gateways_share_a_group_each_may_fill_its_share_but_for_its_part_of_the_reserve(
     gateways: int,
 ) -> None:
-    cluster_load, group = ClusterLoad(), Endpoint("a", "p", 1, "a-1", "", "m", "", "", 9, 9, 100, 0, gateways=gateways)
+    cluster_load = ClusterLoad()
+    group = Endpoint("a", "p", 1, "a-1", "", "m", "", "", 9, 9, 100, 0, gateways=gateways)
     cluster_load.update_peers(
         PeerLoad(gateways, busy=gateways - 1, load={"a-1": 100 if gateways > 1 else 0}), {"a-1": 100}
     )

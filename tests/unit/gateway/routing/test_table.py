@@ -59,7 +59,8 @@ class World:
         self.table.open_circuits = lambda: frozenset(self.rests)
 
     def apply(self, what: str, group: str = "", number: Any = 1, more: bool = False) -> None:
-        table, launch = self.table, f"{group}-{number}"
+        table = self.table
+        launch = f"{group}-{number}"
         match what:
             case "endpoint":
                 table.put_endpoint(record(group, number), until=self.clock + 9 if more else FOREVER)
@@ -111,7 +112,8 @@ def test_whatever_happens_it_knows_what_looking_again_would_tell(settled: bool, 
     assert len(world.table.endpoints()) == (2 if settled else 0)
     for what, *about in told:
         world.apply(what, *about)
-        known, models = list(world.table.endpoints()), world.table.models()
+        known = list(world.table.endpoints())
+        models = world.table.models()
         world.table._changed()
         assert known == list(world.table.endpoints()), what
         assert models == world.table.models(), what

@@ -101,7 +101,8 @@ async def test_a_request_that_waited_in_vain_is_told_when_to_come_back() -> None
 async def test_a_client_that_goes_leaves_no_place_behind() -> None:
     gateway = Gateway(1)
     await gateway.come("one")
-    first, second = await started(gateway.come("first")), await started(gateway.come("second"))
+    first = await started(gateway.come("first"))
+    second = await started(gateway.come("second"))
     gateway.end()  # the first is called, and goes before it could begin
     first.cancel()
     await asyncio.wait_for(second, 20)
@@ -116,7 +117,8 @@ async def test_a_client_that_goes_leaves_no_place_behind() -> None:
 async def test_a_client_that_goes_in_the_turn_in_which_a_place_comes_free_leaves_it_to_the_next() -> None:
     gateway = Gateway(1)
     await gateway.come("one")
-    first, second = await started(gateway.come("first")), await started(gateway.come("second"))
+    first = await started(gateway.come("first"))
+    second = await started(gateway.come("second"))
     first.cancel()
     gateway.end()
     await asyncio.wait_for(second, 20)

@@ -83,8 +83,10 @@ async def test_who_was_held_for_long_is_still_held_when_every_launch_may_be_aske
     gateway.recovery.sent(gateway.stream("first"), "b-1", 90, recovering=True)
     patient, moved, late = (gateway.stream(name) for name in ("patient", "moved", "late"))
     late.state.searching_since = -15.0
-    patient.state.excluded, patient.state.retries = (), 7
-    moved.state.excluded, moved.state.retries = (), 0
+    patient.state.excluded = ()
+    patient.state.retries = 7
+    moved.state.excluded = ()
+    moved.state.retries = 0
     assert gateway.recovery.blocker(patient, E2, 20, recovering=True) is not None
     assert gateway.recovery.blocker(moved, E2, 20, recovering=True) is None, "a planned move spends nothing"
     assert gateway.recovery.blocker(late, E2, 20, recovering=True) is None, "its search would end in vain"
@@ -92,8 +94,10 @@ async def test_who_was_held_for_long_is_still_held_when_every_launch_may_be_aske
 
 async def test_what_the_lost_group_held_counts_until_its_last_stream_is_back() -> None:
     gateway = Gateway(tokens=0)
-    registry, now = gateway.recovery._registry, [10.0]
-    gateway.recovery._context.now, registry.largest_load = lambda: now[0], lambda model: 1_000_000
+    registry = gateway.recovery._registry
+    now = [10.0]
+    gateway.recovery._context.now = lambda: now[0]
+    registry.largest_load = lambda model: 1_000_000
     first, second, third = (gateway.stream(name) for name in ("first", "second", "third"))
     assert gateway.recovery.blocker(first, E2, 600_000, recovering=True) is None
     gateway.recovery.sent(first, "b-1", 600_000, recovering=True)
@@ -182,7 +186,8 @@ def breaks(gateway: Gateway, stream: Any, launch: str, kind: Break) -> None:
 @pytest.mark.parametrize("kind", [Break.REFUSED, Break.EOF, Break.RESET])
 async def test_a_bystander_of_a_trial_pays_nothing_however_its_connection_ends(kind: Break) -> None:
     gateway = Gateway()
-    suspect, bystander = gateway.stream("suspect"), gateway.stream("bystander")
+    suspect = gateway.stream("suspect")
+    bystander = gateway.stream("bystander")
     gateway.recovery.marks.update(suspect=2, bystander=1)
     gateway.recovery.sent(suspect, "a-1", 5, recovering=True)
     breaks(gateway, bystander, "a-1", kind)
@@ -202,7 +207,8 @@ async def test_a_request_that_ends_engines_before_they_answer_is_found_too() -> 
 
 async def test_who_ends_an_engine_alone_on_trial_is_condemned_and_the_others_pay_nothing() -> None:
     gateway = Gateway()
-    guilty, other = gateway.stream("guilty"), gateway.stream("other")
+    guilty = gateway.stream("guilty")
+    other = gateway.stream("other")
     gateway.recovery.marks["guilty"] = 3
     gateway.recovery.sent(guilty, "a-1", 5, recovering=True)
     suspect = gateway.stream("suspect")
@@ -219,7 +225,8 @@ async def test_who_ends_an_engine_alone_on_trial_is_condemned_and_the_others_pay
 async def test_a_prefill_worker_that_ends_under_a_trial_is_blamed_on_it_however_late_the_notice() -> None:
     """Its half of the attempt is over with the connection: the attempt needs that worker no more."""
     gateway = Gateway()
-    guilty, other = gateway.stream("guilty", launch="d-1"), gateway.stream("other")
+    guilty = gateway.stream("guilty", launch="d-1")
+    other = gateway.stream("other")
     gateway.recovery.marks["guilty"] = 3
     gateway.recovery.sent(guilty, "d-1", 5, recovering=True, prefill="p-1")
     gateway.recovery.on_failure(guilty, eof("p-1"))
@@ -230,7 +237,8 @@ async def test_a_prefill_worker_that_ends_under_a_trial_is_blamed_on_it_however_
 
 
 def test_a_worker_that_breaks_connections_and_lives_on_leaves_nothing_behind() -> None:
-    gateway, now = Gateway(), 0.0
+    gateway = Gateway()
+    now = 0.0
     gateway.recovery._context.now = lambda: now  # type: ignore[method-assign]
     for number in range(100):
         now += 1.0
@@ -240,7 +248,8 @@ def test_a_worker_that_breaks_connections_and_lives_on_leaves_nothing_behind() -
 
 async def test_a_stream_that_ends_on_trial_leaves_its_place_to_the_next() -> None:
     gateway = Gateway()
-    first, second = gateway.stream("first"), gateway.stream("second")
+    first = gateway.stream("first")
+    second = gateway.stream("second")
     gateway.recovery.marks.update(first=3, second=3)
     gateway.recovery.sent(first, "a-1", 5, recovering=True)
     assert gateway.recovery.barred(second) == ["a-1"]
@@ -255,7 +264,8 @@ async def test_whose_lone_run_was_shared_with_a_suspect_of_another_gateway_is_no
     monkeypatch.setattr(module, "PEER_REPORT_WAIT", 0.01)
     for trials, guilty in (({"a-1": [3]}, False), ({"b-1": [3]}, True)):
         gateway = Gateway()
-        suspect, innocent = gateway.stream("suspect"), gateway.stream("innocent")
+        suspect = gateway.stream("suspect")
+        innocent = gateway.stream("innocent")
         gateway.recovery.marks["suspect"] = 3
         gateway.recovery.sent(suspect, "a-1", 5, recovering=True)
         gateway.recovery.update_peers(PeerLoad(2))
@@ -281,7 +291,8 @@ async def test_an_end_under_a_trial_of_another_gateway_marks_nobody_here(monkeyp
 
 def test_gateways_tell_whom_they_try_where_and_avoid_each_others_trials() -> None:
     gateway = Gateway()
-    lone, other = gateway.stream("lone"), gateway.stream("other")
+    lone = gateway.stream("lone")
+    other = gateway.stream("other")
     gateway.recovery.marks.update(lone=3, other=1)
     gateway.recovery.update_peers(PeerLoad(2, trials={"b-1": [2]}))
     assert gateway.recovery.barred(lone) == ["b-1"] and not gateway.recovery.barred(other)
@@ -290,7 +301,8 @@ def test_gateways_tell_whom_they_try_where_and_avoid_each_others_trials() -> Non
 
 
 async def test_suspicion_goes_with_a_stream_to_its_next_gateway() -> None:
-    old, new = Gateway(), Gateway()
+    old = Gateway()
+    new = Gateway()
     stream = old.stream("s")
     stream.state.committed = 40
     old.ends("a-1", stream)
@@ -301,7 +313,8 @@ async def test_suspicion_goes_with_a_stream_to_its_next_gateway() -> None:
 @pytest.mark.parametrize("stuck", [False, True])
 async def test_a_wave_of_replays_runs_out_so_that_engines_decode_in_between(stuck: bool) -> None:
     gateway = Gateway(tokens=100)
-    recovery, now = gateway.recovery, [0.0]
+    recovery = gateway.recovery
+    now = [0.0]
     recovery._context.now = lambda: now[0]
     first, second, third = (gateway.stream(name) for name in ("first", "second", "third"))
     for stream in (first, second):

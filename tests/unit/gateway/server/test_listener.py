@@ -52,7 +52,8 @@ async def test_one_address_does_not_take_every_place() -> None:
 
 async def test_each_who_asks_nothing_is_ended_after_its_own_time_and_who_has_asked_stays() -> None:
     patience = 0.4
-    limiter, protocols = ConnectionLimiter(9, patience), []
+    limiter = ConnectionLimiter(9, patience)
+    protocols = []
 
     def set_principal() -> Echo:
         protocols.append(Echo())

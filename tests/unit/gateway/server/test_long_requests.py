@@ -78,7 +78,9 @@ async def test_a_long_request_outlives_its_first_lease_and_is_taken_over_without
     async with silent_worker() as (gateway, client):
         headers = {"x-infctl-resume": "on", "idempotency-key": "k"}
         response = await client.post("/v1/completions", json=BODY | {"stream": True, "n": 2}, headers=headers)
-        keys, store, lease = gateway.context.keys, gateway.store, gateway.expiring_lease
+        keys = gateway.context.keys
+        store = gateway.store
+        lease = gateway.expiring_lease
         running, ended = gateway.registry.streams.values()
 
         async def stored():
@@ -95,7 +97,8 @@ async def test_a_long_request_outlives_its_first_lease_and_is_taken_over_without
             running.feed(ev.TimerFired("deadline", running.state.epoch))
             await until(lambda count=count: journalled(count), 10, "its tokens are journalled")
 
-        old, lease.id = lease.id, (await store.grant(lease.ttl)).id
+        old = lease.id
+        lease.id = (await store.grant(lease.ttl)).id
         for now in (0.0, RENEW_AFTER):
             await gateway.renewal.renew_due(now)
         await store.revoke(old)
@@ -128,6 +131,7 @@ async def test_a_relay_waits_for_a_whole_response_while_its_owner_answers(monkey
     monkeypatch.setattr(peers, "RELAY_READ_TIMEOUT", 0.03)
     monkeypatch.setattr(peers, "PROBE_TIMEOUT", 30.0)
     async with TestServer(owner) as server, in_process() as gateway:
-        request, url = make_mocked_request("GET", "/"), str(server.make_url(""))
+        request = make_mocked_request("GET", "/")
+        url = str(server.make_url(""))
         with pytest.raises(peers.ClientError if owner_answers else aiohttp.ServerTimeoutError, match="the owner"):
             await gateway.takeover._peers.relay(request, url, "r1", ANYONE, ResumeOptions(stream=False))

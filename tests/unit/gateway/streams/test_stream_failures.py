@@ -15,7 +15,8 @@ from tests.unit.gateway.delivery.test_readers import Reader, observe, say, strea
 
 
 def shown() -> tuple[Stream, Reader]:
-    stream, reader = stream_of(), Reader("completion")
+    stream = stream_of()
+    reader = Reader("completion")
     stream.show(reader.part)
     return stream, reader
 

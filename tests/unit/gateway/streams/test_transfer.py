@@ -23,7 +23,8 @@ def worker(launch, **more):
     return SimpleNamespace(launch=launch, **fields | more)
 
 
-P, D = worker("p-1"), worker("d-1")
+P = worker("p-1")
+D = worker("d-1")
 
 
 @pytest.fixture

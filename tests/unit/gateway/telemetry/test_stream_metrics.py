@@ -76,10 +76,8 @@ async def test_a_stream_that_moves_when_it_ends_is_counted_as_it_ended(
 async def test_a_faults_impact_is_written_at_once_and_again_when_it_changes(monkeypatch) -> None:
     monkeypatch.setattr("infctl_daemon.gateway.telemetry.fault_impact.POLL_INTERVAL", 0.05)
     table = SimpleNamespace(record=lambda launch: None, dispatched={})
-    impacts, told = (
-        FaultImpactTracker(context(now=asyncio.get_running_loop().time), table),
-        asyncio.Queue[tuple[str, EventRecord]](),
-    )
+    impacts = FaultImpactTracker(context(now=asyncio.get_running_loop().time), table)
+    told = asyncio.Queue[tuple[str, EventRecord]]()
     telling = asyncio.create_task(impacts.run(lambda event, record: told.put_nowait((event, record))))
     seen = []
     for _ in range(2):

@@ -178,9 +178,11 @@ SPELT = st.text(alphabet="a▁é漢😀", min_size=1, max_size=24)
 @example("漢😀", "漢" * 24, 2, 40)
 @given(SPELT, SPELT, st.integers(0, 3), st.sampled_from([1, 2, 40]))
 def test_byte_fallback_output_is_whole_wherever_the_prompt_is_cut(prompt, answer, early, size):
-    before, ids = FALLBACK.encode("a" + prompt).ids, FALLBACK.encode(answer).ids
+    before = FALLBACK.encode("a" + prompt).ids
+    ids = FALLBACK.encode(answer).ids
     early = min(early, len(FALLBACK.encode(answer[0]).ids) - 1)  # bytes of the first character that are in the prompt
-    detok, ids = Detokenizer(FALLBACK, before + ids[:early]), ids[early:]
+    detok = Detokenizer(FALLBACK, before + ids[:early])
+    ids = ids[early:]
     out = "".join(detok.feed(ids[i : i + size]) for i in range(0, len(ids), size))
     assert out == answer.replace("▁", " ") == detok.again(ids) and not detok.finish(None)
 

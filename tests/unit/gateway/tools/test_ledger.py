@@ -43,8 +43,12 @@ def new_key(age=0.0):
 
 class Scene:
     def __init__(self, gateway, http, client):
-        self.gateway, self.store, self.http, self.client = gateway, gateway.store, http, client
-        self.key, self.runs = new_key(), []
+        self.gateway = gateway
+        self.store = gateway.store
+        self.http = http
+        self.client = client
+        self.key = new_key()
+        self.runs = []
 
     async def post(self, path, body, **more):
         response = await self.http.post(f"/v1/tool-executions/{path}", json=body, **more)
@@ -107,7 +111,8 @@ async def test_concurrent_callers_share_one_run(scene, monkeypatch):
 
 
 async def test_the_call_of_any_client_is_the_same_call(scene):
-    key, function = scene.key, {"name": "pay", "arguments": '{ "invoice": 1 }'}
+    key = scene.key
+    function = {"name": "pay", "arguments": '{ "invoice": 1 }'}
     calls = (
         {"id": key, "type": "function", "function": function},
         SimpleNamespace(id="functions.pay:0", idempotency_key=key, function=SimpleNamespace(**function)),

@@ -62,7 +62,8 @@ def test_engines_get_renewed_files_in_place_and_never_one_that_gateways_would_re
     assert not given.exists()
     place(authority, "good", tmp_path)
     tls.make_ready()
-    good, inode = given.read_text(), os.stat(given).st_ino
+    good = given.read_text()
+    inode = os.stat(given).st_ino
     place(authority, "old", tmp_path)
     tls.make_ready()
     with pytest.raises(ConfigError, match="has expired"):

@@ -53,7 +53,8 @@ def test_frames_of_another_request_are_refused(other):
 
 
 def test_any_changed_id_is_refused():
-    reader, ids = CumulativeReader(VOCAB), list(range(100, 500))
+    reader = CumulativeReader(VOCAB)
+    ids = list(range(100, 500))
     for count in range(1, len(ids)):
         assert reader.read(frame(ids[:count])).ids == [ids[count - 1]]
     for changed in ([99, *ids], [999, *ids[1:]], ids[1:], [*ids[:-3], 99, *ids[-2:]], [*ids[:-30], 999, *ids[-29:]]):
@@ -135,7 +136,8 @@ def test_keep_meta_changes_no_ids(steps, text, spaced):
         body = frame(ids, text=text)
         if spaced:
             body = json.dumps(json.loads(body)).encode()
-        a, b = plain.read(body), with_meta.read(body)
+        a = plain.read(body)
+        b = with_meta.read(body)
         assert (a.start, a.ids) == (b.start, b.ids)
         assert a.start == len(taken)
         taken += a.ids

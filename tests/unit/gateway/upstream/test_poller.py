@@ -12,7 +12,10 @@ class Ear(asyncio.Protocol):
     """One end of a connection; what comes is told by `poller` from the second piece on, as with engines."""
 
     def __init__(self, poller, told):
-        self.poller, self.told, self.number, self.lost = poller, told, None, asyncio.Event()
+        self.poller = poller
+        self.told = told
+        self.number = None
+        self.lost = asyncio.Event()
 
     def connection_made(self, transport):
         self.transport = transport
@@ -34,7 +37,8 @@ class Ear(asyncio.Protocol):
 
 @asynccontextmanager
 async def connections(count, told, poller):
-    loop, sources = asyncio.get_running_loop(), []
+    loop = asyncio.get_running_loop()
+    sources = []
     theirs = []
     for _ in range(count):
         ours, other = socket.socketpair()
@@ -57,7 +61,8 @@ class Client:
     """Takes what a client is sent."""
 
     def __init__(self, wrote, closing=False):
-        self.write, self.is_closing = wrote, lambda: closing
+        self.write = wrote
+        self.is_closing = lambda: closing
 
 
 async def test_all_is_heard_before_any_client_is_told():

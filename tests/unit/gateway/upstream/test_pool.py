@@ -100,7 +100,8 @@ async def test_none_is_kept_for_long(monkeypatch: pytest.MonkeyPatch):
         pool.close()
 
 
-ANSWER, END = HEAD + chunk(frame(1)), chunk(b"data: [DONE]\n\n") + b"0\r\n\r\n"
+ANSWER = HEAD + chunk(frame(1))
+END = chunk(b"data: [DONE]\n\n") + b"0\r\n\r\n"
 
 
 class Keeper(Engine):
@@ -108,7 +109,9 @@ class Keeper(Engine):
 
     def __init__(self):
         super().__init__()
-        self.pool, self.poller, self.asked_on = ConnectionPool(), Poller(), asyncio.Queue()
+        self.pool = ConnectionPool()
+        self.poller = Poller()
+        self.asked_on = asyncio.Queue()
         self.pool.renew = lambda at: None
 
     async def _serve(self, reader, writer):

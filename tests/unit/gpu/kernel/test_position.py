@@ -61,7 +61,8 @@ async def test_what_was_offered_last_is_kept_and_not_every_offer_is_written(tmp_
 async def test_a_position_is_on_disk_later_than_what_came_of_the_lines_before_it(tmp_path: Path, monkeypatch) -> None:
     file = tmp_path / "kernel-log.json"
     keeper = PositionWriter(file, LOG)
-    delaying, delay_over = threading.Event(), threading.Semaphore(0)
+    delaying = threading.Event()
+    delay_over = threading.Semaphore(0)
 
     def delay(seconds):
         delaying.set()

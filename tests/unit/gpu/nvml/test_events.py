@@ -43,7 +43,8 @@ def test_instances_are_told_only_of_a_split_gpu() -> None:
 
 
 def test_equal_events_are_told_at_once_the_first_time_and_then_counted() -> None:
-    fold, told = EventCoalescer(), []
+    fold = EventCoalescer()
+    told = []
     for turn in range(1000):
         told += fold.add(DeviceEvent(8, 100.0 + turn, "a", xid=31), 50.0 + turn * 0.0001)
     assert [one.count for one in told] == [1]
@@ -61,7 +62,8 @@ def test_different_events_of_a_flood_are_each_told_at_once() -> None:
 
 
 def test_more_different_events_than_there_can_be_stay_bounded_and_none_is_forgotten() -> None:
-    fold, told = EventCoalescer(), []
+    fold = EventCoalescer()
+    told = []
     for number in range(10 * MAX_KINDS):
         told += fold.add(DeviceEvent(8, 1.0, "a", xid=number), 5.0)
     late = fold.due(5.0 + WINDOW)

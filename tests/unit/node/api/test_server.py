@@ -54,7 +54,8 @@ async def test_a_token_is_asked_of_everything_but_health_and_whether_a_launch_se
 
 @pytest.mark.skipif(not HAVE_OPENSSL, reason="openssl is not installed")
 async def test_without_a_certificate_of_the_clients_ca_nobody_is_let_in(tmp_path: Path) -> None:
-    authority, stranger = Authority(tmp_path / "ca"), Authority(tmp_path / "other")
+    authority = Authority(tmp_path / "ca")
+    stranger = Authority(tmp_path / "other")
     for name in ("node", "amy"):
         authority.issue(name)
     stranger.issue("amy")
@@ -84,7 +85,8 @@ async def test_without_a_certificate_of_the_clients_ca_nobody_is_let_in(tmp_path
 
 @pytest.mark.skipif(not HAVE_OPENSSL, reason="openssl is not installed")
 async def test_infctl_says_which_certificate_keeps_it_from_asking(tmp_path: Path) -> None:
-    authority, stranger = Authority(tmp_path / "ca"), Authority(tmp_path / "other")
+    authority = Authority(tmp_path / "ca")
+    stranger = Authority(tmp_path / "other")
     authority.issue("amy")
     authority.issue("node")
     authority.issue("old", expired=True)

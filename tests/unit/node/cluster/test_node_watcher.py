@@ -51,7 +51,9 @@ class Daemon:
     """What the daemon of n1 has received: `view` by key, and `heard` in order."""
 
     def __init__(self, store):
-        self.view, self.heard, self.running = {}, [], set()
+        self.view = {}
+        self.heard = []
+        self.running = set()
         self.watcher = NodeWatcher(store, K, "n1", LOG, self._changed, lambda: self.running)
 
     def _changed(self, key, value, revision):

@@ -234,7 +234,8 @@ async def test_a_members_notice_without_an_answer_is_repeated_as_the_same(launch
     notice = launched.notice("f1", "node/b")
     reads_first = 1
     launched.store.unclear_writes = 0
-    real, done = launched.store.txn, []
+    real = launched.store.txn
+    done = []
 
     async def unclear(*args: object, **words: object) -> TxnResult:
         result = await real(*args, **words)  # type: ignore[arg-type]

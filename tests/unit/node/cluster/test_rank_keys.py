@@ -27,7 +27,8 @@ class SlowStore(MemoryStore):
 
     def __init__(self) -> None:
         super().__init__()
-        self.open, self.came = asyncio.Event(), asyncio.Event()
+        self.open = asyncio.Event()
+        self.came = asyncio.Event()
         self.open.set()
         self.writes: list[RankPart] = []
 

@@ -19,7 +19,8 @@ from infctl_daemon.node.gpu.assignments import GpuAssignment, GpuAssignments
 from infctl_daemon.node.launch import hosts
 from tests.support.stream_client import until
 
-A, B = "00000000:18:00", "00000000:2a:00"
+A = "00000000:18:00"
+B = "00000000:2a:00"
 
 
 class Stage:
@@ -120,7 +121,8 @@ def places(uses: tuple[GpuAssignment, ...]) -> list[str]:
 
 
 def test_a_launch_keeps_the_gpus_that_are_named_for_it_when_nvml_names_none_any_more() -> None:
-    seats, one = GpuAssignments(), [here(launch(["0", "1"]))]
+    seats = GpuAssignments()
+    one = [here(launch(["0", "1"]))]
     assert places(seats.of(one, look(GpuSample(0, A), GpuSample(1, B)))) == [A, B]
     assert places(seats.of(one, look(error=9))) == [A, B]
     assert places(seats.of(one, look(GpuSample(0, B)))) == [A, B], "the numbers of those that are left have changed"
@@ -129,7 +131,8 @@ def test_a_launch_keeps_the_gpus_that_are_named_for_it_when_nvml_names_none_any_
 
 
 def test_a_lost_gpu_still_is_that_of_the_launch_that_was_seen_on_it() -> None:
-    seats, one = GpuAssignments(), [here(launch([], (11, 12)))]
+    seats = GpuAssignments()
+    one = [here(launch([], (11, 12)))]
     whole = look(GpuSample(0, A, owners=(Owner(11),)), GpuSample(1, B, owners=(Owner(12),)))
     assert places(seats.of(one, whole)) == [A, B]
     lost = look(GpuSample(0, A, error=15), GpuSample(1, B, owners=(Owner(12),)))

@@ -24,7 +24,8 @@ from infctl_daemon.node.gpu.actions import GpuActions
 from infctl_daemon.node.gpu.assignments import GpuAssignment
 from infctl_daemon.node.launch.hosts import held_gpus
 
-A, B = "00000000:10:00", "00000000:11:00"
+A = "00000000:10:00"
+B = "00000000:11:00"
 
 
 class Node:
@@ -269,7 +270,8 @@ async def test_what_became_worse_after_a_drain_began_ends_the_launch(node: Node)
 async def test_a_launch_that_is_another_by_now_is_forgotten_with_its_drain(node: Node) -> None:
     node.orders.judge(verdict(A, FaultClass.DRAIN_RESET))
     await turn()
-    node.loop.state.launch, node.used = "g-2", [GpuAssignment(A, "g", "g-2", 0, 0)]
+    node.loop.state.launch = "g-2"
+    node.used = [GpuAssignment(A, "g", "g-2", 0, 0)]
     node.orders.apply_findings([])
     await turn()
     assert node.ended == ["g-1"]

@@ -55,7 +55,8 @@ def test_a_name_that_fits_nothing_has_no_address() -> None:
 
 
 def test_named_gpus_belong_to_their_ranks_whatever_the_driver_says() -> None:
-    main, two = process(1, "sim::main", ""), process(3, "sim::scheduler_TP1")
+    main = process(1, "sim::main", "")
+    two = process(3, "sim::scheduler_TP1")
     found = uses([here(main, process(2, "sim::scheduler_TP0"), two, gpus=["3", "1"])], owned(gpu0=2))
     assert [(use.pci, use.rank, use.pid) for use in found] == [(PCIS[3], 0, 2), (PCIS[1], 1, 3)]
 
@@ -98,7 +99,8 @@ def test_a_part_of_another_hosts_launch_uses_the_gpus_of_its_own_host() -> None:
 
 def test_a_gpu_that_is_lost_moves_no_launch_to_another_one() -> None:
     """The driver counts anew without it: what was GPU 2 is GPU 1."""
-    kept, launch = GpuAssignments(), [here(gpus=["1", "2"])]
+    kept = GpuAssignments()
+    launch = [here(gpus=["1", "2"])]
     assert [use.pci for use in kept.of(launch, SAMPLE)] == [PCIS[1], PCIS[2]]
     left = NodeSample(1.0, gpus=tuple(GpuSample(i, pci) for i, pci in enumerate((PCIS[0], *PCIS[2:]))))
     assert [use.pci for use in kept.of(launch, left)] == [PCIS[1], PCIS[2]]
@@ -106,7 +108,8 @@ def test_a_gpu_that_is_lost_moves_no_launch_to_another_one() -> None:
 
 
 def test_what_was_not_all_there_is_looked_for_again() -> None:
-    kept, launch = GpuAssignments(), [here(gpus=["0", "3"])]
+    kept = GpuAssignments()
+    launch = [here(gpus=["0", "3"])]
     few = NodeSample(1.0, gpus=SAMPLE.gpus[:2])
     assert [use.pci for use in kept.of(launch, few)] == [PCIS[0]]
     assert [use.pci for use in kept.of(launch, SAMPLE)] == [PCIS[0], PCIS[3]]

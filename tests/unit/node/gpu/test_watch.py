@@ -27,7 +27,8 @@ from infctl_daemon.node.gpu.watch import GpuWatch
 from infctl_daemon.proc import procfs
 from tests.support.stream_client import until
 
-A, B = "00000000:18:00", "00000000:2a:00"
+A = "00000000:18:00"
+B = "00000000:2a:00"
 
 
 class Log:

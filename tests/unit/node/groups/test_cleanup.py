@@ -27,7 +27,8 @@ def test_only_the_files_of_a_long_deleted_group_are_removed(tmp_path, logs):
     leave(tmp_path, "running", stage="started")
     others = files(tmp_path) | {"deleted/running"}
     leave(tmp_path, "a")
-    cleanup, gone = Cleanup(3600, logs), {"a", "running"}
+    cleanup = Cleanup(3600, logs)
+    gone = {"a", "running"}
     for later in (0, 3000):
         cleanup.sweep(tmp_path, gone, time.time() + later)
         assert "groups/a.json" in files(tmp_path)

@@ -25,7 +25,8 @@ from infctl_daemon.node.launch_lock import LaunchLock
 from infctl_daemon.proc.state_file import GroupState, StateFile
 from infctl_daemon.runtime.log import get
 
-ONE, TWO = "g-1", "g-2"
+ONE = "g-1"
+TWO = "g-2"
 SPEC = GroupSpec(
     name="g", pool="p", node="a", hosts=[Host(node="a"), Host(node="b")], model_path="/m", max_running=1,
     max_queued=1, tp=2,

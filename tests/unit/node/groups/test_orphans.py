@@ -66,7 +66,9 @@ async def test_a_gateway_that_lost_its_lease_keeps_its_streams_for_as_long_as_it
     await gateway.setup()
     await web.TCPSite(gateway, "127.0.0.1", 0).start()
     url = f"http://127.0.0.1:{gateway.addresses[0][1]}"
-    store, keys, engine = MemoryStore(), Keys(), EngineStub()
+    store = MemoryStore()
+    keys = Keys()
+    engine = EngineStub()
     record = StreamRecord(
         stream=STREAM, owner="gw1", term=1, attempt=1, state="DECODING", rid=RID, launch=LAUNCH, owner_url=url
     )

@@ -85,7 +85,8 @@ async def test_a_group_that_does_not_serve_needs_no_permission_and_enters_nothin
 async def test_an_entry_is_given_back_by_its_own_intent_only_and_old_ones_are_swept() -> None:
     store = await pool_of("a", "b", "c")
     pool = PoolSpec(name="p", model="m", min_ready=1, disruptions=5)
-    mine, other = DisruptionBudget(store, K, "n1"), DisruptionBudget(store, K, "n2")
+    mine = DisruptionBudget(store, K, "n1")
+    other = DisruptionBudget(store, K, "n2")
     assert await mine.acquire("a", pool, "i1", below_min=False) is None
     assert await other.acquire("b", pool, "i2", below_min=False) is None
     await mine.release_permit("a", "p", "another")

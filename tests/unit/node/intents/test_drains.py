@@ -20,7 +20,8 @@ from infctl_daemon.node.intents.drain_view import ClusterDrainView
 from infctl_daemon.node.intents.drains import DrainRequest, GroupDrain, progress_of
 from infctl_daemon.runtime.recorder import Recorder
 
-K, LAUNCH = Keys(), "g-aaaaaaaa"
+K = Keys()
+LAUNCH = "g-aaaaaaaa"
 
 
 class Loop:
@@ -46,7 +47,10 @@ class Loop:
 
 
 async def test_a_drain_is_over_when_the_last_host_has_ended_its_part() -> None:
-    store, log, loop, world = MemoryStore(), structlog.get_logger(), Loop(), ClusterSnapshot()
+    store = MemoryStore()
+    log = structlog.get_logger()
+    loop = Loop()
+    world = ClusterSnapshot()
     for node in ("n1", "n2"):
         part = RankPart(launch=LAUNCH, group="g", node=node, node_rank=0, state="loaded")
         world.set_part(LAUNCH, node, part)
@@ -55,7 +59,8 @@ async def test_a_drain_is_over_when_the_last_host_has_ended_its_part() -> None:
     )
     order = DrainRequest("i1", began=asyncio.get_running_loop().time(), instants=DrainSchedule.of(900.0))
     group_loop: Any = loop
-    permissions, view = DisruptionBudget(store, K, "n1"), ClusterDrainView(store, K, log)
+    permissions = DisruptionBudget(store, K, "n1")
+    view = ClusterDrainView(store, K, log)
     drain = GroupDrain(context, group_loop, order, view, permissions, lambda: None, lambda group: None)
     running = asyncio.create_task(drain.run())
     await asyncio.sleep(0.01)

@@ -63,7 +63,8 @@ class Daemon:
             mend=lambda pci: self.done.append("mended"),
         )
         self.loops: dict[str, Any] = {}
-        log, specs = structlog.get_logger(), dict[str, Any]({"a": (SimpleNamespace(placement=[]), 1)})
+        log = structlog.get_logger()
+        specs = dict[str, Any]({"a": (SimpleNamespace(placement=[]), 1)})
         context: Any = SimpleNamespace(
             node="n1", store=self.store, keys=K, log=log, gpus=gpus, log_of=lambda *words: log,
             world=ClusterSnapshot(policy=Policy(drills=DrillPolicy(enabled=allowed)), specs=specs),

@@ -53,9 +53,11 @@ async def leases(store: MemoryStore) -> set[int]:
 
 
 async def test_the_intent_and_every_status_stay_until_the_last_executor_has_closed_its_own() -> None:
-    store, wanted = MemoryStore(), intent()
+    store = MemoryStore()
+    wanted = intent()
     await store.put(K.intent("i1"), encode(wanted))
-    first, second = await entry(store, "n2", wanted), await entry(store, "n1", wanted)
+    first = await entry(store, "n2", wanted)
+    second = await entry(store, "n1", wanted)
     assert await second.write(second.fresh("running"))
     await first.close(first.fresh("done", outcome="cordoned"))
     assert await leases(store) == {0}
@@ -66,7 +68,8 @@ async def test_the_intent_and_every_status_stay_until_the_last_executor_has_clos
 
 
 async def test_of_two_that_close_at_the_same_moment_one_sees_that_it_is_the_last() -> None:
-    store, wanted = Interleaving(), intent()
+    store = Interleaving()
+    wanted = intent()
     await store.put(K.intent("i1"), encode(wanted))
     entries = [await entry(store, node, wanted) for node in ("n1", "n2")]
     await asyncio.gather(*(e.close(e.fresh("done", outcome="drained")) for e in entries))
@@ -74,7 +77,8 @@ async def test_of_two_that_close_at_the_same_moment_one_sees_that_it_is_the_last
 
 
 async def test_an_intent_that_was_deleted_is_not_written_again() -> None:
-    store, wanted = MemoryStore(), intent()
+    store = MemoryStore()
+    wanted = intent()
     await store.put(K.intent("i1"), encode(wanted))
     one = await entry(store, "n1", wanted)
     await store.txn([], [Delete(K.intents, prefix=True)])
@@ -187,7 +191,8 @@ async def test_each_owner_lets_its_own_groups_go_and_the_node_those_that_nobody_
 
 
 async def test_who_follows_hears_of_every_executor_until_the_last_word_of_all() -> None:
-    store, wanted = MemoryStore(), intent()
+    store = MemoryStore()
+    wanted = intent()
     revision = await store.put(K.intent("i1"), encode(wanted))
 
     async def listen() -> list[tuple[str, str]]:

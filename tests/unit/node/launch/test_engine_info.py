@@ -79,13 +79,21 @@ async def test_a_group_is_called_deterministic_only_with_the_version_that_makes_
 
     asked = launch()
     asked.spec = msgspec.structs.replace(asked.spec, deterministic=True)
-    asked.engine.version, asked.version = answer, ""
-    asked.parsers, asked.name, asked.bootstrap_port = Parsers(), "a-1", 0
+    asked.engine.version = answer
+    asked.version = ""
+    asked.parsers = Parsers()
+    asked.name = "a-1"
+    asked.bootstrap_port = 0
     asked.url_at = lambda address: f"http://{address}:1"
     asked.pool = SimpleNamespace(model="m")
-    asked.model, asked.token_limit, asked.engine.cache_salt = ModelIdentity("r", "t", "d", 1, 1, ()), 1, ""
-    asked.kv_feed, asked.capabilities, asked.plugin_problem = None, [], ""
-    asked.rank_stopped, asked.kv_identity = False, ""
+    asked.model = ModelIdentity("r", "t", "d", 1, 1, ())
+    asked.token_limit = 1
+    asked.engine.cache_salt = ""
+    asked.kv_feed = None
+    asked.capabilities = []
+    asked.plugin_problem = ""
+    asked.rank_stopped = False
+    asked.kv_identity = ""
     await learn_version(asked)
     context: Any = SimpleNamespace(node="n", read_api="", advertise="h")
     asked.running_limit = 0
@@ -99,6 +107,8 @@ async def test_an_engine_whose_settings_cannot_be_read_serves_and_shares_no_kv()
         return {}
 
     asked = launch()
-    asked.name, asked.model, asked.engine.settings = "a-1", None, settings
+    asked.name = "a-1"
+    asked.model = None
+    asked.engine.settings = settings
     assert await learn_settings(asked, 1.0)
     assert (asked.token_limit, asked.engine.cache_salt) == (0, "a-1")

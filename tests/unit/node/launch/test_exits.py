@@ -13,7 +13,8 @@ from infctl_daemon.proc.oom import OomKills
 
 def machine(folder: Path, cgroup: str, file: str, text: str) -> tuple[Path, Path, Path]:
     """A /proc and a /sys/fs/cgroup with one process and one counter."""
-    proc, cgroups = folder / "proc", folder / "cgroup"
+    proc = folder / "proc"
+    cgroups = folder / "cgroup"
     (proc / "7").mkdir(parents=True)
     (proc / "7" / "cgroup").write_text(cgroup)
     counter = cgroups / file

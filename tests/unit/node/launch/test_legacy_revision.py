@@ -20,7 +20,8 @@ async def test_an_older_daemon_on_an_unrelated_node(tmp_path, monkeypatch, older
     monkeypatch.setattr(prepare, "_env", lambda context, spec: {})
     write_model(tmp_path)
     (tmp_path / "model.safetensors").write_bytes(b"weights")
-    store, keys = MemoryStore(), Keys()
+    store = MemoryStore()
+    keys = Keys()
     lease = NodeLease(node="n2", boot_id="", incarnation="", content_revisions=not older)
     await store.put(keys.node_lease("n2"), encode(lease))
     context = SimpleNamespace(

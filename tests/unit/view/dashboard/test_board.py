@@ -174,7 +174,8 @@ def test_the_summary_keeps_its_room_and_says_what_it_leaves_out(most: int) -> No
 
 
 def test_a_board_tells_which_kinds_look_otherwise() -> None:
-    board, s = Board(), world()
+    board = Board()
+    s = world()
     everything = [(name,) for name in ("nodes", "pools", "groups", "endpoints", "gateways", "streams", "events")]
     assert {Kind.NODE, Kind.GROUP, Kind.GATEWAY} <= set(board.take(s, everything))
     assert set(board.take(s, [put(s, K.stream("r1"), stream("r1"))])) == {Kind.STREAM}
@@ -185,7 +186,8 @@ def test_a_board_tells_which_kinds_look_otherwise() -> None:
 
 
 def test_rows_say_what_any_listing_shows_and_are_kept_while_their_records_change() -> None:
-    board, s = Board(), world()
+    board = Board()
+    s = world()
     told = [put(s, K.stream(f"r{n}"), stream(f"r{n}", committed=n, principal="team-a")) for n in range(3)]
     cards = [GpuRecord(name=f"gpu-{n}", pci=str(n), index=n, groups=["a"]) for n in range(2)]
     told.append(put(s, K.node_status("n"), NodeStatus(node="n", gpus=cards)))
@@ -208,7 +210,8 @@ def test_rows_say_what_any_listing_shows_and_are_kept_while_their_records_change
 def test_thousands_of_rows_are_sorted_by_fields_that_their_records_have(
     kind: Kind, columns: tuple[Column, ...]
 ) -> None:
-    board, s = Board(), world()
+    board = Board()
+    s = world()
     told = [put(s, K.stream(f"r{n}"), stream(f"r{n}")) for n in range(2)]
     told.append(
         put(s, K.node_status("n"), NodeStatus(node="n", gpus=[GpuRecord(name=f"gpu-{n}", pci="0") for n in "ab"]))
@@ -220,7 +223,8 @@ def test_thousands_of_rows_are_sorted_by_fields_that_their_records_have(
 
 
 def test_a_card_that_was_moved_is_found_where_it_is_now() -> None:
-    board, s = Board(), world()
+    board = Board()
+    s = world()
     card = GpuRecord(name="gpu-1", pci="0", index=0)
     told = [put(s, K.node_status(node), NodeStatus(node=node, gpus=[card])) for node in ("gone", "n")]
     list(board.take(s, told))
@@ -231,7 +235,8 @@ def test_a_card_that_was_moved_is_found_where_it_is_now() -> None:
 
 
 def test_a_large_change_is_taken_a_little_at_a_time_and_nothing_is_left_out() -> None:
-    board, s = Board(), Snapshot()
+    board = Board()
+    s = Snapshot()
     nodes = [f"n{n:03}" for n in range(400)]
     told = [put(s, K.node_status(n), NodeStatus(node=n, gpus=[GpuRecord(name=f"gpu-{n}", pci="0")])) for n in nodes]
     steps = [kind for kind in board.take(s, told) if kind]
@@ -243,7 +248,8 @@ def test_a_large_change_is_taken_a_little_at_a_time_and_nothing_is_left_out() ->
 
 
 def test_history_is_bounded_and_forgets_a_group_with_it() -> None:
-    s, history = world(), History()
+    s = world()
+    history = History()
     load = LaunchLoad(streams=1, ttft_ms=80.0, itl_ms=20.0, tokens_per_s=50.0)
     put(s, K.gateway("gw"), GatewayRecord(gateway="gw", incarnation="i", url="u", launches={"a-1": load}))
     for n in range(2 * POINTS):
@@ -257,7 +263,8 @@ def test_history_is_bounded_and_forgets_a_group_with_it() -> None:
 
 
 def test_a_look_at_a_stream_gives_its_rate_and_goes_stale() -> None:
-    s, close = world(), LiveValues()
+    s = world()
+    close = LiveValues()
     put(s, K.stream("r1"), stream("r1", 1))
     (row,) = documents(s, Kind.STREAM)
     assert close.with_live_values(s, row, 0.0)["live"] == {"generation": 3, "committed": None, "rate": None}

@@ -157,7 +157,9 @@ def test_the_hint_of_a_status_is_a_sentence_of_the_page() -> None:
 def test_a_node_that_is_not_heard_makes_everything_on_it_uncertain() -> None:
     s = snapshot()
     del s.node_leases["n"]
-    node, found, pool = page(s, Kind.NODE, "n"), page(s, Kind.GROUP, "a"), page(s, Kind.POOL, "p")
+    node = page(s, Kind.NODE, "n")
+    found = page(s, Kind.GROUP, "a")
+    pool = page(s, Kind.POOL, "p")
     assert "expires with its lease. $ infctl describe node/n" in told(page(s, Kind.ENDPOINT, "a"))
     assert (node.state, node.tone) == ("NotResponding", Tone.BAD)
     assert "systemctl status infctl-noded" in told(node)

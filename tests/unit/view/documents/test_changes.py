@@ -28,7 +28,8 @@ from tests.cli.conftest import AT, LAUNCH, K, cluster
 def world() -> dict[str, list[Record]]:
     """Every key with some values that it may have."""
     made: dict[str, list[Record]] = {key: [record] for key, record in cluster().items()}
-    spec, status = made[K.group_spec("a")][0], made[K.group_status("a")][0]
+    spec = made[K.group_spec("a")][0]
+    status = made[K.group_status("a")][0]
     endpoint = made[K.endpoint("a")][0]
     made[K.group_spec("a")] += [msgspec.structs.replace(spec, node="n2"), msgspec.structs.replace(spec, pool="q")]
     made[K.group_status("a")] += [msgspec.structs.replace(status, phase="idle"),

@@ -103,7 +103,9 @@ def test_without_an_endpoint_its_phase_says_why() -> None:
 
 
 def test_what_nobody_knows_is_neither_true_nor_false() -> None:
-    s, live, dead = snapshot(), WaitCondition("Live"), WaitCondition("Live", False)
+    s = snapshot()
+    live = WaitCondition("Live")
+    dead = WaitCondition("Live", False)
     for status, met in (("True", (True, False)), ("False", (False, True)), ("Unknown", (False, False))):
         with_status(s, conditions=[Condition(type="Live", status=status, reason="Asked", since=AT)])
         assert (standing(s, Kind.GROUP, "a", live).met, standing(s, Kind.GROUP, "a", dead).met) == met
@@ -130,7 +132,8 @@ def test_drained_is_when_nothing_of_it_runs() -> None:
 
 
 def test_a_group_is_deleted_when_it_is_neither_wanted_nor_there() -> None:
-    s, deleted = snapshot(), WaitCondition("deleted")
+    s = snapshot()
+    deleted = WaitCondition("deleted")
     assert not standing(s, Kind.GROUP, "a", deleted).met
     del s.groups["a"]
     assert standing(s, Kind.GROUP, "a", deleted).why == "its spec is deleted, but it is still ready"

@@ -117,7 +117,8 @@ def test_a_rollout_shows_its_progress_and_its_old_groups() -> None:
 @pytest.mark.parametrize(("state", "outdated"), [("complete", True), ("reverted", False)])
 def test_a_template_that_the_controller_has_not_seen(state: str, outdated: bool) -> None:
     s = managed(state=state, spec_revision=5)
-    s.pools["p"], s.pool_revisions["p"] = replace(s.pools["p"], restarted_at="now"), 6
+    s.pools["p"] = replace(s.pools["p"], restarted_at="now")
+    s.pool_revisions["p"] = 6
     assert is_outdated(s, "a") is outdated
     assert table(s, Kind.POOL)["MESSAGE"] == "waiting for the controller"
 
@@ -128,7 +129,8 @@ def test_a_template_that_the_controller_has_not_seen(state: str, outdated: bool)
      ("awaiting-promotion", "warn", "promote")],
 )  # fmt: skip
 def test_rollouts_that_need_an_operator(state: str, answer: str, verb: str) -> None:
-    s, command = managed(state=state, message="why"), f"infctl rollout {verb} pool/p"
+    s = managed(state=state, message="why")
+    command = f"infctl rollout {verb} pool/p"
     assert findings(s) == [("rollouts", answer, f"pool/p: rollout {state}: why", command)]
     assert commands(s, Kind.POOL, "p") == [command]
 

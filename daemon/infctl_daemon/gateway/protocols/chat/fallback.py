@@ -80,7 +80,8 @@ def _parser_options(
 
 def _switches(rendering: dict[str, Any]) -> dict[str, Any]:
     """Return the chat template's arguments, with the two that SGLang derives from the request's reasoning fields."""
-    thinking, reasoning = rendering.get("thinking"), rendering.get("reasoning")
+    thinking = rendering.get("thinking")
+    reasoning = rendering.get("reasoning")
     reasoning = reasoning if isinstance(reasoning, dict) else {}
     efforts = (
         thinking.get("effort") if isinstance(thinking, dict) else None,

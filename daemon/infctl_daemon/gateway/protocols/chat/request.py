@@ -149,7 +149,8 @@ def chat_request(parsed: ChatBody) -> ChatRequest:
     n = check_count(parsed.n)
     check_total(1, n)
     top = check_alternatives(parsed.top_logprobs or 0, "top_logprobs") if parsed.logprobs else None
-    extra, sampling = extra_of(parsed), sampling_of(parsed)
+    extra = extra_of(parsed)
+    sampling = sampling_of(parsed)
     tools = _callable(parsed)
     forced = parsed.tool_choice not in (None, "auto", "none")
     if forced:
@@ -220,7 +221,8 @@ def _returns(parsed: ChatBody) -> list[str]:
 
 def _callable(parsed: ChatBody) -> list[dict[str, Any]]:
     """Return the tools that the model may call. Raises ClientError."""
-    tools, choice = [*(parsed.tools or ()), *tools_in(parsed.messages)], parsed.tool_choice
+    tools = [*(parsed.tools or ()), *tools_in(parsed.messages)]
+    choice = parsed.tool_choice
     check_at_most(len(tools), MAX_TOOLS, "entries", "tools")
     for number, tool in enumerate(tools):
         function = tool.get("function") if isinstance(tool, dict) else None

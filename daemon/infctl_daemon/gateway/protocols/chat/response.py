@@ -18,7 +18,9 @@ NO_TEXT: dict[str, Any] = {"reasoning_content": None}
 
 
 class ChatResponseEncoder(OpenAiResponseEncoder):
-    ID_PREFIX, OBJECT, CHUNK_OBJECT = "chatcmpl-", "chat.completion", "chat.completion.chunk"
+    ID_PREFIX = "chatcmpl-"
+    OBJECT = "chat.completion"
+    CHUNK_OBJECT = "chat.completion.chunk"
 
     def _choice_encoder(self, number: int, stream: str, job: GenerationJob) -> ChatChoiceEncoder:
         return ChatChoiceEncoder(self._chunk, number, token_ids=self._batch.token_ids, logprobs=self._logprobs_for(job))

@@ -19,7 +19,8 @@ _ALL_TOOLS = (None, "required")  # the values of `tool_choice` for which a templ
 
 async def check_chat(chat: ChatRequest, body_size: int, tokenizer: Tokenizer, context_length: int) -> None:
     """Raise ClientError if the chat's text alone exceeds the context. `body_size` is in bytes."""
-    rendering, generation = chat.rendering, chat.generation
+    rendering = chat.rendering
+    generation = chat.generation
     # A short chat gets an error with exact counts.
     new = max(0, generation.max_new or 0) if body_size > LONG and generation.limit_given else 0
     if body_size <= context_length - new:

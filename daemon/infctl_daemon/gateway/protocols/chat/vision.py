@@ -74,7 +74,8 @@ class ImageRenderer:
             for number, (at, image) in enumerate(zip(starts, images, strict=True), 1)
         ]
         # A placeholder in the output would be a placeholder without an image in a replay's prompt.
-        sampling, banned = chat.generation.sampling, dict.fromkeys(map(str, vision.media_ids), BANNED)
+        sampling = chat.generation.sampling
+        banned = dict.fromkeys(map(str, vision.media_ids), BANNED)
         generation = replace(
             chat.generation,
             sampling={**sampling, "logit_bias": {**(sampling.get("logit_bias") or {}), **banned}},
@@ -130,7 +131,9 @@ class ImageRenderer:
 
     async def _probe(self) -> Vision | None:
         """Compare a chat with an image to one without. Return None for a text-only model. Raises ClientError."""
-        record, tokenizer, text = self.served.record, self.served.tokenizer, {"type": "text", "text": "a"}
+        record = self.served.record
+        tokenizer = self.served.tokenizer
+        text = {"type": "text", "text": "a"}
         plain = await self._accepted({"messages": [{"role": "user", "content": [text]}]})
         ids = await self._accepted({"messages": [{"role": "user", "content": [parts.ImagePart(parts.BLANK), text]}]})
         if not plain or not ids or not (added := _added(plain, ids)):

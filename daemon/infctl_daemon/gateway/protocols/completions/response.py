@@ -59,10 +59,12 @@ class CompletionChoiceEncoder:
         if self._logprobs is not None:
             ending = b',"logprobs":%s,"finish_reason":null,"matched_stop":null}]}\n' % encode(self._logprobs.next(ids))
         if self._lead:
-            text, self._lead = self._lead + text, ""
+            text = self._lead + text
+            self._lead = ""
         listed = b',"token_ids":[' + ",".join(map(str, ids)).encode() + b"]" if self._token_ids else b""
         if self._prompt_ids:
-            listed, self._prompt_ids = listed + b',"prompt_token_ids":' + encode(self._prompt_ids), None
+            listed = listed + b',"prompt_token_ids":' + encode(self._prompt_ids)
+            self._prompt_ids = None
         return b"".join((self._head, encode(text), listed, ending, tail(event_id, comment)))
 
     def finish(self, reason: str, matched: str | int | None, text: str) -> bytes:
@@ -101,7 +103,8 @@ class _Logprobs:
     def next(self, ids: Sequence[int]) -> dict[str, list[Any]]:
         out: dict[str, list[Any]] = {"tokens": [], "token_logprobs": [], "top_logprobs": [], "text_offset": []}
         if self._prompt:
-            prompt, self._prompt = self._prompt, ()
+            prompt = self._prompt
+            self._prompt = ()
             for number, (token, at) in enumerate(zip(prompt, offsets_of(self._tokenizer, prompt), strict=True)):
                 self._add(out, token, at, *self._known.at_prompt(number))
         for number, token in enumerate(ids, self._count):

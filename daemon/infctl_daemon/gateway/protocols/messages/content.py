@@ -95,7 +95,8 @@ def chat_messages(system: str | list[Text] | None, messages: list[Message]) -> l
     last_user = max((number for number, message in enumerate(messages) if message.role == "user"), default=-1)
     chat: list[dict[str, Any]] = []
     for number, message in enumerate(messages):
-        blocks, where = _blocks(message.content), f"messages[{number}].content"
+        blocks = _blocks(message.content)
+        where = f"messages[{number}].content"
         if message.role == "user":
             chat += _user_turn(blocks, where)
         elif message.role == "assistant":
@@ -135,7 +136,9 @@ def _result(result: ToolResult) -> dict[str, Any]:
 
 
 def _assistant_turn(blocks: Sequence[Block], where: str) -> dict[str, Any]:
-    texts, thoughts, calls = [], [], []
+    texts = []
+    thoughts = []
+    calls = []
     for block in blocks:
         if isinstance(block, ToolUse):
             function = {"name": block.name, "arguments": json.dumps(block.input or {})}

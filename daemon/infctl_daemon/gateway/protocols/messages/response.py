@@ -71,7 +71,8 @@ class MessagesResponseEncoder(ResponseEncoder):
             usage = _usage(Usage.of(job.prompt_tokens, 0, job.cached))  # known only with the first token
             return {**base, "content": [], "stop_reason": None, "stop_sequence": None, "usage": usage}
 
-        self._blocks, self._job = BlockEncoder(self._parser(stream, job), start), job
+        self._blocks = BlockEncoder(self._parser(stream, job), start)
+        self._job = job
         return self._blocks
 
     def final_frames(self, usage: Usage) -> bytes:

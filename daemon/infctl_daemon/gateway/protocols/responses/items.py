@@ -90,7 +90,8 @@ def _messages(item: Item, where: str) -> list[Message]:
 
 
 def _message(item: Item, where: str) -> Message:
-    role, content = item.get("role"), item.get("content")
+    role = item.get("role")
+    content = item.get("content")
     if role not in _ROLES:
         raise invalid(f"{where}: role must be one of {', '.join(_ROLES)}, not {str(role)[:40]!r}", f"{where}.role")
     if content is None and role == "assistant":

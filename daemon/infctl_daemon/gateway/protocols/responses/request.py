@@ -138,7 +138,9 @@ def responses_request(body: ResponsesBody, earlier: list[Item], items: list[Item
 
     `earlier` is the conversation of the previous response, and `items` the input with its references resolved.
     """
-    history, include, reasoning = [*earlier, *items], body.include or (), body.reasoning or Reasoning()
+    history = [*earlier, *items]
+    include = body.include or ()
+    reasoning = body.reasoning or Reasoning()
     check_at_most(len(history), MAX_MESSAGES, "items", "input")
     declared = [*(body.tools or ()), *tools_in(history)]
     tools, calls = chat_tools(declared)

@@ -47,7 +47,9 @@ class ResponsesEncoder(ResponseEncoder):
     ) -> None:
         assert batch.response is not None
         self._options = batch.response
-        self._batch, self._served, self._parser = batch, served, parser
+        self._batch = batch
+        self._served = served
+        self._parser = parser
         self._after = -1
         self.running = {
             "id": response_id(request),
@@ -152,7 +154,10 @@ class ItemsEncoder(PartsEncoder):
     ) -> None:
         super().__init__(parser)
         self.sequence_number = -1
-        self._options, self._request, self._running, self._after = options, request, running, after
+        self._options = options
+        self._request = request
+        self._running = running
+        self._after = after
         self._delta = b""  # the format of the last part's delta event; empty if it has none
 
     @property
@@ -238,7 +243,8 @@ class ItemsEncoder(PartsEncoder):
         return parts[0] if parts else None
 
     def _item(self, part: Part, status: str) -> Item:
-        text, options = part.text, self._options
+        text = part.text
+        options = self._options
         item: Item
         if part.kind == "text":
             content = {"type": "output_text", "text": text, "annotations": [], "logprobs": []}
@@ -265,7 +271,8 @@ class TokenItemsEncoder(ItemsEncoder):
 
     def tokens(self, ids: Sequence[int], text: str, event_id: bytes, comment: str) -> bytes:
         self._received.append(text)
-        one, feed = super().tokens, self._detokenizer.feed
+        one = super().tokens
+        feed = self._detokenizer.feed
         return self.start() + b"".join([one((token,), feed((token,)), b"", "") for token in ids])
 
     def close(self, ids: Sequence[int], text: str, *, is_cut: bool) -> Awaitable[None] | None:

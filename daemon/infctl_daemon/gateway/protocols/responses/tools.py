@@ -21,7 +21,8 @@ _CUSTOM_PARAMETERS = {"type": "object", "properties": {"input": {"type": "string
 
 def function_name(named: dict[str, Any], where: str) -> str:
     """Return the name by which the model knows a tool, or the tool of a call. Raises ClientError."""
-    name, namespace = named.get("name"), named.get("namespace") or ""
+    name = named.get("name")
+    namespace = named.get("namespace") or ""
     if not name or not isinstance(name, str) or not isinstance(namespace, str):
         raise invalid(f"{where}: name is required, and name and namespace must be strings", f"{where}.name")
     return f"{namespace}.{name}" if namespace else name
@@ -29,7 +30,8 @@ def function_name(named: dict[str, Any], where: str) -> str:
 
 def chat_tools(tools: list[Tool]) -> tuple[list[Tool], dict[str, dict[str, str]]]:
     """Return the chat's tools, and `ResponseOptions.calls` for all but plain functions. Raises ClientError."""
-    functions, calls = {}, {}
+    functions = {}
+    calls = {}
     for where, tool in _flattened(tools):
         kind = tool.get("type")
         if not isinstance(kind, str) or kind in ("", "namespace"):
@@ -70,7 +72,8 @@ def _flattened(tools: list[Tool]) -> Iterator[tuple[str, Tool]]:
 def _definition(tool: Tool) -> dict[str, Any]:
     if tool["type"] == "function":
         return {key: tool[key] for key in ("description", "parameters", "strict") if tool.get(key) is not None}
-    description, form = str(tool.get("description") or ""), tool.get("format")
+    description = str(tool.get("description") or "")
+    form = tool.get("format")
     if isinstance(form, dict) and form.get("type") == "grammar":  # it cannot be enforced inside the model's call format
         description += f"\n\nThe input must match this {form.get('syntax')} grammar:\n{form.get('definition')}"
     return {"description": description.strip(), "parameters": _CUSTOM_PARAMETERS}

@@ -41,7 +41,8 @@ async def render_truncated(
     low, high, at, estimates = 0, len(cuts), 0, ESTIMATES  # the first cut that fits is in low..high
     while low < high:
         shorter = replace(chat, rendering={**chat.rendering, "messages": _after(messages, cuts[at])})
-        last, tokens = at == len(cuts) - 1, 0
+        last = at == len(cuts) - 1
+        tokens = 0
         try:
             batch = await render(shorter, sizes[at])
             tokens = batch.answers[0].prompt_tokens
@@ -49,7 +50,8 @@ async def render_truncated(
             if last or error.code != "context_length_exceeded":
                 raise
         if last or 0 < tokens <= room:
-            best, high = batch, at
+            best = batch
+            high = at
             if tokens >= NEARLY_FULL * room:
                 break
         else:
@@ -74,8 +76,10 @@ def _cuts(rendering: dict[str, Any]) -> tuple[list[int], list[int]]:
         if message.get("tool_call_id") in called:
             answered[called[message["tool_call_id"]]] = at
     weights = [0 if message["role"] == "system" else len(msgspec.json.encode(message)) + 1 for message in messages]
-    dropped, total = [0, *accumulate(weights)], len(msgspec.json.encode(rendering))
-    cuts, sizes = [0], [total]
+    dropped = [0, *accumulate(weights)]
+    total = len(msgspec.json.encode(rendering))
+    cuts = [0]
+    sizes = [total]
     question, pending = 0, -1  # the size of the last user message; the index of the last output of an earlier call
     for at, message in enumerate(messages):
         if message["role"] == "user":
