@@ -4,7 +4,7 @@
 set -euo pipefail
 
 clients="${XDG_CACHE_HOME:-$HOME/.cache}/infctl/clients"
-requirements="$(dirname "${BASH_SOURCE[0]}")/../tests/support/clients/requirements.txt"
+requirements="$(dirname "${BASH_SOURCE[0]}")/../tests/support/clients/programs/requirements.txt"
 node_openai=6.49.0
 
 mkdir -p "$clients"

@@ -14,7 +14,7 @@ cache="${XDG_CACHE_HOME:-$HOME/.cache}/infctl"
 sglang_version="${SGLANG:-1.0.1}"
 venv="${INFCTL_SGLANG_ENV:-$cache/sglang-$sglang_version}"
 model="$cache/models/tiny-llama"
-model_script="$here/../tests/support/tiny_model.py"
+model_script="$here/../tests/support/engines/tiny_model.py"
 python="${INFCTL_SGLANG_PYTHON:-python3}"
 
 requirements=(

@@ -26,10 +26,10 @@ import aiohttp
 
 from bench.report import make_report
 from infctl_daemon.engine.sim.model import write_model
-from tests.support.cluster import Cluster, running
-from tests.support.lenient_timers import LIMITS, lenient_timers
-from tests.support.stream_client import Seen, body, come_back, until, watch
-from tests.support.valkey import Server, running_valkey
+from tests.support.clients.stream_client import Seen, body, come_back, until, watch
+from tests.support.clusters.cluster import Cluster, running
+from tests.support.clusters.lenient_timers import LIMITS, lenient_timers
+from tests.support.store.valkey import Server, running_valkey
 
 PROMPT_TOKENS = 120_000
 NEW_TOKENS = 870

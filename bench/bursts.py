@@ -21,7 +21,7 @@ from urllib.parse import urlsplit
 
 from bench.load import StreamClient, ask
 from bench.report import make_report, spread
-from tests.support.cluster import Cluster, running
+from tests.support.clusters.cluster import Cluster, running
 
 LONG = 8000
 SLOW = {"slow": ("--sim-prefill-rate", "2500")}

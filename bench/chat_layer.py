@@ -27,8 +27,8 @@ from bench import verdict
 from bench.report import make_report, plain
 from infctl_engine.protocol import GENERATE_PATH, OPTIONS_FIELD, PARSED_DIFFERENTLY, RENDER_PATH, steps_of
 from tests.conformance import engines
-from tests.support.real_engine import SGLANG_MODEL
-from tests.support.sglang_site.fault_hooks import with_history
+from tests.support.engines.real_engine import SGLANG_MODEL
+from tests.support.engines.sglang_site.fault_hooks import with_history
 
 POSITIONS = (300, 30_000)
 TOKENS = 400

@@ -17,7 +17,7 @@ from typing import Any
 import aiohttp
 
 from bench.report import make_report
-from tests.support.embedding_models import EMBEDDING_MODEL, download, run_plain, run_served
+from tests.support.engines.embedding_models import EMBEDDING_MODEL, download, run_plain, run_served
 
 TARGET = 0.95
 CLIENTS = 16

@@ -42,7 +42,7 @@ from infctl_daemon.gateway.upstream.frames import IncrementalReader
 from infctl_daemon.gateway.upstream.poller import _send
 from infctl_engine.frames import frames_of
 from infctl_engine.protocol import Options
-from tests.support.in_process import in_process
+from tests.support.clusters.in_process import in_process
 
 POSITIONS = (300, 30_000)
 LIKE_CHAT = ("messages", "responses")

@@ -29,7 +29,7 @@ from bench.long_timeouts import gateway_command, tolerant_cluster
 from bench.report import make_report
 from infctl.store.codec import decode
 from infctl.store.records import Secret
-from tests.support.cluster import Cluster
+from tests.support.clusters.cluster import Cluster
 
 STEP = 0.01  # seconds per token, raised if all streams together would exceed MOST tokens per second
 MOST = 10000

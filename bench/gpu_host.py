@@ -24,8 +24,8 @@ from infctl.store.records import EndpointRecord, FaultNotice, GroupSpec, Host, N
 from infctl_daemon.engine.sim.model import write_model
 from infctl_daemon.proc import kill
 from infctl_daemon.proc.state_file import StateFile
-from tests.support.engine_env import ENGINE_ENV
-from tests.support.gpus import FakeGpus
+from tests.support.engines.engine_env import ENGINE_ENV
+from tests.support.gpu.gpus import FakeGpus
 
 T = TypeVar("T")
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from infctl.domain.gpu.kernel.parse import concerns_gpu, parse, parse_message
 from infctl.domain.gpu.kernel.record import split_record
-from tests.support.kernel_lines import samples
+from tests.support.gpu.kernel_lines import samples
 
 _BEGINS = re.compile(r"NVRM: |nvidia-nvswitch\d+: SXid ")
 _ADDRESS = re.compile(r"PCI:[0-9a-f]{4}:[0-9a-f]{2}")

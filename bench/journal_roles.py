@@ -26,8 +26,8 @@ from infctl.store.roles import Role
 from infctl_daemon.gateway.journal.leases import RotatingLease
 from infctl_daemon.gateway.journal.token_log import FLUSH_BATCH
 from infctl_daemon.gateway.journal.writer import JournalWriter
-from tests.support.certs import Authority, answering, etcdctl, tls_etcd
-from tests.support.etcd import BINARIES
+from tests.support.network.certs import Authority, answering, etcdctl, tls_etcd
+from tests.support.store.etcd import BINARIES
 
 KEYS = Keys()
 USERS = ("root", "gateway")

@@ -27,11 +27,11 @@ from tokenizers import Tokenizer
 from bench.report import make_report
 from bench.verdict import interval
 from infctl.client.local.plan import Engine, Layout, profile
-from tests.support.cluster import Cluster, running
-from tests.support.lenient_timers import lenient_timers
-from tests.support.real_engine import REAL_MODEL, fast_start
-from tests.support.sglang_site.fault_hooks import UNPADDED
-from tests.support.stream_client import Seen, body, until, watch
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import Cluster, running
+from tests.support.clusters.lenient_timers import lenient_timers
+from tests.support.engines.real_engine import REAL_MODEL, fast_start
+from tests.support.engines.sglang_site.fault_hooks import UNPADDED
 
 PROMPT = 2000
 SHORT = 20

@@ -14,7 +14,7 @@ from typing import Any
 from bench.report import make_report
 from infctl.domain.gpu.kernel.parse import parse, parse_message
 from infctl.domain.redaction import MOST_LINE, redact
-from tests.support.long_lines import kernel_lines, secret_like_lines
+from tests.support.inputs.long_lines import kernel_lines, secret_like_lines
 
 
 async def run(args: list[str], *, quick: bool) -> dict[str, Any]:

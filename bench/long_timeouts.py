@@ -6,7 +6,7 @@ from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any
 
-from tests.support.cluster import BIN, Cluster, running
+from tests.support.clusters.cluster import BIN, Cluster, running
 
 LIMITS = """\
 apiVersion: infctl/v1

@@ -25,7 +25,7 @@ from bench.report import make_report, quantile, spread
 from bench.side_by_side import SIM, compare, price, side_of
 from infctl.store.codec import decode, encode
 from infctl.store.records import EndpointRecord
-from tests.support.cluster import Cluster
+from tests.support.clusters.cluster import Cluster
 
 
 async def run(args: list[str], *, quick: bool) -> dict[str, Any]:

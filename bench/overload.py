@@ -21,7 +21,7 @@ from bench.load import StreamClient, ask
 from bench.report import make_report, quantile
 from infctl.store.codec import decode
 from infctl.store.records import StreamRecord
-from tests.support.cluster import Cluster, running
+from tests.support.clusters.cluster import Cluster, running
 
 SLOTS = 32
 TOKENS = 40

@@ -26,9 +26,9 @@ from tokenizers import Tokenizer
 
 from bench.report import make_report
 from infctl_daemon.engine.sim.model import write_model
-from tests.support.cluster import Cluster, running
-from tests.support.oversized import COMPLETION, OVERSIZED
-from tests.support.stream_client import Seen, body, until, watch
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import Cluster, running
+from tests.support.inputs.oversized import COMPLETION, OVERSIZED
 
 CONTEXTS = (8192, 131_072)
 BOMB = "gzip of 1 GB"

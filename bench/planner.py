@@ -17,7 +17,7 @@ from typing import Any
 from bench.report import make_report, quantile
 from infctl.domain.operations.planner.actions import Create
 from infctl.domain.operations.planner.cluster import Group, Load
-from tests.support.model_cluster import ModelCluster, node, role
+from tests.support.fakes.model_cluster import ModelCluster, node, role
 
 TARGET_MS = 1000.0
 GPUS = 8

@@ -22,7 +22,7 @@ from tokenizers import Tokenizer
 
 from bench.report import make_report, spread
 from tests.conformance import engines
-from tests.support.real_engine import SGLANG_MODEL
+from tests.support.engines.real_engine import SGLANG_MODEL
 
 CARRIED = 3000
 TOKENS = 32

@@ -23,7 +23,7 @@ from bench.long_timeouts import tolerant_cluster
 from bench.report import spread
 from infctl.store.codec import decode
 from infctl.store.records import EventRecord
-from tests.support.cluster import Cluster
+from tests.support.clusters.cluster import Cluster
 
 STEP = 0.5  # seconds per token
 PREFILL_RATE = 40_000  # tokens per second per engine

@@ -25,7 +25,7 @@ from bench import peers
 from bench.arrivals import Arrivals, pause
 from bench.dynamo import Dynamo
 from infctl.store.records import EndpointRecord
-from tests.support.cluster import Cluster, running
+from tests.support.clusters.cluster import Cluster, running
 
 STEP, PREFILL = 0.02, 0.005  # seconds
 FRAMES = 50  # per stream before the fault

@@ -32,8 +32,8 @@ from bench.report import make_report
 from infctl.store.codec import decode
 from infctl.store.records import Secret
 from infctl_daemon.engine.sim.model import write_model
-from tests.support.cluster import Cluster
-from tests.support.stream_client import body, until
+from tests.support.clients.stream_client import body, until
+from tests.support.clusters.cluster import Cluster
 
 VOCABULARY = 150_000
 SIM = ("--sim-decode-seconds=0.005", "--sim-first-token-seconds=0.001", "--sim-prefill-rate=1e9",

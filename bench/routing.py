@@ -62,9 +62,9 @@ from infctl.adapters.free_port import free_ports
 from infctl.client.local.plan import Engine, Layout, profile
 from infctl.store.records import Secret
 from infctl_daemon.engine.sim.model import write_model
-from tests.support.cluster import BIN, running
-from tests.support.real_engine import SGLANG_MODEL, SGLANG_PYTHON, fast_start
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
+from tests.support.clusters.cluster import BIN, running
+from tests.support.engines.real_engine import SGLANG_MODEL, SGLANG_PYTHON, fast_start
 
 GROUPS = ("a", "b", "c", "d")
 PEERS = ("sglang-router", "smg")

@@ -14,7 +14,7 @@ from infctl.domain.routing.selection import Requirements
 from infctl.store.records import EndpointRecord, Secret
 from infctl_daemon.gateway.request.context import RequestContext
 from infctl_daemon.gateway.scheduler.prefix_lookup import PrefixLookup
-from tests.support.in_process import in_process
+from tests.support.clusters.in_process import in_process
 
 GROUPS = 100
 LENGTHS = (8_000, 32_000, 128_000)

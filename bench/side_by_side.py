@@ -17,8 +17,8 @@ import psutil
 
 from bench.bulk_clients import BulkClients
 from bench.long_timeouts import gateway_command
-from tests.support.cluster import Cluster
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
+from tests.support.clusters.cluster import Cluster
 
 RATE = 10  # tokens per second per stream
 SECONDS = 5.0

@@ -22,7 +22,7 @@ import psutil
 from bench.bulk_clients import BulkClients
 from bench.long_timeouts import tolerant_cluster
 from bench.report import make_report
-from tests.support.cluster import Cluster
+from tests.support.clusters.cluster import Cluster
 
 SPARE = 150  # file descriptors that a gateway needs besides those of its streams
 SECONDS = 20.0

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any
 
 from bench.report import make_report, spread
-from tests.support.cluster import running
-from tests.support.stream_client import Seen, body, come_back, until, watch
+from tests.support.clients.stream_client import Seen, body, come_back, until, watch
+from tests.support.clusters.cluster import running
 
 HEADERS = {"x-infctl-resume": "on"}
 TOKENS = 400

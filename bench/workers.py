@@ -27,10 +27,10 @@ from bench import peers
 from bench.bulk_clients import BulkClients
 from bench.report import make_report
 from bench.request_cost import cpu_seconds
-from tests.support.cluster import BIN, Cluster, running
-from tests.support.cpu_flood import count_blame, flood
-from tests.support.scrape import scrape
-from tests.support.stream_client import body, until
+from tests.support.clients.cpu_flood import count_blame, flood
+from tests.support.clients.stream_client import body, until
+from tests.support.clusters.cluster import BIN, Cluster, running
+from tests.support.monitoring.scrape import scrape
 
 # With the simulator's own work on 700 streams, a step takes about 50 ms.
 SIM = ("--sim-decode-seconds=0.042", "--sim-prefill-rate=1e7", "--max-total-tokens=100000000",

@@ -10,7 +10,8 @@ import pytest
 
 os.environ.pop("PYTHONUNBUFFERED", None)  # few users set it, and it hides partial writes
 
-from tests.support import log_tail, preload
+from tests.support.monitoring import log_tail
+from tests.support.processes import preload
 
 STARTED = pytest.StashKey[float]()
 preload.install()

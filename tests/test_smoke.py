@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from tests.support.cluster import running
-from tests.support.stream_client import Seen, body, until, watch
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import running
 
 pytestmark = [pytest.mark.faults, pytest.mark.cold_start]
 

@@ -31,7 +31,7 @@ from infctl.store.records import (
     PoolSpec,
     StreamRecord,
 )
-from tests.support.command import Run
+from tests.support.processes.command import Run
 
 AT = "2026-01-02T03:04:05.678Z"
 K = Keys("golden")

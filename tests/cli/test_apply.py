@@ -9,7 +9,7 @@ from pathlib import Path
 from infctl.adapters.etcd import EtcdStore
 from infctl.ports.store import KeyValue
 from infctl.store.keys import Keys
-from tests.support.command import Run
+from tests.support.processes.command import Run
 
 POOL = "apiVersion: infctl/v1\nkind: Pool\nmetadata: {name: p}\nspec: {model: m}\n"
 GROUP = """\

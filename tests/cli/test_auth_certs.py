@@ -10,7 +10,7 @@ from infctl.client.ops import auth_certs
 from infctl.config.security.tls_check import try_files
 from infctl.domain.errors import ConfigError
 from infctl.ports.tls import TlsFiles
-from tests.support.certs import HAVE_OPENSSL, Authority
+from tests.support.network.certs import HAVE_OPENSSL, Authority
 
 HOST = "--etcd a=10.0.0.1 --daemon a=10.0.0.1,[fd00::1] --gateway a=10.0.0.1,LLM.example.com --user amy"
 

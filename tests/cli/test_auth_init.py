@@ -25,9 +25,9 @@ from infctl.store.tool_records import ToolData
 from infctl_daemon.gateway.journal.compaction import Compactor
 from infctl_daemon.gateway.tools.ledger import ToolLedger
 from infctl_daemon.gateway.tools.space import LedgerSpace, ToolSettings
-from tests.support.certs import HAVE_OPENSSL, Authority, answering, etcdctl, tls_etcd
-from tests.support.etcd import BINARIES
-from tests.support.storage import make_budget
+from tests.support.network.certs import HAVE_OPENSSL, Authority, answering, etcdctl, tls_etcd
+from tests.support.store.etcd import BINARIES
+from tests.support.store.storage import make_budget
 
 pytestmark = [
     pytest.mark.skipif(not BINARIES, reason="no etcd on this machine"),

@@ -19,8 +19,8 @@ from infctl.cli.commands.completion import SCRIPTS
 from infctl.cli.complete import WORDS, offers
 from infctl.client import names
 from tests.cli.conftest import UUIDS
-from tests.support.command import Run
-from tests.support.keyboard import Keyboard
+from tests.support.processes.command import Run
+from tests.support.processes.keyboard import Keyboard
 
 ROOT = Path(__file__).parents[2]
 TREE = json.loads(Path(WORDS).read_text())

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.support.command import Run
+from tests.support.processes.command import Run
 
 FILE = """\
 current = "dev"

@@ -13,9 +13,9 @@ import pytest
 from infctl.store.codec import decode, encode
 from infctl.store.keys import Keys
 from infctl.store.records import NodeSpec, NodeStatus
-from tests.support.command import Run
-from tests.support.etcd import store_on
-from tests.support.terminal import Terminal
+from tests.support.processes.command import Run
+from tests.support.processes.terminal import Terminal
+from tests.support.store.etcd import store_on
 
 K = Keys("careful")
 

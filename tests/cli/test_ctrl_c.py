@@ -11,7 +11,7 @@ from infctl.store.records import Generation, LaunchRecord
 from tests.cli.conftest import LAUNCH, K, cluster
 from tests.cli.test_watch import infctl as started
 from tests.cli.test_watch import line
-from tests.support.etcd import store_on
+from tests.support.store.etcd import store_on
 
 
 async def test_bump_stays_in_effect_after_ctrl_c(endpoint: str) -> None:

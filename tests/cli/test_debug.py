@@ -11,8 +11,8 @@ from infctl.store.codec import encode
 from infctl.store.controller_records import Leader, PoolRevision, PoolStatus
 from infctl.store.keys import Keys
 from infctl.store.records import GroupSpec, RoleSpec, Secret
-from tests.support.command import Run
-from tests.support.etcd import store_on
+from tests.support.processes.command import Run
+from tests.support.store.etcd import store_on
 
 K = Keys("bundled")
 

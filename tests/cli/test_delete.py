@@ -9,8 +9,8 @@ import msgspec
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from infctl.store.records import EndpointRecord, Generation, GroupSpec, PoolSpec
-from tests.support.command import Run
-from tests.support.etcd import store_on
+from tests.support.processes.command import Run
+from tests.support.store.etcd import store_on
 
 K = Keys("deleting")
 WHERE = {"INFCTL_CLUSTER": "deleting"}

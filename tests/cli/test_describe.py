@@ -17,7 +17,7 @@ from infctl.client.query.describe import describe
 from infctl.store.codec import encode
 from infctl.view.kinds import Kind
 from tests.cli.conftest import K, cluster
-from tests.support.command import Run
+from tests.support.processes.command import Run
 
 GOLDEN = Path(__file__).parent / "golden" / "describe"
 # one minute and a bit after everything in the golden cluster, seen from two hours east

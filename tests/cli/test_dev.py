@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.command import Run
-from tests.support.drills import living
+from tests.support.clusters.drills import living
+from tests.support.processes.command import Run
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 

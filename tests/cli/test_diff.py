@@ -13,7 +13,7 @@ from infctl.store.keys import Keys
 from infctl.view.schema import FOLDER
 from tests.cli.test_apply import stored
 from tests.cli.test_get import golden
-from tests.support.command import Run
+from tests.support.processes.command import Run
 
 POOL = "apiVersion: infctl/v1\nkind: Pool\nmetadata: {name: p}\nspec: {model: m, minReady: 1}\n"
 GROUP = """\

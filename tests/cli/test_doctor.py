@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from tests.cli.test_schemas import shipped
-from tests.support.command import Run
+from tests.support.processes.command import Run
 
 
 def test_doctor_reports_problems_and_fixes(infctl: Run) -> None:

@@ -13,8 +13,8 @@ from infctl.store.codec import decode, encode
 from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.keys import Keys
 from infctl.store.records import NodeStatus
-from tests.support.command import Run
-from tests.support.etcd import store_on
+from tests.support.processes.command import Run
+from tests.support.store.etcd import store_on
 
 WHERE = {"INFCTL_CLUSTER": "golden"}
 

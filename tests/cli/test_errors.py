@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from infctl.cli.errors import EXIT_CODES
-from tests.support.command import Run
+from tests.support.processes.command import Run
 
 DOCS = Path(__file__).parents[2] / "docs"
 

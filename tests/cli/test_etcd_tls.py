@@ -17,8 +17,8 @@ from infctl.adapters.etcd import EtcdStore
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from infctl.store.records import PoolSpec
-from tests.support.certs import HAVE_OPENSSL, Authority, answering, tls_etcd
-from tests.support.etcd import BINARIES
+from tests.support.network.certs import HAVE_OPENSSL, Authority, answering, tls_etcd
+from tests.support.store.etcd import BINARIES
 
 pytestmark = [
     pytest.mark.skipif(not BINARIES, reason="no etcd on this machine"),

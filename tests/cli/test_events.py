@@ -13,8 +13,8 @@ from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.keys import Keys
 from infctl.store.records import EventRecord
 from infctl.store.stamp import now_ms, text_of
-from tests.support.command import Run
-from tests.support.etcd import store_on
+from tests.support.processes.command import Run
+from tests.support.store.etcd import store_on
 
 K = Keys("deeds")
 

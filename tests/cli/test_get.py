@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.support.command import Run
+from tests.support.processes.command import Run
 
 GOLDEN = Path(__file__).parent / "golden"
 KINDS = ["nodes", "gpus", "pools", "groups", "endpoints", "streams", "gateways", "events"]

@@ -21,7 +21,7 @@ from infctl.view.gpu.sample import format_clock_reasons
 from infctl.view.state.gpus import find_gpu
 from infctl.view.state.snapshot import Snapshot
 from tests.cli.conftest import AT, UUIDS, gpus
-from tests.support.command import Run
+from tests.support.processes.command import Run
 
 NAMES = [uuid.lower() for uuid in UUIDS]
 Body = Callable[[EtcdStore], Awaitable[None]]

@@ -16,7 +16,7 @@ from infctl.cli import complete, pages
 from infctl.cli.app import build
 from infctl.cli.completion_data import text_of, vocabulary
 from infctl.cli.tree import LazyGroup
-from tests.support.command import Run
+from tests.support.processes.command import Run
 
 FOLDER = Path(pages.__file__).parent / "help"
 

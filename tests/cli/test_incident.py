@@ -24,7 +24,7 @@ from infctl.store.keys import Keys
 from infctl.store.records import EventRecord, FaultNotice, NodeLease
 from infctl_daemon.gpu.bundle_files import Incident
 from infctl_daemon.gpu.incident import save
-from tests.support.readapi import Daemon, ask, serving
+from tests.support.clients.readapi import Daemon, ask, serving
 
 TOKEN = "t" * 32
 AT = "2026-01-02T03:04:05.678Z"

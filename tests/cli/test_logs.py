@@ -18,8 +18,8 @@ from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from infctl.store.records import Generation, GroupSpec, LaunchRecord, NodeLease
 from infctl_daemon.proc.exit_records import ExitRecord, write
-from tests.support.net import free_ports
-from tests.support.readapi import KEY, LAUNCH, OLD, Daemon, serving
+from tests.support.clients.readapi import KEY, LAUNCH, OLD, Daemon, serving
+from tests.support.network.net import free_ports
 
 GOLDEN = Path(__file__).parent / "golden" / "logs"
 AT = "2026-01-02T03:04:05.678Z"

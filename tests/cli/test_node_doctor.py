@@ -130,7 +130,7 @@ def test_missing_kernel_log_is_unknown(host: Path) -> None:
     assert (code, answers(report)["kernel-log"]) == (0, "unknown")
 
 
-FAKE = Path(__file__).parent.parent / "support/fake_torch"
+FAKE = Path(__file__).parent.parent / "support/gpu/fake_torch"
 
 
 def test_a_canary_does_not_run_beside_a_process_on_the_gpu(host: Path) -> None:

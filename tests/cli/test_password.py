@@ -17,7 +17,7 @@ from infctl.ports.store import Events
 from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from infctl.store.records import PoolSpec
-from tests.support.etcd import BINARIES, ETCDCTL
+from tests.support.store.etcd import BINARIES, ETCDCTL
 
 
 @pytest.mark.skipif(ETCDCTL is None, reason="no etcdctl on this machine")

@@ -14,9 +14,9 @@ import yaml
 from infctl.store.codec import encode
 from infctl.store.gpu_records import GpuResetPolicy, Policy, XidRule
 from infctl.store.keys import Keys
-from tests.support.command import Run
-from tests.support.etcd import store_on
-from tests.support.terminal import Terminal
+from tests.support.processes.command import Run
+from tests.support.processes.terminal import Terminal
+from tests.support.store.etcd import store_on
 
 RULE = XidRule(number=94, fault_class="app", reason="ours")
 Edit = Callable[..., Terminal]

@@ -24,7 +24,7 @@ from infctl.store.replica_records import Autoscale, RolloutPolicy
 from infctl.store.spec_hash import template_hash
 from tests.cli.test_apply import GROUP, POOL, stored
 from tests.cli.test_schemas import shipped
-from tests.support.etcd import store_on
+from tests.support.store.etcd import store_on
 
 TEMPLATED = POOL.replace("m}", "m, replicas: 3, template: {engine: sim, modelPath: /m, maxRunning: 1, maxQueued: 8}}")
 

@@ -11,7 +11,7 @@ import jsonschema
 import pytest
 
 from infctl.view.schema import FOLDER, schemas, text_of
-from tests.support.command import Run
+from tests.support.processes.command import Run
 
 GOLDEN = Path(__file__).parent / "golden"
 MADE = schemas()

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.command import Run
+from tests.support.processes.command import Run
 
 
 @pytest.mark.parametrize("verb", ["migrate", "cancel"])

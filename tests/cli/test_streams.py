@@ -15,11 +15,11 @@ import pytest_asyncio
 
 from infctl.cli.io import printable
 from infctl.view.schema import FOLDER
-from tests.support.cluster import BIN, Cluster, running
-from tests.support.lenient_timers import lenient_timers
-from tests.support.stream_client import Seen, body, until, watch
-from tests.support.stream_intents import cancel_stream, migrate_stream
-from tests.support.stream_records import recorded
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import BIN, Cluster, running
+from tests.support.clusters.lenient_timers import lenient_timers
+from tests.support.clusters.stream_intents import cancel_stream, migrate_stream
+from tests.support.clusters.stream_records import recorded
 
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 

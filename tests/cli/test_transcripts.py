@@ -21,9 +21,9 @@ from infctl.cli.tree import LazyGroup
 from infctl.store.gateway_records import GatewayRecord
 from tests.cli.shell import Shell, Shown
 from tests.cli.test_help import every
-from tests.support.cluster import Cluster, running
-from tests.support.lenient_timers import lenient_timers
-from tests.support.stream_client import Seen, body, until, watch
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import Cluster, running
+from tests.support.clusters.lenient_timers import lenient_timers
 
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 

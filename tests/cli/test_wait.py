@@ -10,8 +10,8 @@ from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from tests.cli.conftest import K, cluster
 from tests.cli.test_watch import infctl as started
-from tests.support.command import Run
-from tests.support.etcd import store_on
+from tests.support.processes.command import Run
+from tests.support.store.etcd import store_on
 
 
 @pytest.mark.parametrize(

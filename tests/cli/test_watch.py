@@ -23,8 +23,8 @@ from infctl.store.records import GroupStatus, StreamRecord
 from infctl.store.stamp import now_text
 from infctl.view.schema import FOLDER
 from tests.cli.conftest import K, cluster
-from tests.support.command import DEFAULT_SIGINT, Run
-from tests.support.etcd import store_on
+from tests.support.processes.command import DEFAULT_SIGINT, Run
+from tests.support.store.etcd import store_on
 
 LINE = jsonschema.Draft202012Validator(json.loads((FOLDER / "watch-line.json").read_text()))
 

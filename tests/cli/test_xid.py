@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from infctl.view.schema import FOLDER
-from tests.support.kernel_lines import samples
+from tests.support.gpu.kernel_lines import samples
 
 Alone = Callable[..., "subprocess.CompletedProcess[str]"]
 HEAD = "NVRM: Xid (PCI:0000:3b:00): "

@@ -10,7 +10,7 @@ import json
 import httpx
 
 from tests.compat.release import JOURNALLED, client
-from tests.support.stream_client import PATIENCE, until
+from tests.support.clients.stream_client import PATIENCE, until
 
 ENGINE_ARGS = ("--sim-recite", "--reasoning-parser", "auto", "--tool-call-parser", "auto")
 REASONING = "The worker died, so the next one goes on."

@@ -5,7 +5,7 @@ import re
 from collections import defaultdict
 
 from tests.compat.release import client
-from tests.support.stream_client import body
+from tests.support.clients.stream_client import body
 
 HEADERS = re.compile("x-infctl-.*|retry-after|www-authenticate|cache-control|allow")
 CONSTANTS = ("object", "type", "code", "param", "retryable", "finish_reason", "role", "kind", "apiVersion", "reason")

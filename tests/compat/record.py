@@ -17,7 +17,7 @@ from pathlib import Path
 from tests.compat import chat
 from tests.compat.exchanges import exchanges
 from tests.compat.release import BOOT, PREFIX, RELEASES, REQUEST, ROOT, describe, python, running
-from tests.support.stream_client import PATIENCE, until, watch
+from tests.support.clients.stream_client import PATIENCE, until, watch
 
 STEPS = 40  # of each state machine
 

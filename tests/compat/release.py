@@ -16,9 +16,9 @@ import httpx
 import psutil
 
 from infctl.adapters.etcd import EtcdStore
-from tests.support.containers import remove_cgroups
-from tests.support.etcd import BINARIES, live_etcd
-from tests.support.stream_client import PATIENCE, Seen, body, until, watch
+from tests.support.clients.stream_client import PATIENCE, Seen, body, until, watch
+from tests.support.processes.containers import remove_cgroups
+from tests.support.store.etcd import BINARIES, live_etcd
 
 TODAY = Path(__file__).parents[2]
 PREFIX = "/infctl/v1/default/"

@@ -5,8 +5,8 @@ import sys
 import httpx
 import pytest
 
-from tests.support.cluster import running
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
+from tests.support.clusters.cluster import running
 
 
 @pytest.mark.long

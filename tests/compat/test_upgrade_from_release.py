@@ -14,7 +14,7 @@ from tests.compat import chat
 from tests.compat.exchanges import exchanges
 from tests.compat.interface import breaks
 from tests.compat.release import JOURNALLED, PREFIX, REQUEST, ROOT, TODAY, client, lost, running
-from tests.support.stream_client import PATIENCE, Seen, come_back, until, watch
+from tests.support.clients.stream_client import PATIENCE, Seen, come_back, until, watch
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
 

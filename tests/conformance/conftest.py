@@ -19,7 +19,7 @@ import pytest
 from infctl_daemon.engine.sim.model import write_model
 from tests.conformance.engines import CONTEXT, Engine, start
 from tests.conformance.sims import Sim, Start, launch, wait_ready
-from tests.support.real_engine import SGLANG_MODEL, need_sglang
+from tests.support.engines.real_engine import SGLANG_MODEL, need_sglang
 
 _cached_context = functools.cache(ssl.create_default_context)
 _START_LIMIT = 420  # includes the start of the real engine

@@ -21,7 +21,7 @@ import httpx
 from infctl.adapters.free_port import free_port
 from infctl_daemon.engine.plugin import provide
 from infctl_daemon.proc import kill, procfs
-from tests.support.real_engine import SGLANG_PYTHON, fast_start
+from tests.support.engines.real_engine import SGLANG_PYTHON, fast_start
 
 API_KEY = "key-of-the-pool"
 ADMIN_KEY = "key-of-the-daemon"

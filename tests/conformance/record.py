@@ -18,7 +18,7 @@ from typing import Any
 import httpx
 
 from tests.conformance.engines import ADMIN_KEY, API_KEY, Engine, start
-from tests.support.real_engine import SGLANG_MODEL
+from tests.support.engines.real_engine import SGLANG_MODEL
 
 FOLDER = Path(__file__).parent / "recorded"
 _GREEDY = {"temperature": 0, "ignore_eos": True}

@@ -13,7 +13,7 @@ from typing import Any
 import httpx
 
 from tests.conformance.engines import Engine
-from tests.support.stream_client import PATIENCE
+from tests.support.clients.stream_client import PATIENCE
 
 _numbers = itertools.count(1)
 

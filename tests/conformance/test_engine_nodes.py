@@ -22,8 +22,8 @@ from infctl_daemon.runtime import log
 from tests.conformance.engines import CONTEXT, Engine, launch, wait_up
 from tests.conformance.streams import body, call, quiet, standing, stream, until
 from tests.conformance.test_process_faults import answers, ended, refuses
-from tests.support.certs import HAVE_OPENSSL, Authority, shown_at
-from tests.support.real_engine import SGLANG_MODEL
+from tests.support.engines.real_engine import SGLANG_MODEL
+from tests.support.network.certs import HAVE_OPENSSL, Authority, shown_at
 
 Pair = tuple[Engine, Engine]
 

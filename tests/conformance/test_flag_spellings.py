@@ -9,7 +9,7 @@ import pytest
 
 from infctl.client.serve.arguments import _ALIASES, _SWITCHES
 from infctl.domain.engine.flags import BREAKS, OURS, meanings, spells
-from tests.support.real_engine import SGLANG_PYTHON, need_sglang
+from tests.support.engines.real_engine import SGLANG_PYTHON, need_sglang
 
 pytestmark = pytest.mark.sglang
 

@@ -14,8 +14,8 @@ from infctl_daemon.gateway.protocols.completions.request import CompletionBody
 from infctl_daemon.gateway.protocols.sampling import StreamOptions
 from tests.conformance.bodies import BODIES, CHAT, COMPLETION, END, GENERATE, SMALLEST
 from tests.conformance.test_gateway_on_engine import gateway
-from tests.support.field_table import documented_fields
-from tests.support.real_engine import SGLANG_PYTHON, need_sglang
+from tests.support.engines.real_engine import SGLANG_PYTHON, need_sglang
+from tests.support.inputs.field_table import documented_fields
 
 pytestmark = pytest.mark.sglang
 real_engine = pytest.mark.parametrize("kind", ["sglang"], indirect=True)

@@ -23,8 +23,8 @@ from infctl.store.codec import encode
 from infctl.store.keys import Keys
 from infctl.store.records import EndpointRecord, Generation, PoolSpec, Secret
 from tests.conformance.engines import API_KEY, CONTEXT, MAX_QUEUED, MAX_RUNNING, NAME, REVISION, Engine
-from tests.support.etcd import BINARIES, LiveEtcd
-from tests.support.lenient_timers import lenient_timers
+from tests.support.clusters.lenient_timers import lenient_timers
+from tests.support.store.etcd import BINARIES, LiveEtcd
 
 MESSAGES: list[Any] = [
     {"role": "system", "content": "Say what happens next."},

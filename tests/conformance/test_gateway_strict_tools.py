@@ -12,7 +12,7 @@ from tests.conformance.bodies import END
 from tests.conformance.engines import MAX_RUNNING
 from tests.conformance.test_engine_parsers import ask
 from tests.conformance.test_gateway_fields import real_engine
-from tests.support.real_engine import SGLANG_MODEL
+from tests.support.engines.real_engine import SGLANG_MODEL
 
 pytestmark = [pytest.mark.sglang, pytest.mark.long]
 

@@ -15,7 +15,7 @@ from infctl.adapters.etcd import EtcdStore
 from infctl.adapters.memory_store import MemoryStore
 from infctl.domain.errors import StoreUnavailable
 from infctl.ports.store import Lease
-from tests.support.etcd import BINARIES, LiveEtcd
+from tests.support.store.etcd import BINARIES, LiveEtcd
 
 _BACKENDS = ["memory", *(f"etcd-{binary.version_text}" for binary in BINARIES)]
 _names = itertools.count()

@@ -21,8 +21,8 @@ from infctl_daemon.engine import identity
 from infctl_daemon.engine.canary import Canary, WrongAnswer, arithmetic
 from infctl_daemon.engine.client import EngineClient, GenerateResult, SchedulerLoads
 from infctl_daemon.engine.identity import ModelIdentity
-from tests.support.etcd import BINARIES, LiveEtcd, live_etcd, store_on
-from tests.support.noded import model
+from tests.support.clusters.noded import model
+from tests.support.store.etcd import BINARIES, LiveEtcd, live_etcd, store_on
 
 KEYS = Keys("default")
 RIGHT, WRONG, ODD, ROUNDED = ((n,) * 8 for n in (1, 2, 3, 4))

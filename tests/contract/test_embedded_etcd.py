@@ -18,8 +18,8 @@ import pytest
 from infctl.adapters.etcd_binary import EtcdBinary, check_upgrade, command, find_etcd, packaged_etcd, parse_version
 from infctl.adapters.etcd_server import EmbeddedEtcd, RunningEtcd, start_ticks
 from infctl.domain.errors import ConfigError, InfctlError, StartFailed
-from tests.support.etcd import BINARIES, store_on
-from tests.support.net import free_ports
+from tests.support.network.net import free_ports
+from tests.support.store.etcd import BINARIES, store_on
 
 every_etcd = pytest.mark.parametrize("binary", BINARIES, ids=lambda binary: binary.version_text)
 needs_etcd = pytest.mark.skipif(not BINARIES, reason="no etcd on this machine")

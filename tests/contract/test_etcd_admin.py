@@ -12,7 +12,7 @@ from infctl.adapters.etcd.admin import EtcdAdmin
 from infctl.adapters.etcd_binary import EtcdBinary
 from infctl.domain.errors import StoreFull
 from infctl.ports.store import Delete, Put
-from tests.support.etcd import BINARIES, live_etcd, store_on
+from tests.support.store.etcd import BINARIES, live_etcd, store_on
 
 every_etcd = pytest.mark.parametrize("binary", BINARIES, ids=lambda binary: binary.version_text)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from infctl.adapters.etcd_binary import EtcdBinary
-from tests.support.etcd import BINARIES, live_etcd, store_on
+from tests.support.store.etcd import BINARIES, live_etcd, store_on
 
 
 @pytest.mark.parametrize("binary", BINARIES, ids=lambda binary: binary.version_text)

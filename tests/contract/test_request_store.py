@@ -18,10 +18,10 @@ from infctl.store.keys import Keys
 from infctl.store.records import StreamRecord
 from infctl_daemon.gateway.journal.writer import JournalWriter
 from infctl_daemon.gateway.streams.fence import Fence
-from tests.support.certs import Authority
-from tests.support.etcd import BINARIES, LiveEtcd
-from tests.support.stream_client import until
-from tests.support.valkey import PASSWORD, running_valkey
+from tests.support.clients.stream_client import until
+from tests.support.network.certs import Authority
+from tests.support.store.etcd import BINARIES, LiveEtcd
+from tests.support.store.valkey import PASSWORD, running_valkey
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 KEYS = Keys()

@@ -25,8 +25,8 @@ from infctl.ports.store import (
     TxnResult,
 )
 from tests.contract.conftest import Backend
-from tests.support.etcd import BINARIES, Reader
-from tests.support.stream_client import PATIENCE
+from tests.support.clients.stream_client import PATIENCE
+from tests.support.store.etcd import BINARIES, Reader
 
 pytestmark = pytest.mark.timeout(240)
 

@@ -15,8 +15,8 @@ from infctl.adapters.etcd.tls import credentials, own_fault, validity
 from infctl.adapters.etcd_binary import EtcdBinary
 from infctl.domain.errors import ConfigError, StoreUnavailable
 from infctl.ports.store import Alive, Compare, Delete, Interrupted, Put
-from tests.support.certs import HAVE_OPENSSL, Authority, answering, etcdctl, tls_etcd
-from tests.support.etcd import BINARIES, Reader, live_etcd
+from tests.support.network.certs import HAVE_OPENSSL, Authority, answering, etcdctl, tls_etcd
+from tests.support.store.etcd import BINARIES, Reader, live_etcd
 
 pytestmark = [
     pytest.mark.skipif(not BINARIES, reason="no etcd on this machine"),

@@ -17,8 +17,8 @@ from infctl.ports.store import (
     Relist,
 )
 from tests.contract.conftest import Backend
-from tests.support.etcd import Reader, within
-from tests.support.stream_client import PATIENCE
+from tests.support.clients.stream_client import PATIENCE
+from tests.support.store.etcd import Reader, within
 
 pytestmark = pytest.mark.timeout(240)
 

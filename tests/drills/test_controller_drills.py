@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from infctl.store.records import Drain
-from tests.support.drills import Dev, failed
-from tests.support.templated import templated
+from tests.support.clusters.drills import Dev, failed
+from tests.support.clusters.templated import templated
 
 pytestmark = [pytest.mark.faults, pytest.mark.long, pytest.mark.timeout(1200)]
 

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.drills import dev_cluster, failed
+from tests.support.clusters.drills import dev_cluster, failed
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(1200)]
 
-SUPPORT = Path(__file__).parents[1] / "support"
-GATEWAY = SUPPORT / "sabotage.py"
-NODED = SUPPORT / "sabotage_noded.py"
+FAKES = Path(__file__).parents[1] / "support" / "fakes"
+GATEWAY = FAKES / "sabotage.py"
+NODED = FAKES / "sabotage_noded.py"
 
 
 @pytest.mark.parametrize("kind", ["epoch-check-off", "position-check-off"])

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.drills import Dev, dev_cluster, failed
+from tests.support.clusters.drills import Dev, dev_cluster, failed
 
 POLICY = "apiVersion: infctl/v1\nkind: Policy\nmetadata: {name: default}\nspec: {drills: {enabled: true}}\n"
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(1200)]

@@ -7,8 +7,8 @@ import json
 import pytest
 
 from infctl.config.documents.drill import shipped
-from tests.support.drills import Dev, failed, living
-from tests.support.valkey import need_server
+from tests.support.clusters.drills import Dev, failed, living
+from tests.support.store.valkey import need_server
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(1500)]
 

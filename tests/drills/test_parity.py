@@ -21,8 +21,8 @@ from infctl.ports.store import Delete, Put
 from infctl.store.codec import decode, encode
 from infctl.store.gateway_records import GatewayRecord
 from infctl.store.records import Secret
-from tests.support.drills import failed
-from tests.support.serve import Home, serving
+from tests.support.clusters.drills import failed
+from tests.support.clusters.serve import Home, serving
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(600)]
 

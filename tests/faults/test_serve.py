@@ -18,13 +18,13 @@ import pytest
 
 from infctl.config.context import Context, load_contexts, save_context
 from infctl.store.keys import Keys
-from tests.support.certs import Authority
-from tests.support.command import DEFAULT_SIGINT
-from tests.support.etcd import store_on
-from tests.support.hub import hub_serving
-from tests.support.noded import model
-from tests.support.serve import INFCTL, Home, serving
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
+from tests.support.clusters.noded import model
+from tests.support.clusters.serve import INFCTL, Home, serving
+from tests.support.fakes.hub import hub_serving
+from tests.support.network.certs import Authority
+from tests.support.processes.command import DEFAULT_SIGINT
+from tests.support.store.etcd import store_on
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(400)]
 

@@ -6,7 +6,7 @@ import subprocess
 import psutil
 import pytest
 
-from tests.support.serve import INFCTL, Home
+from tests.support.clusters.serve import INFCTL, Home
 
 
 @pytest.mark.long

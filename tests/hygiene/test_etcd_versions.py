@@ -2,7 +2,7 @@
 
 import os
 
-from tests.support.etcd import BINARIES
+from tests.support.store.etcd import BINARIES
 
 
 def test_required_etcd_versions_are_installed():

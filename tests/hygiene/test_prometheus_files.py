@@ -15,7 +15,7 @@ from infctl_daemon.node.metrics import NODE
 from infctl_daemon.runtime.exposition import OURS
 from infctl_daemon.runtime.metrics import Metric, MetricKind
 from infctl_daemon.runtime.process_metrics import PROCESS
-from tests.support.promtool import promtool
+from tests.support.monitoring.promtool import promtool
 
 CONFIGS = Path(__file__).parents[2] / "configs"
 RULES = sorted((CONFIGS / "prometheus").glob("*.yaml"))

@@ -12,8 +12,8 @@ from typing import Any
 import aiohttp
 
 from tests.matrix.cells import TOKENS, Kind, Surface
-from tests.support import images
-from tests.support.stream_client import Seen
+from tests.support.clients.stream_client import Seen
+from tests.support.inputs import images
 
 LONG = 1000
 URLS = {Surface.CHAT: "/v1/chat/completions", Surface.COMPLETION: "/v1/completions", Surface.GENERATE: "/generate"}

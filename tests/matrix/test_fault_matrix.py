@@ -26,9 +26,9 @@ from infctl.store.records import Secret, StreamRecord
 from infctl_daemon.engine.sim.model import write_model
 from tests.matrix.cells import Cell, End, Fault, Kind, Moment, cells, orders, promised, sits_it_out
 from tests.matrix.history import LONG, History, ask
-from tests.support import sabotage
-from tests.support.cluster import Cluster, running
-from tests.support.stream_client import Seen, body, until, watch
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import Cluster, running
+from tests.support.fakes import sabotage
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 

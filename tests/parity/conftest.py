@@ -8,7 +8,7 @@ import pytest_asyncio
 pytest.register_assert_rewrite("tests.parity.comparison")
 
 from tests.parity.rig import running_rig  # noqa: E402
-from tests.support.real_engine import need_sglang  # noqa: E402
+from tests.support.engines.real_engine import need_sglang  # noqa: E402
 
 
 @pytest_asyncio.fixture(scope="session", loop_scope="session")

@@ -24,8 +24,8 @@ from tests.parity.cases import Case
 from tests.parity.clients import Chat, Json, Reply
 from tests.parity.families import QWEN_3, Family
 from tests.parity.model import CONTEXT, Model
-from tests.support.real_engine import SGLANG_PYTHON, fast_start
-from tests.support.scripted_engines import Stage, staged
+from tests.support.engines.real_engine import SGLANG_PYTHON, fast_start
+from tests.support.fakes.scripted_engines import Stage, staged
 
 CAPABILITIES = ("frames", "chat", "grammar")
 REPLY_TIMEOUT = aiohttp.ClientTimeout(total=90)

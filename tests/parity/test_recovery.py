@@ -11,7 +11,7 @@ from tests.parity.cases import CALL, IN_ARGUMENTS, IN_REASONING, REASONING, SEVE
 from tests.parity.clients import APIS, Answer, Chat, Messages, Responses
 from tests.parity.comparison import assert_same_answer, scheduler_input
 from tests.parity.families import FAMILIES, GLM_47, KIMI_K3, MAIN_FAMILIES, QWEN_3, QWEN_CODER
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
 
 pytestmark = [pytest.mark.sglang, pytest.mark.asyncio(loop_scope="session")]
 OTHER_FAMILIES = [pytest.param(family, marks=pytest.mark.long) for family in FAMILIES if family not in MAIN_FAMILIES]

@@ -12,7 +12,7 @@ from tests.parity.cases import ANSWER, CALL, IN_TEXT, SEVERAL_CALLS, SHELL, TEXT
 from tests.parity.clients import APIS, Chat
 from tests.parity.comparison import assert_same_answer
 from tests.parity.families import FAMILIES, GLM_47
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
 
 pytestmark = [pytest.mark.sglang, pytest.mark.asyncio(loop_scope="session")]
 

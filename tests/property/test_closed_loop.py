@@ -10,8 +10,8 @@ from random import Random
 import pytest
 
 from infctl.domain.operations.planner.spec import Autoscale
-from tests.support.model_cluster import TICK, ModelCluster, Template, node, role
-from tests.support.virtual_traffic import SLOTS, WORKLOADS, Defect, VirtualGateway
+from tests.support.fakes.model_cluster import TICK, ModelCluster, Template, node, role
+from tests.support.fakes.virtual_traffic import SLOTS, WORKLOADS, Defect, VirtualGateway
 
 HOUR = 3600
 HEALTHY = Defect(failure_rate=0.001)

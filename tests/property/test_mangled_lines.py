@@ -12,8 +12,8 @@ from infctl.config.xid_catalogue import load
 from infctl.domain.gpu.kernel.line import LineKind
 from infctl.domain.gpu.kernel.parse import parse, parse_message, parse_stream, unescape
 from infctl.domain.gpu.kernel.record import split_record
-from tests.support.kernel_lines import samples
-from tests.support.long_lines import kernel_lines
+from tests.support.gpu.kernel_lines import samples
+from tests.support.inputs.long_lines import kernel_lines
 
 LINES = [text for text, _ in samples()]
 MESSAGES = [text for text in LINES if text.startswith(("NVRM: ", "nvidia-nvswitch"))]

@@ -17,7 +17,7 @@ from infctl.domain.operations.planner.cluster import DrainedBy, Group
 from infctl.domain.operations.planner.history import MAX_HISTORY
 from infctl.domain.operations.planner.timers import Memory
 from tests.property.weighted import WeightedWorld, action
-from tests.support.model_cluster import ModelCluster, node, role
+from tests.support.fakes.model_cluster import ModelCluster, node, role
 
 NODES = st.sampled_from("abcd")
 PAIR = ("prefill", "decode")

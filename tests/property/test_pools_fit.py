@@ -11,7 +11,7 @@ import pytest
 
 from infctl.domain.operations.planner.actions import Drain
 from infctl.domain.operations.planner.cluster import DrainedBy
-from tests.support.model_cluster import ModelCluster, node, role
+from tests.support.fakes.model_cluster import ModelCluster, node, role
 
 HARD_SEEDS = [111, 219, 265, 376, 449, 509, 547, 553, 679, 781, 839, 877, 973]
 

@@ -7,7 +7,7 @@ from hypothesis import given
 
 from infctl.sdk.errors import BY_TYPE, DeadlinePassed, GatewayError, Unreachable, refused
 from infctl.sdk.session import StreamRequest, StreamSession
-from tests.support.scripted_gateway import STREAM, SURFACES, Said
+from tests.support.fakes.scripted_gateway import STREAM, SURFACES, Said
 
 HEADERS = {"x-infctl-request-id": STREAM, "x-infctl-recovery": "continuable"}
 tokens = st.lists(st.integers(0, 150_000), max_size=12)

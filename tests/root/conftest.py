@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.freezer import Freezer, a_freezer, freezers
 from tests.support.needs import need
-from tests.support.real_systemd import RealSystemd, real_systemd, why_not
+from tests.support.processes.freezer import Freezer, a_freezer, freezers
+from tests.support.processes.real_systemd import RealSystemd, real_systemd, why_not
 
 
 @pytest.fixture(scope="module")

@@ -12,9 +12,9 @@ import pytest
 from infctl.domain.errors import ConfigError, StartFailed
 from infctl_daemon.proc import cgroupfs, drivers, procfs
 from infctl_daemon.proc.container import ResourceLimits
-from tests.support import container_cases as cases
 from tests.support.needs import need
-from tests.support.real_systemd import RealSystemd
+from tests.support.processes import container_cases as cases
+from tests.support.processes.real_systemd import RealSystemd
 
 pytestmark = [pytest.mark.root]
 NAMES = [case.__name__ for case in cases.CASES]
@@ -38,7 +38,14 @@ async def test_a_cgroup(case: cases.Case, cgroups: Path, tmp_path: Path) -> None
 @pytest.mark.parametrize("name", NAMES)
 def test_a_systemd_unit(name: str, systemd: RealSystemd) -> None:
     done = systemd.run(
-        sys.executable, "-m", "tests.support.container_cases", "systemd", "/run/cases", name, check=False, timeout=90
+        sys.executable,
+        "-m",
+        "tests.support.processes.container_cases",
+        "systemd",
+        "/run/cases",
+        name,
+        check=False,
+        timeout=90,
     )
     assert done.returncode == 0, done.stdout + done.stderr
     left = systemd.run("systemctl", "list-units", "--all", "--plain", "--no-legend", "infctl-*").stdout

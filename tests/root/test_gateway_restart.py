@@ -12,9 +12,9 @@ import pytest
 from infctl import __version__
 from infctl.adapters.free_port import free_ports
 from infctl.store.gateway_records import GatewayRecord
-from tests.support.openai_load import LIMITS, LongStream, engines, steady_load
-from tests.support.real_systemd import PROJECT, RealSystemd
-from tests.support.stream_client import until
+from tests.support.clients.openai_load import LIMITS, LongStream, engines, steady_load
+from tests.support.clients.stream_client import until
+from tests.support.processes.real_systemd import PROJECT, RealSystemd
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(400)]
 

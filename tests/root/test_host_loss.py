@@ -13,11 +13,11 @@ import pytest
 import pytest_asyncio
 
 from infctl.store.records import EndpointRecord, GroupSpec, Health
-from tests.support import netns
-from tests.support.hosts_cluster import STORE, HostedCluster, hosted
-from tests.support.hosts_streams import SLOW, more, routable, streaming
+from tests.support.clusters.noded import until
 from tests.support.needs import need
-from tests.support.noded import until
+from tests.support.network import netns
+from tests.support.network.hosts_cluster import STORE, HostedCluster, hosted
+from tests.support.network.hosts_streams import SLOW, more, routable, streaming
 
 pytestmark = [pytest.mark.root, pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
 

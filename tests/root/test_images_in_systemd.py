@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from infctl.store.image_records import ImageSpec
-from tests.support.etcd import BINARIES, live_etcd, store_on
+from tests.support.clusters.noded import CALM, Cluster, Noded, model
 from tests.support.needs import need
-from tests.support.noded import CALM, Cluster, Noded, model
-from tests.support.podman import private_podman
-from tests.support.real_systemd import read_only_folders, real_systemd, why_not
+from tests.support.processes.podman import private_podman
+from tests.support.processes.real_systemd import read_only_folders, real_systemd, why_not
+from tests.support.store.etcd import BINARIES, live_etcd, store_on
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(300)]
 

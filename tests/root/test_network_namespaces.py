@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import netns
-from tests.support.hosts import Host, Hosts, hosts
 from tests.support.needs import need
+from tests.support.network import netns
+from tests.support.network.hosts import Host, Hosts, hosts
 
 pytestmark = [pytest.mark.root]
 PROJECT = Path(__file__).parents[2]
@@ -126,7 +126,7 @@ def test_a_host_that_loses_power_says_nothing_and_nobody_is_left_in_it(three: Ho
 
 def test_what_a_killed_run_left_is_swept_and_nothing_of_a_run_that_lives(three: Hosts) -> None:
     script = (
-        "import sys, time; from tests.support.hosts import Hosts; made = Hosts('a'); made.open();"
+        "import sys, time; from tests.support.network.hosts import Hosts; made = Hosts('a'); made.open();"
         "p = made.a.popen(['sleep', '600']); print(made.router, made.a.namespace, p.pid, flush=True); time.sleep(600)"
     )
     env = {**os.environ, "PYTHONPATH": f"{PROJECT}:{PROJECT / 'daemon'}"}

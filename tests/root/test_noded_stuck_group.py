@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from infctl_daemon.proc.kill import STUCK_AFTER
-from tests.support import container_cases as cases
-from tests.support.freezer import Freezer
-from tests.support.noded import node_cluster
+from tests.support.clusters.noded import node_cluster
+from tests.support.processes import container_cases as cases
+from tests.support.processes.freezer import Freezer
 
 pytestmark = [pytest.mark.root]
 

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from infctl_daemon.proc.state_file import StateFile
-from tests.support.container_cases import PIDFD_HAS_EXIT_STATUS
-from tests.support.etcd import BINARIES, live_etcd, store_on
-from tests.support.noded import Cluster, Noded, model, until
-from tests.support.real_systemd import PROJECT, RealSystemd
+from tests.support.clusters.noded import Cluster, Noded, model, until
+from tests.support.processes.container_cases import PIDFD_HAS_EXIT_STATUS
+from tests.support.processes.real_systemd import PROJECT, RealSystemd
+from tests.support.store.etcd import BINARIES, live_etcd, store_on
 
 pytestmark = [pytest.mark.root]
 DAEMON = "infctl-noded.service"

@@ -18,11 +18,11 @@ import pytest
 
 from infctl.config.context import cache_home
 from infctl_daemon.proc import procfs
-from tests.support import netns
-from tests.support.etcd import BINARIES, ETCDCTL
-from tests.support.hosts import hosts
 from tests.support.needs import need
-from tests.support.real_systemd import PROJECT, real_systemd, why_not
+from tests.support.network import netns
+from tests.support.network.hosts import hosts
+from tests.support.processes.real_systemd import PROJECT, real_systemd, why_not
+from tests.support.store.etcd import BINARIES, ETCDCTL
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.needs import need
-from tests.support.real_systemd import RealSystemd, real_systemd, why_not
+from tests.support.processes.real_systemd import RealSystemd, real_systemd, why_not
 
 pytestmark = [pytest.mark.root]
 

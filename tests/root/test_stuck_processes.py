@@ -10,8 +10,8 @@ import pytest
 
 from infctl_daemon.proc import cgroupfs, kill
 from infctl_daemon.proc.tree import ProcessTree, WatchedProcess
-from tests.support import container_cases as cases
-from tests.support.freezer import Freezer
+from tests.support.processes import container_cases as cases
+from tests.support.processes.freezer import Freezer
 
 pytestmark = [pytest.mark.root]
 KINDS = ["session", "cgroup"]

@@ -13,10 +13,10 @@ from infctl.ports.store import Delete
 from infctl.store.codec import decode, encode
 from infctl.store.keys import Keys
 from infctl.store.records import EndpointRecord, FaultNotice, GroupSpec, Health, PoolSpec
-from tests.support.etcd import BINARIES, live_etcd, store_on
-from tests.support.hub import hub_serving
-from tests.support.noded import model, until
-from tests.support.real_systemd import PROJECT, RealSystemd
+from tests.support.clusters.noded import model, until
+from tests.support.fakes.hub import hub_serving
+from tests.support.processes.real_systemd import PROJECT, RealSystemd
+from tests.support.store.etcd import BINARIES, live_etcd, store_on
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(240)]
 
@@ -104,7 +104,7 @@ async def test_the_daemon_sees_processes_kernel_log_and_cgroups(systemd: RealSys
 async def test_the_watchdog_restarts_a_daemon_whose_loop_stands_still(systemd: RealSystemd, tmp_path: Path) -> None:
     async with live_etcd(BINARIES[0], tmp_path) as etcd:
         configured(systemd, NODE_YAML, etcd.endpoint)
-        launcher = f"{sys.executable} {PROJECT}/tests/support/stuck_noded.py --config {NODE_YAML}"
+        launcher = f"{sys.executable} {PROJECT}/tests/support/fakes/stuck_noded.py --config {NODE_YAML}"
         drop_in(systemd, NODED, "WatchdogSec=4", "RestartSec=100ms", "ExecStart=", f"ExecStart={launcher}")
         systemd.run("systemctl", "start", NODED)
         first = systemd.show(NODED)

@@ -12,7 +12,7 @@ from textual.pilot import Pilot
 from infctl.client.connect import ClusterTarget
 from infctl.tui.app import Dashboard, Settings
 from infctl.tui.feed import Feed
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
 from tests.tui.fake_cluster import FakeFeed
 
 NOWHERE = ClusterTarget(endpoints=("127.0.0.1:9",), cluster="prod", origin="context prod")

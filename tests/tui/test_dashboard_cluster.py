@@ -14,9 +14,9 @@ from infctl.client.connect import ClusterTarget
 from infctl.tui.dialog import Dialog
 from infctl.tui.feed import ClusterFeed
 from infctl.tui.lines import Lines
-from tests.support.cluster import COMMAND_S, Cluster, running
-from tests.support.lenient_timers import lenient_timers
-from tests.support.stream_client import Seen, body, until, watch
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import COMMAND_S, Cluster, running
+from tests.support.clusters.lenient_timers import lenient_timers
 from tests.tui.driver import Driver, dashboard
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]

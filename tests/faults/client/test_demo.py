@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
-from tests.support.command import DEFAULT_SIGINT
-from tests.support.drills import living
+from tests.support.clusters.drills import living
+from tests.support.processes.command import DEFAULT_SIGINT
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 
@@ -24,7 +24,7 @@ KEYS = [
     "replayed_tokens", "launch_before", "launch_after", "generation_before", "generation_after",
     "requests_after_notice",
 ]  # fmt: skip
-SABOTAGE = Path(__file__).parents[2] / "support" / "sabotage.py"
+SABOTAGE = Path(__file__).parents[2] / "support" / "fakes" / "sabotage.py"
 TOKENS, AT = 130, 30  # five seconds in which the fault has to come, also where its driver stands still for two
 
 

@@ -15,8 +15,8 @@ import pytest
 import pytest_asyncio
 
 from infctl.store.records import FaultNotice
-from tests.support.cluster import Cluster, running
-from tests.support.stream_client import Seen, body, until, watch
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import Cluster, running
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 

@@ -10,9 +10,9 @@ import pytest
 import pytest_asyncio
 
 from infctl.sdk import AsyncClient, Chunk, Client
-from tests.support.cluster import BIN, Cluster, running
-from tests.support.proxy import Proxy, proxy_to
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
+from tests.support.clusters.cluster import BIN, Cluster, running
+from tests.support.network.proxy import Proxy, proxy_to
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 

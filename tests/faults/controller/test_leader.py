@@ -12,12 +12,12 @@ from infctl.store.records import PoolSpec, RoleSpec
 from infctl.store.replica_records import Placement
 from infctl_daemon.engine.sim.model import write_model
 from tests.faults.store.test_certificates import secured
-from tests.support.certs import HAVE_OPENSSL
-from tests.support.etcd import BINARIES
-from tests.support.lenient_timers import SHORT_LEASE
-from tests.support.stream_client import until
-from tests.support.templated import SETTLE_S, TemplatedCluster, ready_counts, templated
-from tests.support.traffic import traffic
+from tests.support.clients.stream_client import until
+from tests.support.clients.traffic import traffic
+from tests.support.clusters.lenient_timers import SHORT_LEASE
+from tests.support.clusters.templated import SETTLE_S, TemplatedCluster, ready_counts, templated
+from tests.support.network.certs import HAVE_OPENSSL
+from tests.support.store.etcd import BINARIES
 
 pytestmark = [pytest.mark.faults, pytest.mark.skipif(not BINARIES, reason="no etcd on this machine")]
 

@@ -9,9 +9,9 @@ import pytest
 
 from infctl.store.records import Drain, NodeSpec, RoleSpec
 from infctl.store.replica_records import Placement
-from tests.support.etcd import BINARIES
-from tests.support.stream_client import Seen, body, until, watch
-from tests.support.templated import SETTLE_S, TemplatedCluster, ready_counts, templated
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.templated import SETTLE_S, TemplatedCluster, ready_counts, templated
+from tests.support.store.etcd import BINARIES
 
 pytestmark = [pytest.mark.faults, pytest.mark.skipif(not BINARIES, reason="no etcd on this machine")]
 

@@ -2,7 +2,7 @@
 
 import pytest_asyncio
 
-from tests.support.scripted_engines import staged
+from tests.support.fakes.scripted_engines import staged
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

@@ -20,9 +20,9 @@ import pytest
 import pytest_asyncio
 import yaml
 
-from tests.support.certs import HAVE_OPENSSL, Authority
-from tests.support.cluster import BIN, Cluster, running
-from tests.support.stream_client import body, until
+from tests.support.clients.stream_client import body, until
+from tests.support.clusters.cluster import BIN, Cluster, running
+from tests.support.network.certs import HAVE_OPENSSL, Authority
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 

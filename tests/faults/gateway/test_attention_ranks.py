@@ -9,9 +9,9 @@ import pytest
 from infctl.domain.routing.prefix import BLOCK
 from tests.faults.gateway.test_cache_routing import ask, feed, metric
 from tests.faults.sglang.test_stateful_replay import START_S, spec_of
-from tests.support.cluster import running
-from tests.support.lenient_timers import lenient_timers
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
+from tests.support.clusters.cluster import running
+from tests.support.clusters.lenient_timers import lenient_timers
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(1800)]
 

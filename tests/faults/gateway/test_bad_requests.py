@@ -14,9 +14,9 @@ import pytest_asyncio
 from hypothesis import HealthCheck, given, settings
 from schemathesis import Case
 
-from tests.support.cluster import Cluster, running
-from tests.support.openapi_requests import FITS, described_requests, odd_requests
-from tests.support.stream_client import Seen, body, until, watch
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import Cluster, running
+from tests.support.inputs.openapi_requests import FITS, described_requests, odd_requests
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
 

@@ -14,9 +14,9 @@ import pytest_asyncio
 
 from infctl.domain.routing.prefix import block_hashes
 from infctl.store.records import Secret
-from tests.support.cluster import running
-from tests.support.scrape import scrape
-from tests.support.stream_client import Seen, body, until, watch
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import running
+from tests.support.monitoring.scrape import scrape
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
 

@@ -19,9 +19,9 @@ from infctl.store.gateway_records import GatewayRecord
 from infctl.store.intent_records import IntentStatus
 from infctl.store.records import EventRecord, StreamRecord
 from infctl.store.stamp import now_ms
-from tests.support.cluster import BIN, Cluster, running
-from tests.support.stream_client import Seen, body, until, watch
-from tests.support.stream_intents import cancel_stream, migrate_group, migrate_stream
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import BIN, Cluster, running
+from tests.support.clusters.stream_intents import cancel_stream, migrate_group, migrate_stream
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 

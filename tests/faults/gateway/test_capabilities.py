@@ -6,8 +6,8 @@ import pytest
 
 from infctl.store.codec import decode
 from infctl.store.stream_records import PromptRecord
-from tests.support.scripted_engines import WORD
-from tests.support.stream_client import Seen, body, come_back, until, watch
+from tests.support.clients.stream_client import Seen, body, come_back, until, watch
+from tests.support.fakes.scripted_engines import WORD
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
 

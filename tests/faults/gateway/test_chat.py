@@ -14,8 +14,8 @@ import psutil
 import pytest
 import pytest_asyncio
 
-from tests.support.cluster import BIN, Cluster, running
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
+from tests.support.clusters.cluster import BIN, Cluster, running
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 

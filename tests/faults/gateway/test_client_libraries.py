@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from tests.support.client_libraries import need_clients, through_a_kill
-from tests.support.cluster import running
+from tests.support.clients.client_libraries import need_clients, through_a_kill
+from tests.support.clusters.cluster import running
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(900)]  # importing the libraries takes minutes on a busy machine
 

@@ -14,11 +14,11 @@ import pytest
 from infctl.ports.store import Delete
 from infctl.store.codec import decode
 from infctl.store.records import EndpointRecord, Secret
-from tests.support.cluster import Cluster, running
-from tests.support.etcd import BINARIES, LiveEtcd
-from tests.support.proxy import Proxy
-from tests.support.readapi import ask
-from tests.support.stream_client import body, until, watch
+from tests.support.clients.readapi import ask
+from tests.support.clients.stream_client import body, until, watch
+from tests.support.clusters.cluster import Cluster, running
+from tests.support.network.proxy import Proxy
+from tests.support.store.etcd import BINARIES, LiveEtcd
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 

@@ -12,9 +12,9 @@ import pytest
 import pytest_asyncio
 import yaml
 
-from tests.support.cluster import BIN, running
-from tests.support.nginx import nginx
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
+from tests.support.clusters.cluster import BIN, running
+from tests.support.network.nginx import nginx
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 

@@ -8,9 +8,9 @@ import httpx
 import pytest
 
 from infctl_daemon.engine.sim.model import write_model
-from tests.support.cluster import running
-from tests.support.stream_client import until
-from tests.support.templated import templated
+from tests.support.clients.stream_client import until
+from tests.support.clusters.cluster import running
+from tests.support.clusters.templated import templated
 
 TEXTS = {"model": "tiny", "input": ["the first text", "another"]}
 QUERY = {"model": "tiny", "query": "which", "documents": ["the first text", "another"]}

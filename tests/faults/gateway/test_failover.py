@@ -23,10 +23,10 @@ from infctl_daemon.gateway.metrics import GATEWAY
 from infctl_daemon.node.metrics import NODE
 from infctl_daemon.runtime.exposition import OURS
 from infctl_daemon.runtime.process_metrics import PROCESS
-from tests.support.cluster import BIN, Cluster, running
-from tests.support.readapi import address
-from tests.support.scrape import scrape
-from tests.support.stream_client import PATIENCE, Seen, body, until, watch
+from tests.support.clients.readapi import address
+from tests.support.clients.stream_client import PATIENCE, Seen, body, until, watch
+from tests.support.clusters.cluster import BIN, Cluster, running
+from tests.support.monitoring.scrape import scrape
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 

@@ -10,7 +10,7 @@ import pytest
 
 from infctl.sdk import AsyncClient
 from infctl_daemon.engine.sim.model import write_model
-from tests.support.cluster import running
+from tests.support.clusters.cluster import running
 
 pytestmark = pytest.mark.faults
 

@@ -16,9 +16,9 @@ from aiohttp.test_utils import TestServer
 
 from infctl.adapters.free_port import free_ports
 from infctl_daemon.engine.sim.model import IMAGE, write_model
-from tests.support.cluster import BIN, running
-from tests.support.images import data_url, image, picture, text, tool_turn, user
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
+from tests.support.clusters.cluster import BIN, running
+from tests.support.inputs.images import data_url, image, picture, text, tool_turn, user
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 

@@ -11,9 +11,9 @@ from aiohttp.test_utils import TestServer
 
 from infctl_daemon.engine.sim.model import write_model
 from tests.faults.gateway.test_access import keys
-from tests.support.cluster import BIN, running
-from tests.support.images import picture
-from tests.support.stream_client import body, until
+from tests.support.clients.stream_client import body, until
+from tests.support.clusters.cluster import BIN, running
+from tests.support.inputs.images import picture
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
 

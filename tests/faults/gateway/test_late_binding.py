@@ -11,9 +11,9 @@ import pytest_asyncio
 from infctl.store.gateway_records import GatewayRecord
 from infctl_daemon.engine.sim.model import write_model
 from tests.faults.gateway.test_access import keys
-from tests.support.cluster import BIN, running
-from tests.support.net import free_ports
-from tests.support.stream_client import Seen, body, until, watch
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import BIN, running
+from tests.support.network.net import free_ports
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 

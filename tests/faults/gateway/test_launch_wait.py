@@ -11,10 +11,9 @@ import psutil
 import pytest
 
 from infctl.store.records import Drain
-from tests.support.cluster import BIN, running
-from tests.support.gpu_cluster import FAST, SPEC, watching
-from tests.support.gpus import FakeGpus
-from tests.support.one_replica import (
+from tests.support.clients.stream_client import body, until, watch
+from tests.support.clusters.cluster import BIN, running
+from tests.support.clusters.one_replica import (
     CHAT,
     POISON,
     STEADY,
@@ -26,9 +25,10 @@ from tests.support.one_replica import (
     start_streams,
     stream_chat,
 )
-from tests.support.serve import Home, serving
-from tests.support.stream_client import body, until, watch
-from tests.support.templated import templated
+from tests.support.clusters.serve import Home, serving
+from tests.support.clusters.templated import templated
+from tests.support.gpu.gpu_cluster import FAST, SPEC, watching
+from tests.support.gpu.gpus import FakeGpus
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(500)]
 

@@ -8,8 +8,9 @@ import pytest
 
 from infctl.sdk import AsyncClient
 from infctl_daemon.engine.sim.model import write_model
-from tests.support.lenient_timers import LIMITS
-from tests.support.one_replica import (
+from tests.support.clients.stream_client import body, until, watch
+from tests.support.clusters.lenient_timers import LIMITS
+from tests.support.clusters.one_replica import (
     POISON,
     STEADY,
     assert_whole,
@@ -19,8 +20,7 @@ from tests.support.one_replica import (
     start_streams,
     stream_chat,
 )
-from tests.support.standby import wait_standby
-from tests.support.stream_client import body, until, watch
+from tests.support.clusters.standby import wait_standby
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(500)]
 

@@ -10,9 +10,9 @@ import pytest
 import pytest_asyncio
 import yaml
 
-from tests.support.anthropic_events import events_of, message_of
-from tests.support.cluster import BIN, running
-from tests.support.stream_client import until
+from tests.support.clients.anthropic_events import events_of, message_of
+from tests.support.clients.stream_client import until
+from tests.support.clusters.cluster import BIN, running
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
 

@@ -12,9 +12,9 @@ import pytest
 import pytest_asyncio
 
 from infctl.store.records import StreamRecord
-from tests.support.choices_client import Choices, listen
-from tests.support.cluster import Cluster, running
-from tests.support.stream_client import PATIENCE, Seen, body, until, watch
+from tests.support.clients.choices_client import Choices, listen
+from tests.support.clients.stream_client import PATIENCE, Seen, body, until, watch
+from tests.support.clusters.cluster import Cluster, running
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 

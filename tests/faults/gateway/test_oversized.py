@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from tests.support.oversized import CHAT, COMPLETION, GENERATE, OVERSIZED, user
-from tests.support.scripted_engines import WORD, Engine, Stage, staged
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
+from tests.support.fakes.scripted_engines import WORD, Engine, Stage, staged
+from tests.support.inputs.oversized import CHAT, COMPLETION, GENERATE, OVERSIZED, user
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster import running
-from tests.support.stream_client import Seen, body, until, watch
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import running
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 

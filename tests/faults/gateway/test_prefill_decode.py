@@ -11,8 +11,8 @@ import pytest
 import pytest_asyncio
 
 from infctl.store.records import Secret, StreamRecord
-from tests.support.cluster import BIN, Cluster, running
-from tests.support.stream_client import Seen, body, until, watch
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import BIN, Cluster, running
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 

@@ -8,7 +8,7 @@ import pytest
 
 from infctl.store.codec import encode
 from infctl.store.records import PoolSpec
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
 

@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator
 import aiohttp
 import pytest
 
-from tests.support.cluster import Cluster, running
-from tests.support.stream_client import body
+from tests.support.clients.stream_client import body
+from tests.support.clusters.cluster import Cluster, running
 
 pytestmark = [pytest.mark.faults]
 

@@ -12,8 +12,8 @@ import pytest_asyncio
 from openai.types.responses import Response, ResponseStreamEvent
 
 from tests.faults.gateway.test_tool_calls import CALLS, LOOK, QUICK, SIM, THOUGHT, WAIT, answer, written
-from tests.support.cluster import running
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
+from tests.support.clusters.cluster import running
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 

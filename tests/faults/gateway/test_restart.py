@@ -19,9 +19,9 @@ from infctl.domain.model import Limits
 from infctl.ports.store import Delete
 from infctl.store.codec import decode, encode
 from infctl.store.gateway_records import GatewayRecord
-from tests.support.cluster import BIN
-from tests.support.openai_load import LIMITS, LONG, Engines, LongStream, engines, steady_load
-from tests.support.stream_client import Seen, body, come_back, until, watch
+from tests.support.clients.openai_load import LIMITS, LONG, Engines, LongStream, engines, steady_load
+from tests.support.clients.stream_client import Seen, body, come_back, until, watch
+from tests.support.clusters.cluster import BIN
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(400)]
 

@@ -9,9 +9,9 @@ import aiohttp
 import pytest
 import pytest_asyncio
 
-from tests.support.choices_client import Choices
-from tests.support.cluster import BIN, Cluster, running
-from tests.support.stream_client import Seen, body, come_back, until, watch
+from tests.support.clients.choices_client import Choices
+from tests.support.clients.stream_client import Seen, body, come_back, until, watch
+from tests.support.clusters.cluster import BIN, Cluster, running
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 

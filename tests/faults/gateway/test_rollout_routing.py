@@ -14,8 +14,8 @@ from infctl.ports.store import Delete
 from infctl.store.codec import decode, encode
 from infctl.store.controller_records import PoolStatus, RoleStatus
 from infctl.store.gateway_records import GatewayRecord
-from tests.support.scripted_engines import WORD, Engine, Stage, staged
-from tests.support.stream_client import Seen, body, until, watch
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.fakes.scripted_engines import WORD, Engine, Stage, staged
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
 

@@ -11,9 +11,9 @@ import pytest
 import pytest_asyncio
 
 from infctl.store.records import StreamRecord
-from tests.support.cluster import Cluster, running
-from tests.support.net import free_ports
-from tests.support.stream_client import Seen, body, come_back, until, watch
+from tests.support.clients.stream_client import Seen, body, come_back, until, watch
+from tests.support.clusters.cluster import Cluster, running
+from tests.support.network.net import free_ports
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 

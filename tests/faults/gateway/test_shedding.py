@@ -6,10 +6,10 @@ import sys
 import psutil
 import pytest
 
-from tests.support.cluster import BIN, running
-from tests.support.cpu_flood import count_blame, flood
-from tests.support.scrape import scrape
-from tests.support.stream_client import Seen, body, until, watch
+from tests.support.clients.cpu_flood import count_blame, flood
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import BIN, running
+from tests.support.monitoring.scrape import scrape
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(400)]
 

@@ -13,8 +13,8 @@ import aiohttp
 import psutil
 import pytest
 
-from tests.support.cluster import Cluster, running
-from tests.support.stream_client import Seen, body, until, watch
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import Cluster, running
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 

@@ -12,9 +12,9 @@ import pytest
 import pytest_asyncio
 
 from infctl.adapters.free_port import free_ports
-from tests.support.cluster import running
-from tests.support.scrape import scrape
-from tests.support.stream_client import Seen, body, until, watch
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import running
+from tests.support.monitoring.scrape import scrape
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
 

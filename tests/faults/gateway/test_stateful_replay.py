@@ -11,10 +11,10 @@ from infctl.store.codec import decode
 from infctl.store.stream_records import PromptRecord
 from tests.matrix.cells import Surface
 from tests.matrix.history import History, send
-from tests.support.cluster import running
-from tests.support.lenient_timers import lenient_timers
-from tests.support.stream_client import come_back, until
-from tests.support.stream_intents import migrate_group
+from tests.support.clients.stream_client import come_back, until
+from tests.support.clusters.cluster import running
+from tests.support.clusters.lenient_timers import lenient_timers
+from tests.support.clusters.stream_intents import migrate_group
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 

@@ -13,9 +13,9 @@ import pytest_asyncio
 
 from infctl.domain.ids import stream_id
 from infctl_daemon.engine.sim.model import write_model
-from tests.support.cluster import running
-from tests.support.lenient_timers import LIMITS, lenient_timers
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
+from tests.support.clusters.cluster import running
+from tests.support.clusters.lenient_timers import LIMITS, lenient_timers
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
 

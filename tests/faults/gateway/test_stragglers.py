@@ -9,8 +9,8 @@ import pytest
 from infctl.adapters.free_port import free_ports
 from infctl.client.state.read import read_prefixes
 from infctl.view.dashboard.alerts import alerts
-from tests.support.cluster import running
-from tests.support.stream_client import Seen, body, until, watch
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import running
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(300)]
 

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 import pytest_asyncio
 
-from tests.support.cluster import running
-from tests.support.stream_client import body, watch
+from tests.support.clients.stream_client import body, watch
+from tests.support.clusters.cluster import running
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 

@@ -25,9 +25,9 @@ from infctl.sdk import AsyncClient, Chunk
 from infctl.store.codec import decode
 from infctl.store.records import Secret, StreamRecord
 from infctl.store.stream_records import PromptRecord, SegmentRecord
-from tests.support.cluster import BIN, Cluster, running
-from tests.support.proxy import proxy_to
-from tests.support.stream_client import Seen, body, come_back, until, watch
+from tests.support.clients.stream_client import Seen, body, come_back, until, watch
+from tests.support.clusters.cluster import BIN, Cluster, running
+from tests.support.network.proxy import proxy_to
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 

@@ -16,9 +16,9 @@ import pytest
 import pytest_asyncio
 import yaml
 
-from tests.support.certs import HAVE_OPENSSL, Authority, shown_at
-from tests.support.cluster import BIN, Cluster, running
-from tests.support.stream_client import Seen, body, come_back, until, watch
+from tests.support.clients.stream_client import Seen, body, come_back, until, watch
+from tests.support.clusters.cluster import BIN, Cluster, running
+from tests.support.network.certs import HAVE_OPENSSL, Authority, shown_at
 
 pytestmark = [
     pytest.mark.faults,

@@ -13,8 +13,8 @@ import pytest
 import pytest_asyncio
 from openai.types.chat import ChatCompletionChunk
 
-from tests.support.cluster import Cluster, running
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
+from tests.support.clusters.cluster import Cluster, running
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 

@@ -17,12 +17,12 @@ from infctl.ports.store import Delete
 from infctl.sdk import RUN_AGAIN, AsyncClient, DeadlinePassed, ToolConflict, ToolFailed, ToolOutcomeUnknown, Unavailable
 from infctl.store.codec import decode, encode
 from infctl.store.stream_records import SegmentRecord
-from tests.support import paying_agent
-from tests.support.anthropic_events import events_of
-from tests.support.cluster import running
-from tests.support.lenient_timers import LIMITS, lenient_timers
-from tests.support.paying_agent import sql
-from tests.support.stream_client import until
+from tests.support.clients import paying_agent
+from tests.support.clients.anthropic_events import events_of
+from tests.support.clients.paying_agent import sql
+from tests.support.clients.stream_client import until
+from tests.support.clusters.cluster import running
+from tests.support.clusters.lenient_timers import LIMITS, lenient_timers
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
 

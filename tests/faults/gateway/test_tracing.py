@@ -10,9 +10,9 @@ import pytest
 import pytest_asyncio
 
 from infctl.domain.request.trace_context import trace_of
-from tests.support.cluster import BIN, Cluster, running
-from tests.support.collector import Collector, ReceivedSpan
-from tests.support.stream_client import Seen, body, until, watch
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import BIN, Cluster, running
+from tests.support.monitoring.collector import Collector, ReceivedSpan
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 

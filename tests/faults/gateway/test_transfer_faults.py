@@ -6,9 +6,9 @@ import pytest_asyncio
 from infctl.client.local.paired import cut_transfers
 from infctl.client.local.plan import Engine
 from infctl.domain.request.trace_context import trace_of
-from tests.support import pairs as windows
-from tests.support.collector import Collector
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
+from tests.support.clusters import pairs as windows
+from tests.support.monitoring.collector import Collector
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(300)]
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.support.scrape import scrape
-from tests.support.scripted_engines import WORD
-from tests.support.stream_client import body, watch
+from tests.support.clients.stream_client import body, watch
+from tests.support.fakes.scripted_engines import WORD
+from tests.support.monitoring.scrape import scrape
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
 

@@ -9,9 +9,9 @@ import pytest
 import pytest_asyncio
 
 from tests.faults.gateway.test_access import keys
-from tests.support.scrape import scrape
-from tests.support.scripted_engines import staged
-from tests.support.stream_client import Seen, body, come_back, until, watch
+from tests.support.clients.stream_client import Seen, body, come_back, until, watch
+from tests.support.fakes.scripted_engines import staged
+from tests.support.monitoring.scrape import scrape
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
 

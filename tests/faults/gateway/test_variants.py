@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from tests.support.scripted_engines import WORD, Engine, Stage, staged, write_tokenizer
-from tests.support.stream_client import Seen, body, come_back, until, watch
+from tests.support.clients.stream_client import Seen, body, come_back, until, watch
+from tests.support.fakes.scripted_engines import WORD, Engine, Stage, staged, write_tokenizer
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
 

@@ -13,8 +13,8 @@ from infctl.store.codec import encode
 from infctl.store.controller_records import PoolStatus
 from infctl.view.dashboard.summary import summary_lines
 from tests.faults.gateway.test_rollout_routing import change, report
-from tests.support.scripted_engines import WORD, staged
-from tests.support.stream_client import Seen, body, come_back, until, watch
+from tests.support.clients.stream_client import Seen, body, come_back, until, watch
+from tests.support.fakes.scripted_engines import WORD, staged
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 

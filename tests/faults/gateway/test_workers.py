@@ -16,11 +16,11 @@ from infctl.store.codec import decode
 from infctl.store.gateway_records import GatewayRecord
 from tests.faults.gateway.test_access import keys
 from tests.faults.gateway.test_restart import exit_code
-from tests.support.certs import HAVE_OPENSSL, Authority
-from tests.support.cluster import BIN
-from tests.support.openai_load import HELD_AT, LIMITS, LONG, LongStream, engines, steady_load
-from tests.support.scrape import scrape
-from tests.support.stream_client import Seen, body, come_back, until, watch
+from tests.support.clients.openai_load import HELD_AT, LIMITS, LONG, LongStream, engines, steady_load
+from tests.support.clients.stream_client import Seen, body, come_back, until, watch
+from tests.support.clusters.cluster import BIN
+from tests.support.monitoring.scrape import scrape
+from tests.support.network.certs import HAVE_OPENSSL, Authority
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(400)]
 

@@ -10,10 +10,10 @@ import pytest
 import pytest_asyncio
 
 from infctl.adapters.weight_cache import MODULE
-from tests.support.cluster import Cluster, running
-from tests.support.gpu_cluster import FAST, SPEC, extra, give, gpu_is, looked, says, watching
-from tests.support.gpus import FakeGpus
-from tests.support.standby import process_tree, wait_gone, wait_standby
+from tests.support.clusters.cluster import Cluster, running
+from tests.support.clusters.standby import process_tree, wait_gone, wait_standby
+from tests.support.gpu.gpu_cluster import FAST, SPEC, extra, give, gpu_is, looked, says, watching
+from tests.support.gpu.gpus import FakeGpus
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 

@@ -17,11 +17,11 @@ from infctl_daemon.gpu import subprocess_runner as throwaway
 from infctl_daemon.gpu.canary import CanaryResult, run_level2, run_level3
 from infctl_daemon.proc import procfs
 from infctl_daemon.proc.engine_user import EngineUser
-from tests.support.real_engine import SGLANG_PYTHON, need_sglang
-from tests.support.stream_client import until as wait_until
+from tests.support.clients.stream_client import until as wait_until
+from tests.support.engines.real_engine import SGLANG_PYTHON, need_sglang
 
 pytestmark = pytest.mark.faults
-FAKE = Path(__file__).parents[2] / "support" / "fake_torch"
+FAKE = Path(__file__).parents[2] / "support" / "gpu" / "fake_torch"
 PYTHON = sys.executable
 GPU = ("GPU-a",)
 

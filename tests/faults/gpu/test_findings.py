@@ -22,8 +22,10 @@ from infctl.store.codec import decode
 from infctl.store.gpu_records import GpuRecord
 from infctl.store.records import Secret
 from infctl_daemon.proc.exit_records import log_path
-from tests.support.cluster import BIN, Cluster, running
-from tests.support.gpu_cluster import (
+from tests.support.clients.readapi import address, ask
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import BIN, Cluster, running
+from tests.support.gpu.gpu_cluster import (
     FAST,
     SPEC,
     ended,
@@ -41,9 +43,7 @@ from tests.support.gpu_cluster import (
     told,
     watching,
 )
-from tests.support.gpus import FakeGpus, KernelLog
-from tests.support.readapi import address, ask
-from tests.support.stream_client import Seen, body, until, watch
+from tests.support.gpu.gpus import FakeGpus, KernelLog
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 

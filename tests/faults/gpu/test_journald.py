@@ -14,7 +14,7 @@ import pytest
 from infctl_daemon.gpu.kernel import journald as journal
 from infctl_daemon.gpu.kernel.reader import KernelLog
 from infctl_daemon.runtime import log as logs
-from tests.support.kernel_log import Heard, concerns, parse, split, until
+from tests.support.gpu.kernel_log import Heard, concerns, parse, split, until
 
 pytestmark = pytest.mark.faults
 

@@ -20,7 +20,7 @@ from infctl.domain.gpu.events import ReaderChanged
 from infctl_daemon.gpu.kernel import aggregator as kernel_tally
 from infctl_daemon.gpu.kernel.reader import KernelLog
 from infctl_daemon.runtime import log as logs
-from tests.support.kernel_log import Heard, concerns, parse, raw, split, until, xid
+from tests.support.gpu.kernel_log import Heard, concerns, parse, raw, split, until, xid
 
 pytestmark = pytest.mark.faults
 

@@ -16,13 +16,13 @@ from infctl.store.records import EndpointRecord, FaultNotice, NodeStatus, RankPa
 from infctl_daemon.engine.sim.model import write_model
 from infctl_daemon.proc import kill
 from infctl_daemon.proc.state_file import StateFile
-from tests.support.cluster import BIN, Cluster, running
-from tests.support.containers import remove_cgroups
-from tests.support.engine_env import ENGINE_ENV
-from tests.support.etcd import Reader
-from tests.support.gpu_cluster import watching
-from tests.support.gpus import FakeGpus
-from tests.support.stream_client import Seen, body, until, watch
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import BIN, Cluster, running
+from tests.support.engines.engine_env import ENGINE_ENV
+from tests.support.gpu.gpu_cluster import watching
+from tests.support.gpu.gpus import FakeGpus
+from tests.support.processes.containers import remove_cgroups
+from tests.support.store.etcd import Reader
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 

@@ -16,8 +16,8 @@ from infctl.domain.gpu.events import DriverSilent, MonitorChanged
 from infctl_daemon.gpu.nvml import monitor as nvml_monitor
 from infctl_daemon.gpu.nvml.process import NvmlProcess
 from infctl_daemon.proc import procfs
-from tests.support.nvml import Scenario, library
-from tests.support.nvml_watch import watching
+from tests.support.gpu.nvml import Scenario, library
+from tests.support.gpu.nvml_watch import watching
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 

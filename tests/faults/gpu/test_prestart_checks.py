@@ -12,12 +12,12 @@ from msgspec.structs import replace
 from infctl.domain.gpu.start_check import StartRules
 from infctl.store.records import GroupSpec, Host
 from infctl_daemon.node.gpu.assignments import GpuAssignment
-from tests.support.cluster import running
-from tests.support.fake_gpu_checks import Checker, uuid
-from tests.support.gpu_watch import Watched, watched
-from tests.support.gpus import FakeGpus
-from tests.support.noded import until
-from tests.support.stream_client import body, watch
+from tests.support.clients.stream_client import body, watch
+from tests.support.clusters.cluster import running
+from tests.support.clusters.noded import until
+from tests.support.gpu.fake_gpu_checks import Checker, uuid
+from tests.support.gpu.gpu_watch import Watched, watched
+from tests.support.gpu.gpus import FakeGpus
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 

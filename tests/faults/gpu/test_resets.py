@@ -12,9 +12,9 @@ import pytest
 from infctl.store.records import GroupSpec, Host
 from infctl_daemon.gpu import reset
 from infctl_daemon.node.gpu.assignments import GpuAssignment
-from tests.support.gpu_watch import Watched, watched
-from tests.support.noded import until
-from tests.support.nvml import library
+from tests.support.clusters.noded import until
+from tests.support.gpu.gpu_watch import Watched, watched
+from tests.support.gpu.nvml import library
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 

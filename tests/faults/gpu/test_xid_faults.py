@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster import Cluster, running
-from tests.support.gpu_cluster import FAST, SPEC, ended, gpu_at, gpu_is, start, told, watching
-from tests.support.gpus import FakeGpus
-from tests.support.stream_client import Seen, body, until, watch
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import Cluster, running
+from tests.support.gpu.gpu_cluster import FAST, SPEC, ended, gpu_at, gpu_is, start, told, watching
+from tests.support.gpu.gpus import FakeGpus
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 

@@ -17,8 +17,8 @@ from infctl.store.controller_records import ControllerPause
 from infctl.store.records import EndpointRecord
 from infctl.store.spec_hash import launch_hash
 from infctl_daemon.proc import ports, procfs
-from tests.support.leftovers import footprint
-from tests.support.noded import Cluster, Noded, killed, node_cluster, until
+from tests.support.clusters.noded import Cluster, Noded, killed, node_cluster, until
+from tests.support.processes.leftovers import footprint
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster import running
-from tests.support.lenient_timers import LIMITS, SHORT_LEASE, lenient_timers
-from tests.support.stream_client import Seen, body, until, watch
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import running
+from tests.support.clusters.lenient_timers import LIMITS, SHORT_LEASE, lenient_timers
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 

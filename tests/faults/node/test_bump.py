@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from tests.support.cluster import Cluster, running
-from tests.support.lenient_timers import LIMITS, lenient_timers
-from tests.support.stream_client import Seen, body, until, watch
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import Cluster, running
+from tests.support.clusters.lenient_timers import LIMITS, lenient_timers
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 

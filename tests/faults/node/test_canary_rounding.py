@@ -9,8 +9,8 @@ import pytest
 from infctl.store.codec import decode
 from infctl.store.records import KnownAnswer
 from tests.faults.node.test_health import FAST, ask, break_it, generation, health_steps
-from tests.support.net import free_ports
-from tests.support.noded import CALM, node_cluster, until
+from tests.support.clusters.noded import CALM, node_cluster, until
+from tests.support.network.net import free_ports
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 

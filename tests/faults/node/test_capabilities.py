@@ -6,8 +6,8 @@ import pytest
 import pytest_asyncio
 
 from infctl_daemon.engine.warmup import PROMPT
-from tests.support.cluster import running
-from tests.support.stream_client import body, until, watch
+from tests.support.clients.stream_client import body, until, watch
+from tests.support.clusters.cluster import running
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
 

@@ -8,8 +8,8 @@ import pytest
 from infctl.store.codec import encode
 from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.stamp import now_ms
-from tests.support.cluster import running
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
+from tests.support.clusters.cluster import running
 
 pytestmark = [pytest.mark.faults]
 SLOW_CLOCK = """

@@ -10,19 +10,19 @@ import pytest
 
 from infctl.store.image_records import ImageSpec
 from infctl_daemon.proc import procfs
-from tests.support.cluster import running
-from tests.support.fake_gpu_checks import Checker, uuid
-from tests.support.gpu_cluster import FAST, SPEC, ended, kill_daemon, next_daemon, says, start
-from tests.support.gpus import FakeGpus
-from tests.support.lenient_timers import lenient_timers
-from tests.support.noded import CALM, node_cluster
-from tests.support.podman import private_podman
-from tests.support.registry import local_registry
-from tests.support.serve import Home, serving
-from tests.support.standby import wait_standby
-from tests.support.steady_load import POOL, Operator
-from tests.support.stream_client import body, until, watch
-from tests.support.templated import templated
+from tests.support.clients.steady_load import POOL, Operator
+from tests.support.clients.stream_client import body, until, watch
+from tests.support.clusters.cluster import running
+from tests.support.clusters.lenient_timers import lenient_timers
+from tests.support.clusters.noded import CALM, node_cluster
+from tests.support.clusters.serve import Home, serving
+from tests.support.clusters.standby import wait_standby
+from tests.support.clusters.templated import templated
+from tests.support.fakes.registry import local_registry
+from tests.support.gpu.fake_gpu_checks import Checker, uuid
+from tests.support.gpu.gpu_cluster import FAST, SPEC, ended, kill_daemon, next_daemon, says, start
+from tests.support.gpu.gpus import FakeGpus
+from tests.support.processes.podman import private_podman
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(600)]
 

@@ -12,9 +12,9 @@ import pytest_asyncio
 from infctl.domain.operations.intents import IntentKind
 from infctl.store.codec import decode
 from infctl.store.intent_records import Intent, IntentStatus
-from tests.support.cluster import Cluster, running
-from tests.support.lenient_timers import lenient_timers
-from tests.support.stream_client import Seen, body, until, watch
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import Cluster, running
+from tests.support.clusters.lenient_timers import lenient_timers
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 

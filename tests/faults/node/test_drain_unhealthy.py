@@ -19,8 +19,8 @@ from infctl.domain.group.health_events import Reason
 from infctl.store.codec import decode
 from infctl.store.intent_records import Hold
 from infctl.store.records import Secret
-from tests.support.cluster import Cluster, running
-from tests.support.stream_client import Seen, body, until, watch
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import Cluster, running
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 

@@ -20,11 +20,11 @@ from infctl.store.codec import decode, encode
 from infctl.store.intent_records import Disruptions, Hold, Intent, IntentStatus
 from infctl.store.records import GroupStatus, NodeSpec, PoolSpec
 from infctl.store.stamp import now_ms
-from tests.support.cluster import BIN, Cluster, running
-from tests.support.command import DEFAULT_SIGINT
-from tests.support.lenient_timers import SHORT_LEASE, lenient_timers
-from tests.support.stream_client import Seen, body, until, watch
-from tests.support.stream_records import recorded
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import BIN, Cluster, running
+from tests.support.clusters.lenient_timers import SHORT_LEASE, lenient_timers
+from tests.support.clusters.stream_records import recorded
+from tests.support.processes.command import DEFAULT_SIGINT
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 

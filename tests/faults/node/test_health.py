@@ -21,9 +21,9 @@ from infctl.store.codec import decode
 from infctl.store.records import Condition, EndpointRecord, GroupStatus, Restart, Secret
 from infctl_daemon.engine.argv import MARK
 from infctl_daemon.proc import procfs
-from tests.support.log_file import whole_lines
-from tests.support.net import free_ports
-from tests.support.noded import Cluster, node_cluster, until
+from tests.support.clusters.noded import Cluster, node_cluster, until
+from tests.support.monitoring.log_file import whole_lines
+from tests.support.network.net import free_ports
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 

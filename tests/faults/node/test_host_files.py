@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster import running
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
+from tests.support.clusters.cluster import running
 
 pytestmark = [pytest.mark.faults]
 

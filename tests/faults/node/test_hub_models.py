@@ -14,10 +14,10 @@ import pytest
 
 from infctl.store.records import EndpointRecord
 from infctl_daemon.engine.sim.model import write_model
-from tests.support.cluster import running
-from tests.support.hub import CHUNK, Hub, hub_serving
-from tests.support.loopback_hosts import hosts_cluster
-from tests.support.noded import QUICK, node_cluster, until
+from tests.support.clusters.cluster import running
+from tests.support.clusters.loopback_hosts import hosts_cluster
+from tests.support.clusters.noded import QUICK, node_cluster, until
+from tests.support.fakes.hub import CHUNK, Hub, hub_serving
 
 pytestmark = pytest.mark.faults
 

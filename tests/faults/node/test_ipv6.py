@@ -6,10 +6,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.support.cluster import BIN, Cluster
-from tests.support.etcd import BINARIES, live_etcd
-from tests.support.proxy import Proxy
-from tests.support.stream_client import Seen, body, until, watch
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import BIN, Cluster
+from tests.support.network.proxy import Proxy
+from tests.support.store.etcd import BINARIES, live_etcd
 
 
 def has_ipv6():

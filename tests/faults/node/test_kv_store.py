@@ -16,8 +16,10 @@ from infctl.store.kv_store import MANY_TOKENS, KvStore, folder_of
 from infctl.store.records import PoolSpec
 from infctl_engine.kv_blocks import NO_PARENT
 from infctl_engine.kv_tier import COUNTS
-from tests.support.cluster import running
-from tests.support.kv_store import (
+from tests.support.clients.readapi import address
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import running
+from tests.support.clusters.kv_store import (
     PAGES,
     STORED,
     blocks_in,
@@ -28,12 +30,10 @@ from tests.support.kv_store import (
     prompt_of,
     published,
 )
-from tests.support.lenient_timers import lenient_timers
-from tests.support.loopback_hosts import hosts_cluster
-from tests.support.readapi import address
-from tests.support.scrape import scrape
-from tests.support.serve import Home, serving
-from tests.support.stream_client import Seen, body, until, watch
+from tests.support.clusters.lenient_timers import lenient_timers
+from tests.support.clusters.loopback_hosts import hosts_cluster
+from tests.support.clusters.serve import Home, serving
+from tests.support.monitoring.scrape import scrape
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(300)]
 

@@ -14,7 +14,7 @@ from infctl.adapters.free_port import free_engine_port
 from infctl.store.codec import decode
 from infctl.store.records import EventRecord, GroupSpec, Host, KnownAnswer, Secret
 from infctl_daemon.proc import ports
-from tests.support.noded import Cluster, node_cluster, until
+from tests.support.clusters.noded import Cluster, node_cluster, until
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 

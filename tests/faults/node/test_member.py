@@ -15,8 +15,8 @@ from infctl.ports.store import Delete
 from infctl.store.codec import encode
 from infctl.store.records import FaultNotice, Generation, GroupSpec, Host, LaunchPlan, LaunchRecord
 from infctl_daemon.engine.identity import identify
-from tests.support.loopback_hosts import Hosts, hosts_cluster
-from tests.support.noded import QUICK, until
+from tests.support.clusters.loopback_hosts import Hosts, hosts_cluster
+from tests.support.clusters.noded import QUICK, until
 
 pytestmark = [pytest.mark.faults]
 LAUNCH = "g-aaaaaaaa"

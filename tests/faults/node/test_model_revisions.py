@@ -18,8 +18,8 @@ from infctl.store.codec import decode
 from infctl.store.records import EndpointRecord, Secret
 from infctl_daemon.engine.sim.model import write_model
 from infctl_daemon.engine.warmup import PROMPT as WARMUP_PROMPT
-from tests.support.cluster import Cluster, running
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
+from tests.support.clusters.cluster import Cluster, running
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
 

@@ -12,8 +12,8 @@ import msgspec
 import psutil
 import pytest
 
-from tests.support.loopback_hosts import Hosts, hosts_cluster
-from tests.support.noded import QUICK, until
+from tests.support.clusters.loopback_hosts import Hosts, hosts_cluster
+from tests.support.clusters.noded import QUICK, until
 
 pytestmark = [pytest.mark.faults]
 

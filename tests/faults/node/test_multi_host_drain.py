@@ -17,10 +17,10 @@ from infctl.store.intent_records import Hold, Intent, IntentStatus
 from infctl.store.records import GroupStatus, PoolSpec
 from infctl_daemon.proc import kill
 from infctl_daemon.proc.state_file import StateFile
-from tests.support.cluster import BIN, Cluster, running
-from tests.support.containers import remove_cgroups
-from tests.support.lenient_timers import lenient_timers
-from tests.support.stream_client import Seen, body, until, watch
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import BIN, Cluster, running
+from tests.support.clusters.lenient_timers import lenient_timers
+from tests.support.processes.containers import remove_cgroups
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.loopback_hosts import Hosts, hosts_cluster
-from tests.support.noded import killed, until
-from tests.support.readapi import address, ask
+from tests.support.clients.readapi import address, ask
+from tests.support.clusters.loopback_hosts import Hosts, hosts_cluster
+from tests.support.clusters.noded import killed, until
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 

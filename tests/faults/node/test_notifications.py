@@ -9,8 +9,8 @@ import pytest
 
 from infctl.store.codec import encode
 from infctl.store.controller_records import ControllerPause
-from tests.support.stream_client import until
-from tests.support.templated import templated
+from tests.support.clients.stream_client import until
+from tests.support.clusters.templated import templated
 
 pytestmark = pytest.mark.faults
 

@@ -17,8 +17,8 @@ import yaml
 
 from infctl.ports.store import Put
 from infctl.store.codec import encode
-from tests.support.cluster import BIN, Cluster, running
-from tests.support.stream_client import Seen, body, until, watch
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import BIN, Cluster, running
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(240)]
 

@@ -14,8 +14,8 @@ import psutil
 import pytest
 
 from infctl_daemon.proc import procfs
-from tests.support.loopback_hosts import Hosts, hosts_cluster
-from tests.support.noded import until
+from tests.support.clusters.loopback_hosts import Hosts, hosts_cluster
+from tests.support.clusters.noded import until
 
 pytestmark = [pytest.mark.faults]
 GRACE = 100.0  # the old engine leaves when the test lets it, and is not killed before

@@ -18,9 +18,9 @@ import pytest
 
 from infctl.store.codec import decode
 from infctl.store.records import Secret
-from tests.support.net import free_ports
-from tests.support.noded import CALM, Cluster, node_cluster, until
-from tests.support.readapi import address, ask, follow
+from tests.support.clients.readapi import address, ask, follow
+from tests.support.clusters.noded import CALM, Cluster, node_cluster, until
+from tests.support.network.net import free_ports
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 

@@ -15,10 +15,10 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster import BIN, running
-from tests.support.etcd import BINARIES, live_etcd
-from tests.support.log_file import whole_lines
-from tests.support.noded import CALM, Cluster, killed, node_cluster, until
+from tests.support.clusters.cluster import BIN, running
+from tests.support.clusters.noded import CALM, Cluster, killed, node_cluster, until
+from tests.support.monitoring.log_file import whole_lines
+from tests.support.store.etcd import BINARIES, live_etcd
 
 pytestmark = [pytest.mark.faults]
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from infctl.store.records import Restart
-from tests.support.loopback_hosts import hosts_cluster
+from tests.support.clusters.loopback_hosts import hosts_cluster
 
 pytestmark = [pytest.mark.faults]
 

@@ -11,10 +11,10 @@ import pytest
 import pytest_asyncio
 
 from infctl.store.records import Generation
-from tests.support.cluster import Cluster, running
-from tests.support.gpu_cluster import kill_daemon
-from tests.support.openai_load import LongStream
-from tests.support.standby import process_tree, wait_gone, wait_standby
+from tests.support.clients.openai_load import LongStream
+from tests.support.clusters.cluster import Cluster, running
+from tests.support.clusters.standby import process_tree, wait_gone, wait_standby
+from tests.support.gpu.gpu_cluster import kill_daemon
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(300)]
 

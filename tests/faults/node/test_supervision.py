@@ -22,8 +22,8 @@ from infctl_daemon.engine import identity
 from infctl_daemon.engine.argv import MARK
 from infctl_daemon.node.launch.prepare import PORT_WAIT
 from infctl_daemon.proc import procfs
-from tests.support.noded import QUICK, Cluster, node_cluster, until
-from tests.support.stream_client import PATIENCE
+from tests.support.clients.stream_client import PATIENCE
+from tests.support.clusters.noded import QUICK, Cluster, node_cluster, until
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 

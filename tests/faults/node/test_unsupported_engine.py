@@ -8,7 +8,7 @@ import pytest
 
 from infctl.store.codec import decode
 from infctl.store.records import EventRecord
-from tests.support.noded import node_cluster, until
+from tests.support.clusters.noded import node_cluster, until
 from tests.unit.engine.test_version import install
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(120)]

@@ -11,8 +11,8 @@ import pytest
 import pytest_asyncio
 
 from infctl_daemon.engine.warmup import PROMPT
-from tests.support.cluster import Cluster, running
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
+from tests.support.clusters.cluster import Cluster, running
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module")]
 

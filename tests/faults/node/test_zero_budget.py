@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cluster import running
+from tests.support.clusters.cluster import running
 
 pytestmark = [pytest.mark.faults]
 

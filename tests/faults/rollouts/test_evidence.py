@@ -18,12 +18,12 @@ from infctl.adapters.free_port import free_port
 from infctl.domain.operations.planner.regression import FAILING_FOR
 from infctl_daemon.engine.sim.model import write_model
 from tests.faults.gateway.test_poison import POISON
-from tests.support.cluster import running
-from tests.support.gpu_cluster import gpu_at, watching
-from tests.support.gpus import FakeGpus
-from tests.support.steady_load import POOL, Operator
-from tests.support.stream_client import body, until, watch
-from tests.support.templated import templated
+from tests.support.clients.steady_load import POOL, Operator
+from tests.support.clients.stream_client import body, until, watch
+from tests.support.clusters.cluster import running
+from tests.support.clusters.templated import templated
+from tests.support.gpu.gpu_cluster import gpu_at, watching
+from tests.support.gpu.gpus import FakeGpus
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(900)]
 ANSWERS_500 = ["--sim-fault", "wire:do=http_500,count=100000"]

@@ -10,13 +10,13 @@ import pytest
 
 from infctl.client.local.plan import Engine, Layout, profile
 from infctl.store.gateway_records import GatewayRecord, LaunchLoad
-from tests.support.cluster import running
-from tests.support.gpu_cluster import watching
-from tests.support.gpus import FakeGpus
-from tests.support.real_engine import fast_start, need_sglang
-from tests.support.steady_load import POOL, Operator
-from tests.support.stream_client import until
-from tests.support.templated import templated
+from tests.support.clients.steady_load import POOL, Operator
+from tests.support.clients.stream_client import until
+from tests.support.clusters.cluster import running
+from tests.support.clusters.templated import templated
+from tests.support.engines.real_engine import fast_start, need_sglang
+from tests.support.gpu.gpu_cluster import watching
+from tests.support.gpu.gpus import FakeGpus
 
 pytestmark = [pytest.mark.faults, pytest.mark.long, pytest.mark.timeout(1800)]
 

@@ -12,9 +12,9 @@ from msgspec.structs import replace
 
 from infctl.store.codec import encode
 from infctl.store.records import EndpointRecord, PoolSpec
-from tests.support.steady_load import POOL, Operator
-from tests.support.stream_client import Seen, body, until, watch
-from tests.support.templated import SETTLE_S, templated
+from tests.support.clients.steady_load import POOL, Operator
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.templated import SETTLE_S, templated
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(900)]
 

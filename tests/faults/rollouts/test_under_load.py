@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
-from tests.support.steady_load import POOL, PROMPTS, Operator
-from tests.support.templated import templated
+from tests.support.clients.steady_load import POOL, PROMPTS, Operator
+from tests.support.clusters.templated import templated
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(900)]
 

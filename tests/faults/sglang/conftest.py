@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.support.real_engine import REAL_MODEL, fast_python, need_sglang
-from tests.support.serve import Home, serving
+from tests.support.clusters.serve import Home, serving
+from tests.support.engines.real_engine import REAL_MODEL, fast_python, need_sglang
 
 
 @pytest.fixture(scope="session")

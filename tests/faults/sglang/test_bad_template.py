@@ -3,10 +3,10 @@
 import pytest
 
 from infctl.client.local.plan import Engine, Layout, profile
-from tests.support.real_engine import SGLANG_MODEL, fast_start, need_sglang
-from tests.support.steady_load import Operator
-from tests.support.stream_client import body, watch
-from tests.support.templated import templated
+from tests.support.clients.steady_load import Operator
+from tests.support.clients.stream_client import body, watch
+from tests.support.clusters.templated import templated
+from tests.support.engines.real_engine import SGLANG_MODEL, fast_start, need_sglang
 
 pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.long, pytest.mark.timeout(1800)]
 

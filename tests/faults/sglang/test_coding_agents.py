@@ -16,11 +16,11 @@ import pytest
 from tokenizers import Tokenizer
 
 from infctl.config.context import cache_home
-from tests.support import netns
+from tests.support.clusters.serve import Home, serving
+from tests.support.engines.real_engine import SGLANG_MODEL, fast_python, need_sglang
+from tests.support.engines.sglang_site.scripted_turns import KILL, SCRIPT, TURN
 from tests.support.needs import need
-from tests.support.real_engine import SGLANG_MODEL, fast_python, need_sglang
-from tests.support.serve import Home, serving
-from tests.support.sglang_site.scripted_turns import KILL, SCRIPT, TURN
+from tests.support.network import netns
 
 pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.long, pytest.mark.timeout(1500)]
 

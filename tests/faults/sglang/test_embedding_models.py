@@ -6,8 +6,15 @@ from concurrent.futures import ThreadPoolExecutor
 import httpx
 import pytest
 
-from tests.support.embedding_models import EMBEDDING_MODEL, RERANK_MODEL, START_SECONDS, download, run_plain, run_served
-from tests.support.real_engine import need_sglang
+from tests.support.engines.embedding_models import (
+    EMBEDDING_MODEL,
+    RERANK_MODEL,
+    START_SECONDS,
+    download,
+    run_plain,
+    run_served,
+)
+from tests.support.engines.real_engine import need_sglang
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3 * START_SECONDS)]
 TEXTS = ["Paris is the capital of France.", "Grüße aus Köln", "A dog barks."]

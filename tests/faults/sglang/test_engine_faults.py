@@ -26,13 +26,13 @@ from infctl.store.codec import decode, encode
 from infctl.store.records import EndpointRecord, FaultNotice, Secret, StreamRecord
 from infctl_daemon.proc import exit_records as ended
 from infctl_daemon.proc.kill import STUCK_AFTER
-from tests.support.cluster import Cluster, running
-from tests.support.freezer import Freezer, a_freezer, freezers
-from tests.support.leftovers import Footprint
-from tests.support.proxy import proxy_to
-from tests.support.real_engine import fast_start, need_sglang
-from tests.support.stateful_requests import ENGINE_ARGS, KINDS, THINKING_ARGS, THINKING_KINDS, interrupted
-from tests.support.stream_client import Seen, body, until, watch
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import Cluster, running
+from tests.support.engines.real_engine import fast_start, need_sglang
+from tests.support.inputs.stateful_requests import ENGINE_ARGS, KINDS, THINKING_ARGS, THINKING_KINDS, interrupted
+from tests.support.network.proxy import proxy_to
+from tests.support.processes.freezer import Freezer, a_freezer, freezers
+from tests.support.processes.leftovers import Footprint
 
 pytestmark = [
     pytest.mark.faults,

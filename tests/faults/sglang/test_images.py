@@ -13,13 +13,13 @@ from infctl.adapters.free_port import free_engine_port
 from infctl.client.local.plan import Engine, Layout, profile
 from infctl.store.codec import decode
 from infctl.store.records import Secret
-from tests.support.cluster import running
-from tests.support.images import image, picture, text, tool_turn, user
-from tests.support.real_engine import fast_start, need_sglang
-from tests.support.sglang_site.fault_hooks import hold_at
-from tests.support.stream_client import until
-from tests.support.tiny_model import CONTEXT
-from tests.support.tiny_vision_model import write_vision_model
+from tests.support.clients.stream_client import until
+from tests.support.clusters.cluster import running
+from tests.support.engines.real_engine import fast_start, need_sglang
+from tests.support.engines.sglang_site.fault_hooks import hold_at
+from tests.support.engines.tiny_model import CONTEXT
+from tests.support.engines.tiny_vision_model import write_vision_model
+from tests.support.inputs.images import image, picture, text, tool_turn, user
 
 pytestmark = [
     pytest.mark.faults,

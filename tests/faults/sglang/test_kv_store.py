@@ -10,9 +10,10 @@ from pathlib import Path
 import pytest
 
 from infctl.client.local.plan import Engine, Layout, profile
-from tests.support.cluster import running
-from tests.support.drills import Dev, failed
-from tests.support.kv_store import (
+from tests.support.clients.stream_client import body, until, watch
+from tests.support.clusters.cluster import running
+from tests.support.clusters.drills import Dev, failed
+from tests.support.clusters.kv_store import (
     PAGES,
     STORED,
     blocks_in,
@@ -23,8 +24,14 @@ from tests.support.kv_store import (
     published,
     to_engine,
 )
-from tests.support.real_engine import SGLANG_MODEL, SGLANG_PYTHON, fast_python, fast_start, need_sglang, need_sglang_1
-from tests.support.stream_client import body, until, watch
+from tests.support.engines.real_engine import (
+    SGLANG_MODEL,
+    SGLANG_PYTHON,
+    fast_python,
+    fast_start,
+    need_sglang,
+    need_sglang_1,
+)
 
 pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.long, pytest.mark.timeout(1800)]
 
@@ -105,5 +112,5 @@ def test_draft_pools_and_unsupported_layouts(tmp_path):
     root = Path(__file__).parents[3]
     env = os.environ | {"PYTHONPATH": str(root / "daemon"), "SGLANG_USE_CPU_ENGINE": "1", "TMPDIR": str(tmp_path)}
     env["PATH"] = f"{Path(SGLANG_PYTHON).parent}:{env['PATH']}"  # for ninja
-    argv = [SGLANG_PYTHON, "-P", root / "tests/support/kv_backend_check.py", tmp_path / "kv"]
+    argv = [SGLANG_PYTHON, "-P", root / "tests/support/engines/kv_backend_check.py", tmp_path / "kv"]
     subprocess.run(argv, env=env, timeout=900, check=True)

@@ -10,11 +10,11 @@ from infctl.client.drill.run import DrillRun
 from infctl.client.local.plan import Engine
 from infctl.config.documents.drill import find
 from infctl.domain.drill.model import for_slow_engine
-from tests.support import pairs as windows
-from tests.support.collector import Collector
-from tests.support.real_engine import fast_python, need_mooncake
-from tests.support.sglang_site.fault_hooks import hold_at
-from tests.support.stream_client import Seen, until, watch
+from tests.support.clients.stream_client import Seen, until, watch
+from tests.support.clusters import pairs as windows
+from tests.support.engines.real_engine import fast_python, need_mooncake
+from tests.support.engines.sglang_site.fault_hooks import hold_at
+from tests.support.monitoring.collector import Collector
 
 pytestmark = [
     pytest.mark.faults,

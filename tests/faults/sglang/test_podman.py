@@ -5,12 +5,12 @@ import pytest
 from infctl.client.local.plan import Engine, Layout, profile
 from infctl.client.local.ranks import tree
 from infctl_daemon.proc import procfs
-from tests.support.gpu_cluster import start
-from tests.support.podman import private_podman
-from tests.support.real_engine import SGLANG_PYTHON, fast_start, need_sglang
-from tests.support.steady_load import Operator
-from tests.support.stream_client import body, watch
-from tests.support.templated import templated
+from tests.support.clients.steady_load import Operator
+from tests.support.clients.stream_client import body, watch
+from tests.support.clusters.templated import templated
+from tests.support.engines.real_engine import SGLANG_PYTHON, fast_start, need_sglang
+from tests.support.gpu.gpu_cluster import start
+from tests.support.processes.podman import private_podman
 
 pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.long, pytest.mark.timeout(1800)]
 

@@ -22,9 +22,9 @@ from infctl_daemon.engine.client import EngineClient
 from tests.faults.node.test_canary_rounding import keep_busy, read_known_answer, wait_for_canaries
 from tests.faults.node.test_health import ask, generation
 from tests.faults.sglang.test_stateful_replay import spec_of
-from tests.support.canary_prompts import PROMPTS
-from tests.support.noded import CALM, killed, node_cluster
-from tests.support.real_engine import REAL_MODEL, SGLANG_MODEL, need_sglang
+from tests.support.clusters.noded import CALM, killed, node_cluster
+from tests.support.engines.real_engine import REAL_MODEL, SGLANG_MODEL, need_sglang
+from tests.support.inputs.canary_prompts import PROMPTS
 
 pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.long, pytest.mark.timeout(3600)]
 

@@ -9,8 +9,8 @@ import re
 import httpx
 import pytest
 
-from tests.support.real_engine import REAL_MODEL, fast_python, need_sglang
-from tests.support.serve import Home
+from tests.support.clusters.serve import Home
+from tests.support.engines.real_engine import REAL_MODEL, fast_python, need_sglang
 
 pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.timeout(1500)]
 

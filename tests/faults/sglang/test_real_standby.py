@@ -6,8 +6,8 @@ import time
 import openai
 import pytest
 
-from tests.support.real_engine import REAL_MODEL, fast_python, need_sglang
-from tests.support.serve import Home, serving
+from tests.support.clusters.serve import Home, serving
+from tests.support.engines.real_engine import REAL_MODEL, fast_python, need_sglang
 
 pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.long, pytest.mark.timeout(1800)]
 

@@ -4,8 +4,8 @@ import pytest
 
 from infctl.client.local.plan import Engine, Layout, profile
 from tests.faults.sglang.test_engine_faults import START_S
-from tests.support.cluster import running
-from tests.support.real_engine import SGLANG_MODEL, fast_start, need_sglang
+from tests.support.clusters.cluster import running
+from tests.support.engines.real_engine import SGLANG_MODEL, fast_start, need_sglang
 
 pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.long, pytest.mark.timeout(1200)]
 

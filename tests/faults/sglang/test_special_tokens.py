@@ -14,14 +14,14 @@ import pytest_asyncio
 
 from infctl.client.local.plan import Engine, Layout, profile
 from tests.faults.sglang.test_engine_faults import START_S, engine_of
-from tests.support.cluster import running
-from tests.support.kv_store import (
+from tests.support.clusters.cluster import running
+from tests.support.clusters.kv_store import (
     check_running_prompt_is_evicted_last,
     damaged_blocks_are_misses,
     flush,
     pool_with_store,
 )
-from tests.support.real_engine import SGLANG_MODEL, fast_start, need_sglang, need_sglang_1
+from tests.support.engines.real_engine import SGLANG_MODEL, fast_start, need_sglang, need_sglang_1
 
 pytestmark = [
     pytest.mark.faults,

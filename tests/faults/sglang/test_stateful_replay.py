@@ -5,9 +5,9 @@ import os
 import pytest
 
 from infctl.client.local.plan import Engine, Layout, profile
-from tests.support.cluster import running
-from tests.support.real_engine import MOONCAKE, fast_start, need_mooncake, need_sglang
-from tests.support.stateful_requests import ENGINE_ARGS, KINDS, THINKING_ARGS, THINKING_KINDS, held, interrupted
+from tests.support.clusters.cluster import running
+from tests.support.engines.real_engine import MOONCAKE, fast_start, need_mooncake, need_sglang
+from tests.support.inputs.stateful_requests import ENGINE_ARGS, KINDS, THINKING_ARGS, THINKING_KINDS, held, interrupted
 
 pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.long, pytest.mark.timeout(1800)]
 

@@ -13,7 +13,7 @@ from tokenizers import Tokenizer
 from infctl.domain.errors import StartFailed
 from infctl.store.records import GroupSpec
 from infctl_daemon.node.launch.tokenizer import tokenizer_for
-from tests.support.real_engine import SGLANG_MODEL, SGLANG_PYTHON, fast_start, need_sglang
+from tests.support.engines.real_engine import SGLANG_MODEL, SGLANG_PYTHON, fast_start, need_sglang
 
 pytestmark = [pytest.mark.sglang]
 

@@ -7,11 +7,11 @@ import pytest_asyncio
 
 from tests.faults.sglang.test_engine_faults import engine_of, generation
 from tests.faults.sglang.test_stateful_replay import ALL, START_S, scheduler, spec_of
-from tests.support.cluster import running
-from tests.support.lenient_timers import lenient_timers
-from tests.support.real_engine import need_sglang_1
-from tests.support.stateful_requests import KINDS, interrupted
-from tests.support.stream_client import Seen, body, until, watch
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import running
+from tests.support.clusters.lenient_timers import lenient_timers
+from tests.support.engines.real_engine import need_sglang_1
+from tests.support.inputs.stateful_requests import KINDS, interrupted
 
 pytestmark = [
     pytest.mark.faults,

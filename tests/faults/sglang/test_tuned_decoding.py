@@ -7,12 +7,12 @@ import pytest
 
 from tests.faults.sglang.test_engine_faults import engine_of
 from tests.faults.sglang.test_stateful_replay import START_S, everywhere, scheduler, spec_of
-from tests.support.cluster import running
-from tests.support.lenient_timers import lenient_timers
+from tests.support.clients.stream_client import body, watch
+from tests.support.clusters.cluster import running
+from tests.support.clusters.lenient_timers import lenient_timers
+from tests.support.engines.real_engine import need_sglang_1
+from tests.support.inputs.stateful_requests import KINDS, THINKING_KINDS, ask, held, interrupted
 from tests.support.needs import need
-from tests.support.real_engine import need_sglang_1
-from tests.support.stateful_requests import KINDS, THINKING_KINDS, ask, held, interrupted
-from tests.support.stream_client import body, watch
 
 pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.long, pytest.mark.timeout(1800)]
 

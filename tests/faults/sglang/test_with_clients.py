@@ -6,8 +6,8 @@ import subprocess
 import httpx
 import pytest
 
-from tests.support.client_libraries import need_clients, through_a_kill
-from tests.support.real_engine import SGLANG_PYTHON
+from tests.support.clients.client_libraries import need_clients, through_a_kill
+from tests.support.engines.real_engine import SGLANG_PYTHON
 
 pytestmark = [pytest.mark.faults, pytest.mark.sglang, pytest.mark.timeout(1500)]
 

@@ -17,10 +17,10 @@ import pytest
 from infctl.client.connect import ClusterTarget
 from infctl.client.ops.auth_init import init_access
 from infctl.store.roles import Role
-from tests.support.certs import HAVE_OPENSSL, Authority, answering, etcdctl, tls_etcd
-from tests.support.cluster import BIN, Cluster
-from tests.support.etcd import BINARIES
-from tests.support.stream_client import body, until, watch
+from tests.support.clients.stream_client import body, until, watch
+from tests.support.clusters.cluster import BIN, Cluster
+from tests.support.network.certs import HAVE_OPENSSL, Authority, answering, etcdctl, tls_etcd
+from tests.support.store.etcd import BINARIES
 
 pytestmark = [
     pytest.mark.faults,

@@ -13,7 +13,7 @@ from infctl.store.keys import Keys
 from infctl.store.records import EndpointRecord, FaultNotice, GroupSpec, NodeLease, Secret
 from infctl_daemon.node.cluster.leases import SpareLease
 from infctl_daemon.node.cluster.transactions import GroupTransactions, Registration
-from tests.support.etcd import BINARIES, fill, live_cluster, live_etcd, store_on
+from tests.support.store.etcd import BINARIES, fill, live_cluster, live_etcd, store_on
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 KEYS = Keys()

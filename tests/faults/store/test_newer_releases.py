@@ -10,11 +10,11 @@ from infctl.domain.errors import LeaseLost
 from infctl.ports.store import Put
 from infctl_daemon.gateway.journal import compaction
 from infctl_daemon.gateway.journal.leases import KEYS_PER_LEASE
-from tests.support.cluster import BIN, Cluster, running
-from tests.support.etcd import BINARIES, live_etcd, store_on
-from tests.support.storage import make_budget
-from tests.support.stream_client import Seen, body, until, watch
-from tests.support.strict_etcd import strict_etcd
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import BIN, Cluster, running
+from tests.support.store.etcd import BINARIES, live_etcd, store_on
+from tests.support.store.storage import make_budget
+from tests.support.store.strict_etcd import strict_etcd
 
 pytestmark = [pytest.mark.faults, pytest.mark.skipif(not BINARIES, reason="no etcd on this machine")]
 

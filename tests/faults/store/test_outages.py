@@ -18,12 +18,12 @@ from infctl.ports.store import Delete
 from infctl.store.codec import decode
 from infctl.store.intent_records import Hold
 from infctl.store.records import Generation
-from tests.support import noded as nodes
-from tests.support.cluster import Cluster, running
-from tests.support.delayed_proxy import late_proxy
-from tests.support.etcd import BINARIES, fill, live_etcd, store_on
-from tests.support.stream_client import Seen, body, until, watch
-from tests.support.traffic import traffic
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clients.traffic import traffic
+from tests.support.clusters import noded as nodes
+from tests.support.clusters.cluster import Cluster, running
+from tests.support.network.delayed_proxy import late_proxy
+from tests.support.store.etcd import BINARIES, fill, live_etcd, store_on
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 

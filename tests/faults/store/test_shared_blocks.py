@@ -7,9 +7,9 @@ import pytest
 
 from infctl.store.stream_records import PromptRecord, ResponseRecord
 from infctl_daemon.gateway.journal.split_record import split
-from tests.support.etcd import BINARIES, live_etcd, store_on
-from tests.support.storage import make_blocks
-from tests.support.valkey import running_valkey
+from tests.support.store.etcd import BINARIES, live_etcd, store_on
+from tests.support.store.storage import make_blocks
+from tests.support.store.valkey import running_valkey
 
 pytestmark = [pytest.mark.faults, pytest.mark.long, pytest.mark.timeout(600)]
 STEPS = [120_000, *[870] * 19]  # new tokens, of four bytes each

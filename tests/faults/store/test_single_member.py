@@ -14,9 +14,9 @@ from infctl.domain.errors import StoreUnavailable
 from infctl.domain.lease import LeaseState
 from infctl.ports.store import Events, Interrupted, Put
 from infctl.store.lease_keeper import LeaseKeeper
-from tests.support.etcd import BINARIES, Reader, live_etcd, store_on, within
-from tests.support.proxy import proxy_to
-from tests.support.stream_client import PATIENCE, until
+from tests.support.clients.stream_client import PATIENCE, until
+from tests.support.network.proxy import proxy_to
+from tests.support.store.etcd import BINARIES, Reader, live_etcd, store_on, within
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 

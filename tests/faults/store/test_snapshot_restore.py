@@ -20,8 +20,8 @@ from infctl.domain.errors import StoreUnavailable
 from infctl.domain.lease import LeaseState
 from infctl.ports.store import Interrupted
 from infctl.store.lease_keeper import LeaseKeeper
-from tests.support.etcd import BINARIES, ETCDCTL, LiveCluster, Reader, live_cluster, live_etcd, store_on, within
-from tests.support.proxy import proxy_to
+from tests.support.network.proxy import proxy_to
+from tests.support.store.etcd import BINARIES, ETCDCTL, LiveCluster, Reader, live_cluster, live_etcd, store_on, within
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 

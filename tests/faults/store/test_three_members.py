@@ -22,11 +22,11 @@ from infctl.domain.errors import StoreUnavailable
 from infctl.domain.lease import LeaseState
 from infctl.ports.store import Interrupted, Put
 from infctl.store.lease_keeper import LeaseKeeper
-from tests.support.etcd import BINARIES, LiveCluster, LiveEtcd, Reader, live_cluster, live_etcd, store_on, within
-from tests.support.net import free_ports
-from tests.support.numbered_writes import Ledger, ledger_on
-from tests.support.proxy import proxy_to
-from tests.support.stream_client import PATIENCE
+from tests.support.clients.stream_client import PATIENCE
+from tests.support.network.net import free_ports
+from tests.support.network.proxy import proxy_to
+from tests.support.store.etcd import BINARIES, LiveCluster, LiveEtcd, Reader, live_cluster, live_etcd, store_on, within
+from tests.support.store.numbered_writes import Ledger, ledger_on
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 ETCD = BINARIES[-1]

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from infctl.adapters.etcd_server import start_ticks
-from tests.support.command import Run
+from tests.support.processes.command import Run
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 

@@ -10,10 +10,10 @@ import pytest
 
 from infctl.ports.store import KeyValue
 from infctl.store.records import StreamRecord
-from tests.support.cluster import Cluster, running
-from tests.support.etcd import LiveCluster, LiveEtcd
-from tests.support.stream_client import Seen, body, until, watch
-from tests.support.traffic import traffic
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clients.traffic import traffic
+from tests.support.clusters.cluster import Cluster, running
+from tests.support.store.etcd import LiveCluster, LiveEtcd
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 

@@ -11,10 +11,10 @@ import pytest_asyncio
 
 from infctl.ports.store import Delete
 from infctl_daemon.gateway.protocols.responses.ids import request_of_response
-from tests.support.cluster import BIN, running
-from tests.support.lenient_timers import LIMITS, lenient_timers
-from tests.support.stream_client import Seen, body, come_back, until, watch
-from tests.support.valkey import running_valkey
+from tests.support.clients.stream_client import Seen, body, come_back, until, watch
+from tests.support.clusters.cluster import BIN, running
+from tests.support.clusters.lenient_timers import LIMITS, lenient_timers
+from tests.support.store.valkey import running_valkey
 
 pytestmark = [pytest.mark.faults, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(300)]
 

@@ -10,8 +10,8 @@ import pytest
 from infctl.domain.errors import RequestStoreUnavailable
 from infctl.ports.store import Get, Put
 from infctl.store.keys import Keys
-from tests.support.stream_client import until
-from tests.support.valkey import PASSWORD, running_valkey
+from tests.support.clients.stream_client import until
+from tests.support.store.valkey import PASSWORD, running_valkey
 
 pytestmark = [pytest.mark.faults, pytest.mark.long, pytest.mark.timeout(300)]
 KEYS = [Keys().stream(f"s{number}") for number in range(20)]

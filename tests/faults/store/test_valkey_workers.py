@@ -15,10 +15,10 @@ from tests.faults.gateway.test_access import keys
 from tests.faults.gateway.test_storage_budget import SIM, make_large_input, respond
 from tests.faults.node.test_orphans import has as has_requests
 from tests.faults.store.test_valkey import ENDLESS, SYNC, TOKENS, can_journal, start_gateway, start_stream
-from tests.support.cluster import running
-from tests.support.lenient_timers import SHORT_LEASE, lenient_timers
-from tests.support.stream_client import body, come_back, until, watch
-from tests.support.valkey import running_valkey
+from tests.support.clients.stream_client import body, come_back, until, watch
+from tests.support.clusters.cluster import running
+from tests.support.clusters.lenient_timers import SHORT_LEASE, lenient_timers
+from tests.support.store.valkey import running_valkey
 
 pytestmark = [pytest.mark.faults, pytest.mark.long, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(400)]
 

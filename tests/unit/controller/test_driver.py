@@ -13,7 +13,7 @@ from infctl.store.codec import encode
 from infctl.store.controller_records import ControllerPause, Leader
 from infctl.store.intent_records import Intent, IntentStatus
 from infctl.store.records import Drain, FaultNotice, Generation, NodeSpec, PoolSpec
-from tests.support.memory_cluster import K, MemoryCluster, memory_cluster
+from tests.support.fakes.memory_cluster import K, MemoryCluster, memory_cluster
 
 
 async def running(cluster: MemoryCluster, replicas: int) -> None:

@@ -7,7 +7,7 @@ import pytest
 from infctl.store.codec import encode
 from infctl.store.records import PoolSpec
 from infctl_daemon.controller import driver
-from tests.support.memory_cluster import K, memory_cluster
+from tests.support.fakes.memory_cluster import K, memory_cluster
 
 
 async def test_a_stopped_leader_hands_over_without_waiting_for_its_lease(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,7 +10,7 @@ import pytest
 from infctl.domain.errors import StoreUnavailable
 from infctl.ports.store import Compare, Op
 from infctl.store.intent_records import Intent
-from tests.support.memory_cluster import K, MemoryCluster, memory_cluster
+from tests.support.fakes.memory_cluster import K, MemoryCluster, memory_cluster
 
 REPLICAS = 3
 MIN_READY = 2

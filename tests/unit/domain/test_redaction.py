@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 
 from infctl.domain.redaction import GONE, MOST_LINE, Redactor, redact
-from tests.support.long_lines import secret_like_lines
+from tests.support.inputs.long_lines import secret_like_lines
 
 S = "s3cr3t-value-4711"
 

@@ -10,8 +10,8 @@ from pathlib import Path
 from infctl_daemon.gateway.cli import read_arguments
 from infctl_daemon.gateway.main import _follow_sighup
 from infctl_daemon.runtime.sdnotify import Notifier
-from tests.support.in_process import in_process
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
+from tests.support.clusters.in_process import in_process
 
 SETTINGS = "apiVersion: infctl/v1\nkind: GatewayConfig\nendpoints: [http://127.0.0.1:2379]\n"
 

@@ -11,7 +11,7 @@ from infctl.domain.request.events import ErrorType
 from infctl_daemon.gateway.delivery.respond import Responder
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.upstream.poller import Poller
-from tests.support.in_process import in_process
+from tests.support.clusters.in_process import in_process
 from tests.unit.gateway.delivery.test_readers import Reader, context, say, stream_of
 
 

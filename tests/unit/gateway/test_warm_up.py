@@ -8,7 +8,7 @@ import pytest
 
 from infctl.store.records import Secret
 from infctl_daemon.gateway import app
-from tests.support.in_process import in_process
+from tests.support.clusters.in_process import in_process
 from tests.unit.gateway.admin.test_metrics_collector import endpoint
 
 

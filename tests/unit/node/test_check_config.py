@@ -10,7 +10,7 @@ import pytest
 from infctl.config.security.tls_files import VARIABLES
 from infctl_daemon.gateway.main import main as gateway
 from infctl_daemon.node.main import main as noded
-from tests.support.certs import HAVE_OPENSSL, Authority
+from tests.support.network.certs import HAVE_OPENSSL, Authority
 
 Main = Callable[[list[str]], int]
 

@@ -9,7 +9,7 @@ import pytest
 from infctl.domain.errors import StartFailed
 from infctl.store.records import PromptAffixes
 from infctl_daemon.node.launch.tokenizer import SpecialTokens, special_tokens
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
 
 FAKE_SGLANG = """
 import os, time, types

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import container_cases as cases
+from tests.support.processes import container_cases as cases
 
 
 @pytest.mark.parametrize("case", cases.CASES, ids=lambda case: case.__name__)

@@ -17,7 +17,7 @@ from infctl_daemon.engine import roles
 from infctl_daemon.proc import kill, ports, procfs, spawn, threads
 from infctl_daemon.proc.procfs import ProcessId, Stat
 from infctl_daemon.proc.tree import ProcessTree, WatchedProcess
-from tests.support.container_cases import PIDFD_HAS_EXIT_STATUS
+from tests.support.processes.container_cases import PIDFD_HAS_EXIT_STATUS
 
 FAMILY = """
 import os, sys, time

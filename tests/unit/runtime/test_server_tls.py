@@ -11,7 +11,7 @@ import pytest
 
 from infctl_daemon.runtime import log
 from infctl_daemon.runtime.server_tls import ServerTls
-from tests.support.certs import HAVE_OPENSSL, Authority
+from tests.support.network.certs import HAVE_OPENSSL, Authority
 
 
 @pytest.mark.skipif(not HAVE_OPENSSL, reason="openssl is not installed")

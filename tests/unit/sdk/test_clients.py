@@ -26,7 +26,7 @@ from infctl.sdk import (
     Unreachable,
 )
 from infctl.sdk.errors import BY_TYPE
-from tests.support.scripted_gateway import STREAM, Answer, Said, refusal, scripted
+from tests.support.fakes.scripted_gateway import STREAM, Answer, Said, refusal, scripted
 
 SAID = Said("completion", [list(range(40))])
 WHOLE = SAID.text()

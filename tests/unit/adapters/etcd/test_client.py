@@ -15,7 +15,7 @@ from infctl.adapters.etcd.convert import key_range
 from infctl.adapters.etcd.messages import message
 from infctl.domain.errors import ConfigError, StoreUnavailable
 from infctl.ports.store import Alive, Compare, Delete, Events, Get, Interrupted, Put
-from tests.support.fake_etcd import fake_member
+from tests.support.store.fake_etcd import fake_member
 
 pytestmark = pytest.mark.timeout(240)
 

@@ -12,8 +12,8 @@ from infctl.adapters.etcd import EtcdStore
 from infctl.adapters.etcd.messages import message
 from infctl.domain.errors import LeaseLost, StoreError
 from infctl.ports.store import Events, Interrupted, Put
-from tests.support.fake_etcd import FakeMember, fake_member
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
+from tests.support.store.fake_etcd import FakeMember, fake_member
 
 pytestmark = pytest.mark.timeout(240)
 GONE = ("NOT_FOUND", "etcdserver: requested lease not found")

@@ -11,7 +11,7 @@ import pytest
 
 from infctl.client.local.relay import Wire
 from infctl.client.local.wires import Line
-from tests.support.noded import until
+from tests.support.clusters.noded import until
 
 TIMEOUT = 20.0
 QUIET = 0.2  # silence is only ever looked at for so long: a slow machine makes no test fail

@@ -12,7 +12,7 @@ import yaml
 from infctl.cli.entry import run
 from infctl.config.documents.load import load_documents
 from infctl.domain.engine.flags import BREAKS, OURS
-from tests.support import nvml
+from tests.support.gpu import nvml
 
 CPU = f"org/model --device cpu --python {sys.executable}"
 SIM = "org/model --engine sim"

@@ -13,7 +13,7 @@ from infctl.config.security.access import Access, check_access
 from infctl.domain.errors import ConfigError
 from infctl.ports.tls import TlsFiles
 from infctl_daemon.gateway.main import main
-from tests.support.certs import HAVE_OPENSSL, Authority
+from tests.support.network.certs import HAVE_OPENSSL, Authority
 
 HERE = "127.0.0.1"
 EVERYWHERE = "0.0.0.0"

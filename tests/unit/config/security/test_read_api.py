@@ -12,7 +12,7 @@ from infctl.config.security.read_api import ReadApi, check_read_api, host_port, 
 from infctl.domain.errors import ConfigError
 from infctl_daemon.node.api.options import read_api
 from infctl_daemon.node.options import read_arguments
-from tests.support.certs import HAVE_OPENSSL, Authority
+from tests.support.network.certs import HAVE_OPENSSL, Authority
 
 
 def token(folder: Path, text: str = "0123456789abcdef\n", mode: int = 0o600) -> Path:

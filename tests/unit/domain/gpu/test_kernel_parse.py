@@ -9,7 +9,7 @@ import pytest
 from infctl.domain.gpu.kernel.line import KernelLine, LineKind, Severity
 from infctl.domain.gpu.kernel.parse import concerns_gpu, join_lost, parse, parse_message, parse_stream, unescape
 from infctl.domain.gpu.kernel.record import Record, split_record
-from tests.support.kernel_lines import samples, shown
+from tests.support.gpu.kernel_lines import samples, shown
 
 HEAD = "NVRM: Xid (PCI:0000:3b:00): "
 

@@ -14,8 +14,8 @@ from infctl.store.records import EndpointRecord, Secret
 from infctl_daemon.gateway.admin.metrics_collector import GatewayMetricsCollector
 from infctl_daemon.runtime.exposition import MOST_SERIES, metrics_response, written
 from infctl_daemon.runtime.metrics import Catalogue, Family, MetricStore
-from tests.support.in_process import in_process
-from tests.support.promtool import promtool
+from tests.support.clusters.in_process import in_process
+from tests.support.monitoring.promtool import promtool
 
 ODD = 'a "quoted" \\ name\nin two lines'
 TEST = Catalogue("test_")

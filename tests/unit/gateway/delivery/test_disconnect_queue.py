@@ -7,7 +7,7 @@ import time
 from itertools import pairwise
 
 from infctl_daemon.gateway.delivery.disconnect_queue import DisconnectQueue
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
 
 
 async def test_many_who_go_at_once_leave_in_their_order_over_many_turns_of_the_loop() -> None:

@@ -23,7 +23,7 @@ from infctl_daemon.gateway.request.logprobs import Logprobs
 from infctl_daemon.gateway.streams.request_registry import ClientRequest
 from infctl_daemon.gateway.tokenizer.checksum import crc_of
 from infctl_daemon.gateway.upstream.poller import Poller
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
 from tests.unit.gateway.delivery.test_readers import Reader, context, say, stream_of
 
 

@@ -14,7 +14,7 @@ from infctl_daemon.gateway.routing.engine_client import _loads as read_loads
 from infctl_daemon.gateway.routing.engine_load import EngineLoad
 from infctl_daemon.gateway.routing.table import RoutingTable
 from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
 from tests.unit.gateway.delivery.test_readers import context
 
 

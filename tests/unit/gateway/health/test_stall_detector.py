@@ -10,7 +10,7 @@ import pytest
 from infctl.domain.model import Limits
 from infctl_daemon.gateway.health import stall_detector as module
 from infctl_daemon.gateway.health.stall_detector import StallDetector
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
 
 LIMITS = Limits(loads_poll=0.05, stall=0.3, probe=0.1)
 

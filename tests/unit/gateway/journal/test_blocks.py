@@ -10,7 +10,7 @@ from infctl.store.codec import BadRecord, decode
 from infctl.store.keys import Keys
 from infctl.store.stream_records import PromptRecord
 from infctl_daemon.gateway.journal.split_record import split
-from tests.support.storage import make_blocks
+from tests.support.store.storage import make_blocks
 
 KEYS = Keys()
 

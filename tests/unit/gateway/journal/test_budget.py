@@ -9,7 +9,7 @@ from infctl.domain.errors import StoreDenied
 from infctl.store.keys import Keys
 from infctl_daemon.gateway.journal import compaction
 from infctl_daemon.gateway.journal.compaction import Compactor
-from tests.support.storage import make_budget
+from tests.support.store.storage import make_budget
 
 KEYS = Keys()
 

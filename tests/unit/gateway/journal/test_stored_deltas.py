@@ -7,8 +7,8 @@ from infctl_daemon.gateway.journal.prompt_record import restore_jobs
 from infctl_daemon.gateway.journal.token_log import JournalSettings
 from infctl_daemon.gateway.protocols.chat.engine_chat import engine_batch
 from infctl_engine.protocol import Rendered
-from tests.support.storage import make_token_log
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
+from tests.support.store.storage import make_token_log
 from tests.unit.gateway.journal.test_prompt_record import ENDPOINT, stored
 from tests.unit.gateway.journal.test_writer import running
 from tests.unit.gateway.protocols.test_chat_request import chat

@@ -16,8 +16,8 @@ from infctl_daemon.gateway.auth.principal import ANYONE
 from infctl_daemon.gateway.journal import token_log as module
 from infctl_daemon.gateway.journal.token_log import SEGMENT, JournalSettings, TokenLog
 from infctl_daemon.gateway.streams.fence import Fence
-from tests.support.storage import make_token_log
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
+from tests.support.store.storage import make_token_log
 from tests.unit.gateway.journal.test_writer import running
 
 KEYS = Keys()

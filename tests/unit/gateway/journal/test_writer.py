@@ -7,7 +7,7 @@ from infctl.adapters.memory_store import MemoryStore
 from infctl_daemon.gateway.journal import writer as module
 from infctl_daemon.gateway.journal.writer import JournalWriter
 from infctl_daemon.gateway.streams.fence import Fence
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
 
 
 class Counting(MemoryStore):

@@ -18,7 +18,7 @@ from infctl_daemon.gateway.request.generation import GenerationJob
 from infctl_daemon.gateway.request.prepared import ServedVariant
 from infctl_daemon.gateway.request.validation import validate
 from infctl_daemon.gateway.tokenizer.byte_vocab import bytes_of
-from tests.support.field_table import documented_fields
+from tests.support.inputs.field_table import documented_fields
 from tests.unit.gateway.protocols.test_chat_request import ENDPOINT, TOKENIZER, TOOL, USER, chat, forced_schema
 from tests.unit.gateway.tokenizer.test_detokenizer import FALLBACK
 

@@ -11,7 +11,7 @@ from infctl_daemon.gateway.protocols.chat.choice_parser import ChoiceParser
 from infctl_daemon.gateway.protocols.chat.image_parts import ImagePart
 from infctl_daemon.gateway.protocols.messages.request import read_messages
 from infctl_daemon.gateway.protocols.messages.response import BlockEncoder, anthropic_error
-from tests.support.anthropic_events import content_of, events_of
+from tests.support.clients.anthropic_events import content_of, events_of
 from tests.unit.gateway.delivery.test_readers import stream_of
 
 LOOK = {"name": "look", "input_schema": {"type": "object"}}

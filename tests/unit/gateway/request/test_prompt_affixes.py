@@ -7,7 +7,7 @@ from tokenizers import Tokenizer, models, processors
 from infctl.store.records import PromptAffixes, Secret
 from infctl_daemon.gateway.request.tokenize import LONG, encode, encode_within
 from infctl_daemon.gateway.routing.variants import Variants
-from tests.support.in_process import in_process
+from tests.support.clusters.in_process import in_process
 from tests.unit.gateway.admin.test_metrics_collector import endpoint
 
 

@@ -24,7 +24,7 @@ from infctl_daemon.gateway.resume.peers import PeerKey, Peers
 from infctl_daemon.gateway.server.listener import Listener
 from infctl_daemon.runtime.client_tls import is_refusal
 from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
-from tests.support.certs import HAVE_OPENSSL, Authority
+from tests.support.network.certs import HAVE_OPENSSL, Authority
 
 pytestmark = [
     pytest.mark.skipif(not HAVE_OPENSSL, reason="openssl is not installed"),

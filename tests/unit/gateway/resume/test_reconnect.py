@@ -33,7 +33,7 @@ from infctl_daemon.gateway.resume.peers import Peers
 from infctl_daemon.gateway.resume.stored_request import StoredChoice
 from infctl_daemon.gateway.resume.takeover import Takeover
 from infctl_daemon.gateway.streams.request_registry import ClientRequest
-from tests.support.in_process import in_process
+from tests.support.clusters.in_process import in_process
 from tests.unit.gateway.delivery.test_readers import BUNDLE, Reader, context, say, stream_of
 from tests.unit.gateway.journal.test_prompt_record import ENDPOINT, stored
 from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER, ids_of

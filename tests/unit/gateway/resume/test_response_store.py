@@ -14,8 +14,8 @@ from infctl_daemon.gateway.auth.principal import Principal
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.resume import response_store
 from infctl_daemon.gateway.resume.response_store import ResponseDeleted, ResponseSettings, ResponseStore
-from tests.support.in_process import in_process
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
+from tests.support.clusters.in_process import in_process
 
 pytestmark = pytest.mark.asyncio
 

@@ -14,8 +14,8 @@ from infctl_daemon.gateway.journal.token_log import JournalSettings
 from infctl_daemon.gateway.request.logprobs import Logprobs
 from infctl_daemon.gateway.resume.stored_request import StoredRequest, read_stored, wanted
 from infctl_daemon.gateway.streams.fence import Fence
-from tests.support.storage import make_token_log
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
+from tests.support.store.storage import make_token_log
 from tests.unit.gateway.journal.test_writer import running
 from tests.unit.gateway.request.test_logprobs import meta, take
 

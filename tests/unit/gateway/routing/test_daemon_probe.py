@@ -27,9 +27,9 @@ from infctl_daemon.gateway.routing.daemon_probe import DaemonProbe, ProbeResult
 from infctl_daemon.gateway.routing.lease_grace import LeaseGrace
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
-from tests.support.certs import HAVE_OPENSSL, Authority
-from tests.support.readapi import serving
-from tests.support.stream_client import until
+from tests.support.clients.readapi import serving
+from tests.support.clients.stream_client import until
+from tests.support.network.certs import HAVE_OPENSSL, Authority
 
 KEYS = Keys()
 LAUNCH = "a-abcdefgh"

@@ -13,7 +13,7 @@ from infctl.store.records import EndpointRecord
 from infctl_daemon.gateway.metrics import KV_UPDATES
 from infctl_daemon.gateway.routing.kv_feed import START
 from infctl_daemon.node.launch import kv_feed
-from tests.support.in_process import in_process
+from tests.support.clusters.in_process import in_process
 
 IDS = list(range(1000, 1512))
 RECORD = EndpointRecord(

@@ -23,7 +23,7 @@ from infctl_daemon.gateway.routing.snapshot import Snapshot, SnapshotFile, Snaps
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.server.readiness import readiness
 from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
 
 KEYS = Keys()
 

@@ -20,7 +20,7 @@ from infctl_daemon.gateway.routing import lease_grace as grace_module
 from infctl_daemon.gateway.routing.lease_grace import LeaseGrace, Liveness, UnverifiedLaunches
 from infctl_daemon.gateway.routing.watcher import RoutingWatcher
 from infctl_daemon.gateway.tokenizer.cache import TokenizerCache
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
 
 KEYS = Keys()
 

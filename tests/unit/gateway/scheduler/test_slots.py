@@ -8,7 +8,7 @@ from infctl.domain.routing.admission import RANK, Priority
 from infctl.domain.routing.peer_load import PeerLoad
 from infctl.domain.routing.slots import Demand
 from infctl.store.records import EndpointRecord, Secret
-from tests.support.in_process import in_process
+from tests.support.clusters.in_process import in_process
 
 BATCH = RANK[Priority.BATCH]
 IDLE_PEER = PeerLoad(gateways=2)

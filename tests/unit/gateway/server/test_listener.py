@@ -14,7 +14,7 @@ from aiohttp import web
 from infctl_daemon.gateway.server.listener import ACCEPTORS, Listener
 from infctl_daemon.gateway.upstream.request import address
 from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
 
 
 class Echo(asyncio.Protocol):

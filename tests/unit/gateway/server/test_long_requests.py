@@ -19,8 +19,8 @@ from infctl_daemon.gateway.delivery.respond import ResumeOptions
 from infctl_daemon.gateway.journal.renewal import RENEW_AFTER, idempotency_key
 from infctl_daemon.gateway.resume import peers
 from infctl_daemon.gateway.resume.stored_request import read_stored, wanted
-from tests.support.in_process import in_process, with_engine
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
+from tests.support.clusters.in_process import in_process, with_engine
 from tests.unit.gateway.admin.test_metrics_collector import endpoint
 from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER
 

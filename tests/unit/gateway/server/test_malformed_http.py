@@ -16,8 +16,8 @@ from aiohttp import web
 from infctl_daemon.gateway.server.listener import Listener
 from infctl_daemon.gateway.upstream.request import address
 from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
-from tests.support.in_process import in_process
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
+from tests.support.clusters.in_process import in_process
 
 SECRET = b'{"prompt": "between you and me"}'
 HEALTH = b"GET /health HTTP/1.1\r\nhost: a\r\n"

@@ -18,8 +18,8 @@ from infctl.config.origin import origin
 from infctl.config.security.access import Access
 from infctl.store.records import PoolSpec, Secret
 from infctl_daemon.gateway.server.unserved import UNSERVED
-from tests.support.in_process import in_process
-from tests.support.real_engine import SGLANG_PYTHON
+from tests.support.clusters.in_process import in_process
+from tests.support.engines.real_engine import SGLANG_PYTHON
 from tests.unit.gateway.admin.test_metrics_collector import endpoint
 from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER
 

@@ -11,8 +11,8 @@ from infctl_daemon.gateway.protocols.generate.request import read_generate
 from infctl_daemon.gateway.request.context import BODY
 from infctl_daemon.gateway.server import pipeline as module
 from infctl_daemon.gateway.server.model_names import ResolvedModel
-from tests.support.in_process import with_engine
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
+from tests.support.clusters.in_process import with_engine
 from tests.unit.gateway.admin.test_metrics_collector import endpoint
 from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER
 

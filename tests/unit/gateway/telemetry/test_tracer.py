@@ -30,9 +30,9 @@ from infctl_daemon.gateway.telemetry.spans import Span, attempt_span
 from infctl_daemon.gateway.telemetry.tracer import Tracer
 from infctl_daemon.runtime import otlp
 from infctl_daemon.runtime.otlp import OtlpExporter
-from tests.support.collector import Collector
-from tests.support.in_process import with_engine
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
+from tests.support.clusters.in_process import with_engine
+from tests.support.monitoring.collector import Collector
 from tests.unit.gateway.admin.test_metrics_collector import endpoint
 from tests.unit.gateway.delivery.test_readers import ASKED, PROMPT
 from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER

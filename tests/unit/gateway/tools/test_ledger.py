@@ -31,8 +31,8 @@ from infctl.sdk import (
 )
 from infctl.sdk.session import StreamRequest, StreamSession
 from infctl_daemon.gateway.tools.space import ToolSettings
-from tests.support.in_process import in_process
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
+from tests.support.clusters.in_process import in_process
 
 CLAIM = {"name": "pay", "arguments": {"invoice": 1}}
 

@@ -27,7 +27,7 @@ from infctl_daemon.gateway.upstream.connection import ConnectionEnd, EngineConne
 from infctl_daemon.gateway.upstream.frames import CumulativeReader
 from infctl_daemon.gateway.upstream.request import http_request
 from infctl_daemon.runtime import log
-from tests.support.certs import HAVE_OPENSSL, Authority
+from tests.support.network.certs import HAVE_OPENSSL, Authority
 
 needs_openssl = pytest.mark.skipif(not HAVE_OPENSSL, reason="openssl is not installed")
 HERE = "127.0.0.1"

@@ -5,7 +5,7 @@ import socket
 from contextlib import asynccontextmanager
 
 from infctl_daemon.gateway.upstream.poller import BATCH_DIVISOR, CACHE_BYTES, MIN_BATCH, Poller
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
 
 
 class Ear(asyncio.Protocol):

@@ -11,7 +11,7 @@ from infctl_daemon.gateway.upstream.frames import CumulativeReader
 from infctl_daemon.gateway.upstream.poller import Poller
 from infctl_daemon.gateway.upstream.pool import ConnectionPool
 from infctl_daemon.gateway.upstream.request import http_request
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
 from tests.unit.gateway.delivery.test_fast_path import chunk
 from tests.unit.gateway.upstream.test_connection import HEAD, Listener, frame
 

@@ -10,7 +10,7 @@ from infctl.domain.gpu.events import LineSeen, RecordsLost
 from infctl_daemon.gpu.kernel.pipeline import LogPipeline
 from infctl_daemon.gpu.kernel.position import Position
 from infctl_daemon.runtime import log as logs
-from tests.support.kernel_log import concerns, parse, raw, split, xid
+from tests.support.gpu.kernel_log import concerns, parse, raw, split, xid
 
 
 class Fed(LogPipeline):

@@ -11,7 +11,7 @@ import pytest
 
 from infctl_daemon.gpu.kernel.position import Position, PositionWriter, read_position
 from infctl_daemon.runtime import log as logs
-from tests.support.kernel_log import until
+from tests.support.gpu.kernel_log import until
 
 LOG = logs.get("test")
 

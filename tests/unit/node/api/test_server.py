@@ -22,9 +22,9 @@ from infctl_daemon.node.api import logs as api_logs
 from infctl_daemon.node.api import routes as api_routes
 from infctl_daemon.node.api import server as server_module
 from infctl_daemon.proc.exit_records import ExitRecord
-from tests.support.certs import HAVE_OPENSSL, Authority
-from tests.support.readapi import KEY, LAUNCH, OLD, OLD_KEY, Daemon, Loop, ask, ended, serving
-from tests.support.stream_client import until
+from tests.support.clients.readapi import KEY, LAUNCH, OLD, OLD_KEY, Daemon, Loop, ask, ended, serving
+from tests.support.clients.stream_client import until
+from tests.support.network.certs import HAVE_OPENSSL, Authority
 
 
 async def test_a_token_is_asked_of_everything_but_health_and_whether_a_launch_serves(tmp_path: Path) -> None:

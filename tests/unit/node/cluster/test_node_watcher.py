@@ -20,7 +20,7 @@ from infctl.store.records import GroupSpec, Host, LaunchPlan, LaunchRecord, Pool
 from infctl_daemon.node.cluster import node_watcher
 from infctl_daemon.node.cluster.node_watcher import NodeWatcher
 from infctl_daemon.node.cluster.relay import NotificationRelay
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
 
 K = Keys("t")
 LOG = structlog.get_logger()

@@ -15,7 +15,7 @@ from infctl.store.keys import Keys
 from infctl.store.records import FaultNotice, LaunchRecord, RankPart
 from infctl_daemon.node.cluster import rank_keys
 from infctl_daemon.node.cluster.rank_keys import RankKeys
-from tests.support.noded import until
+from tests.support.clusters.noded import until
 
 KEYS = Keys("default")
 ONE = "g-aaaaaaaa"

@@ -17,7 +17,7 @@ from infctl_daemon.node.gpu import drain as gpu_drain
 from infctl_daemon.node.gpu.actions import GpuActions
 from infctl_daemon.node.gpu.assignments import GpuAssignment, GpuAssignments
 from infctl_daemon.node.launch import hosts
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
 
 A = "00000000:18:00"
 B = "00000000:2a:00"

@@ -25,7 +25,7 @@ from infctl_daemon.node.gpu import watch as gpu_watch
 from infctl_daemon.node.gpu.findings_store import StoredFindings
 from infctl_daemon.node.gpu.watch import GpuWatch
 from infctl_daemon.proc import procfs
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
 
 A = "00000000:18:00"
 B = "00000000:2a:00"

@@ -20,7 +20,7 @@ from infctl.store.records import StreamRecord
 from infctl_daemon.node.groups import orphans as room
 from infctl_daemon.node.groups.orphans import OrphanReaper
 from infctl_daemon.proc.procfs import loopback_id
-from tests.support.stream_client import until
+from tests.support.clients.stream_client import until
 
 STREAM = "r" + "a" * 26
 LAUNCH = "a-22222222"

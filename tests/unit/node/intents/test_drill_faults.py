@@ -34,7 +34,7 @@ from infctl_daemon.proc.procfs import ProcessId
 from infctl_daemon.proc.state_file import StateFile
 from infctl_daemon.proc.tree import WatchedProcess
 from infctl_daemon.runtime.log import get
-from tests.support.noded import until
+from tests.support.clusters.noded import until
 
 K = Keys()
 PCI = sample_of(1, 0.0).gpus[0].pci

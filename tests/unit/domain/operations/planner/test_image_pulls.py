@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from infctl.domain.operations.planner.actions import Drain
-from tests.support.model_cluster import ModelCluster, Template, node, role
+from tests.support.fakes.model_cluster import ModelCluster, Template, node, role
 
 
 @pytest.mark.parametrize(("is_pulling", "state"), [(True, "progressing"), (False, "reverted")])

@@ -12,7 +12,7 @@ from infctl.domain.operations.planner.cluster import Cluster, Gpu, Group, Host, 
 from infctl.domain.operations.planner.placement import MAX_REASONS
 from infctl.domain.operations.planner.plan import plan
 from infctl.domain.operations.planner.timers import Memory
-from tests.support.model_cluster import ModelCluster, Template, node, role
+from tests.support.fakes.model_cluster import ModelCluster, Template, node, role
 
 
 def placed(cluster: ModelCluster) -> list[list[tuple[str, list[str]]]]:

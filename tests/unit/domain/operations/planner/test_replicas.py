@@ -11,7 +11,7 @@ from infctl.domain.operations.planner.cluster import Cluster, DrainedBy, Group, 
 from infctl.domain.operations.planner.plan import plan
 from infctl.domain.operations.planner.spec import Autoscale, RoleSpec
 from infctl.domain.operations.planner.timers import Memory
-from tests.support.model_cluster import ModelCluster, Template, node, role
+from tests.support.fakes.model_cluster import ModelCluster, Template, node, role
 
 
 def running(spec: RoleSpec, nodes: str = "abc", gpus: int = 1, **settings) -> ModelCluster:

@@ -1,0 +1,21 @@
+"""Long timers for clusters in which a pause caused by a busy machine must not count as a fault."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+from tests.support.clusters.cluster import BIN
+
+LIMITS = {"stallSeconds": 20, "leaseTtlSeconds": 40}
+SHORT_LEASE = {"stallSeconds": 9, "leaseTtlSeconds": 10}  # for a test that waits for a lease to expire
+
+
+def lenient_timers(folder: Path, limits: dict[str, float] = LIMITS, **node: object) -> dict[str, Any]:
+    """What `running` is to be given beside the rest; `node`: more of node.yaml."""
+    head = {"apiVersion": "infctl/v1", "limits": limits}
+    (folder / "node.yaml").write_text(json.dumps({**head, "kind": "NodeConfig", **node}))
+    (folder / "gateway.yaml").write_text(json.dumps({**head, "kind": "GatewayConfig"}))
+    gateway = (str(BIN / "infctl-gateway"), "--config", str(folder / "gateway.yaml"))
+    return {"daemon": ("--config", str(folder / "node.yaml")), "gateway": gateway}

@@ -1,0 +1,32 @@
+"""Waits for a group's standby launch and its processes."""
+
+from __future__ import annotations
+
+import psutil
+
+from infctl.store.records import StandbyStatus
+from tests.support.clients.stream_client import until
+from tests.support.clusters.cluster import Cluster, _runs
+
+
+async def wait_standby(
+    cluster: Cluster, group: str, phase: str = "waiting", after: StandbyStatus | None = None
+) -> StandbyStatus:
+    async def find() -> StandbyStatus | None:
+        standby = (await cluster.status(group)).standby
+        return standby if standby and standby.phase == phase and standby != after else None
+
+    await cluster.tree(group)  # until the status has caught up with the endpoint
+    return await until(find, 90, f"the standby is {phase}")
+
+
+def process_tree(standby: StandbyStatus) -> list[psutil.Process]:
+    main = psutil.Process(standby.pid)
+    return [main, *main.children()]
+
+
+async def wait_gone(processes: list[psutil.Process]) -> None:
+    async def are_gone() -> bool:
+        return not any(_runs(process.pid) for process in processes)
+
+    await until(are_gone, 60, "the standby's processes are gone")

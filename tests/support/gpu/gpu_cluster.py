@@ -1,0 +1,155 @@
+"""Helpers for a cluster whose daemon monitors GPUs: GPU states, events and daemon restarts."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from infctl.ports.store import Delete
+from infctl.store.codec import decode
+from infctl.store.gpu_records import GpuRecord
+from infctl.store.records import EventRecord, NodeLease, NodeStatus
+from tests.support.clients.readapi import address, ask
+from tests.support.clients.stream_client import Seen, body, until, watch
+from tests.support.clusters.cluster import Cluster
+from tests.support.clusters.lenient_timers import lenient_timers
+from tests.support.gpu.gpus import FakeGpus
+
+FAST = ("--sim-decode-seconds", "0.02")
+SPEC: dict[str, Any] = {
+    "restart": {"firstDelaySeconds": 0.3, "maxDelaySeconds": 0.3, "attempts": 1000},
+    "drain": {"handOverSeconds": 5.0, "deadlineSeconds": 30.0, "killGraceSeconds": 4.0},
+}
+
+
+def watching(folder: Path, gpus: FakeGpus) -> dict[str, Any]:
+    """Return the arguments of `running` for a daemon that watches these GPUs, with lenient timers."""
+    return {**lenient_timers(folder, gpu=gpus.config()["gpu"]), "daemon_env": gpus.nvml.env}
+
+
+async def gpus_of(cluster: Cluster) -> list[GpuRecord]:
+    status = await cluster.one(cluster.keys.node_status("n1"), NodeStatus)
+    assert status is None or isinstance(status, NodeStatus)
+    return status.gpus if status else []
+
+
+async def gpu_at(cluster: Cluster, index: int) -> GpuRecord | None:
+    return next((one for one in await gpus_of(cluster) if one.index == index), None)
+
+
+async def gpu_is(cluster: Cluster, index: int, state: str, seconds: float = 15.0) -> GpuRecord:
+    async def look() -> GpuRecord | None:
+        found = await gpu_at(cluster, index)
+        return found if found is not None and found.state == state else None
+
+    found: GpuRecord = await until(look, seconds, f"GPU {index} is {state}")
+    return found
+
+
+async def start(cluster: Cluster, tokens: int, at: int, group: str) -> tuple[Seen, asyncio.Task[Seen]]:
+    """A stream on `group` that has put out at least `at` tokens."""
+    seen = Seen()
+    task = asyncio.create_task(watch(cluster.url, body(tokens=tokens), seen, group=group))
+    await until(lambda: len(seen.ids) >= at or task.done(), 20, f"{at} tokens")
+    return seen, task
+
+
+async def ended(cluster: Cluster, launch: str) -> str:
+    """The reason of the launch's notice."""
+
+    async def look() -> str:
+        return next((notice.reason for notice in await cluster.faults() if notice.launch == launch), "")
+
+    reason: str = await until(look, 20, f"{launch} is ended")
+    return reason
+
+
+async def says(cluster: Cluster, group: str, *words: str, seconds: float = 15.0) -> str:
+    """The message of the group's status, once all the words are in it."""
+
+    async def look() -> str:
+        if await cluster.store.get(cluster.keys.group_status(group)) is None:
+            return ""
+        message = (await cluster.status(group)).message
+        return message if all(word in message for word in words) else ""
+
+    message: str = await until(look, seconds, f"{group} says {words}")
+    return message
+
+
+async def told(cluster: Cluster, fault: str) -> list[EventRecord]:
+    return [event for event in await cluster.events() if event.fault_id == fault]
+
+
+async def heard(cluster: Cluster) -> str:
+    """The daemon's address, once it is ready; the daemon is there then, and reads the kernel log."""
+    url = await address(cluster.store, cluster.keys)
+
+    async def ready() -> bool:
+        return (await ask(f"{url}/ready"))[0] == 200
+
+    await until(ready, 20, "the daemon is ready")
+    return url
+
+
+async def looked(cluster: Cluster) -> None:
+    """The daemon has looked at its GPUs from now on: at the next look it may have been in the middle already."""
+    url = await address(cluster.store, cluster.keys)
+    for _ in range(2):
+        before = (await ask(f"{url}/v1/gpus"))[1]["sampled_at"]
+
+        async def again(before: str = before) -> bool:
+            return bool((await ask(f"{url}/v1/gpus"))[1]["sampled_at"] != before)
+
+        await until(again, 20, "another look at the GPUs")
+
+
+async def kill_daemon(cluster: Cluster) -> str:
+    """SIGKILL; its address, which the next daemon will not have."""
+    url = await address(cluster.store, cluster.keys)
+    cluster.processes["noded"].kill()
+    await asyncio.to_thread(cluster.processes["noded"].wait, 10)
+    return url
+
+
+async def next_daemon(cluster: Cluster, before: str) -> str:
+    """Start the daemon again; its log of the new life, so far, once it is ready."""
+    said = len(cluster.log("noded"))
+    cluster.start_daemon()
+
+    async def back() -> bool:
+        kv = await cluster.store.get(cluster.keys.node_lease("n1"))
+        return kv is not None and decode(NodeLease, kv.value).address not in ("", before)
+
+    await until(back, 30, "the next daemon is there")
+    await heard(cluster)
+    return cluster.log("noded")[said:]
+
+
+@contextlib.asynccontextmanager
+async def extra(cluster: Cluster, name: str, *given: int | str) -> AsyncIterator[None]:
+    """One more group, on these GPUs."""
+    try:
+        await give(cluster, name, given)
+        yield
+    finally:
+        await cluster.store.txn([], [Delete(cluster.keys.group_spec(name))])
+
+        async def away() -> bool:
+            return await cluster.endpoint(name) is None
+
+        await until(away, 20, f"{name} is gone")
+
+
+async def give(cluster: Cluster, name: str, given: Sequence[int | str]) -> None:
+    await cluster.apply_groups([name], tp=len(given), sim=FAST, gpus={name: list(given)}, **SPEC)
+
+
+async def shown(cluster: Cluster, *words: str) -> str:
+    """What the command prints, which has to go well."""
+    code, out, err = await cluster.cli(*words)
+    assert code == 0, f"{words}: {code} {out}{err}"
+    return out

@@ -1,0 +1,32 @@
+"""Run nginx with its default proxy settings on loopback, from the cache that `make nginx` fills."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+from tests.support.clients.stream_client import until
+from tests.support.needs import need
+from tests.support.network.net import free_ports
+
+NGINX = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "infctl/nginx/usr/sbin/nginx"
+
+
+@asynccontextmanager
+async def nginx(folder, upstream):
+    """Yield the URL of a proxy for `upstream`. All settings but `proxy_pass` only keep its files in `folder`."""
+    need("" if NGINX.exists() else "no nginx here: make nginx fetches it")
+    (port,) = free_ports(1)
+    paths = "".join(f"{name}_temp_path {folder}/tmp; " for name in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
+    server = f"server {{ listen 127.0.0.1:{port}; location / {{ proxy_pass {upstream}; }} }}"
+    main = f"daemon off; master_process off; pid {folder}/pid; events {{}}"
+    (config := folder / "nginx.conf").write_text(f"{main} http {{ access_log off; {paths}{server} }}")
+    process = await asyncio.create_subprocess_exec(NGINX, "-e", "stderr", "-c", config)
+    try:
+        await until((folder / "pid").exists, 30, "nginx listens")
+        yield f"http://127.0.0.1:{port}"
+    finally:
+        process.kill()
+        await process.wait()
