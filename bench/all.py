@@ -26,10 +26,25 @@ SECONDS = 90.0
 AT_ONCE = 3
 TAIL = 2000  # characters of stderr to report
 # shortest first, so that most of them run even on a slow machine
-EACH = ("frames", "gateway", "sim_frames", "planner", "start", "bursts", "cli", "journal", "metrics", "scale", "gpu",
-        "takeover", "streams", "recovery --only ranks", "recovery --only crowd", "targets",
-        "long_lines", "overload", "routing", "oversized", "noded", "tui", "store", "serve",
-        "standby", "request_cost", "workers")  # fmt: skip
+EACH = (
+    "frames",
+    "gateway",
+    "planner",
+    "metrics",
+    "scale",
+    "gpu",
+    "recovery --only ranks",
+    "recovery --only crowd",
+    "targets",
+    "routing",
+    "oversized",
+    "noded",
+    "tui",
+    "serve",
+    "standby",
+    "request_cost",
+    "workers",
+)
 EXCEPTION = re.compile(r"^[\w.]*(Error|Exception|Interrupt)\b")  # the last line of a traceback
 # errors that indicate a bug, unless they are about None, which may be a result that came too late
 BUGS = ("ImportError", "ModuleNotFoundError", "SyntaxError", "NameError", "UnboundLocalError", "AttributeError",

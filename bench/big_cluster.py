@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from bench.cli import record as stream_record
 from infctl.store.codec import Record
 from infctl.store.gateway_records import GatewayRecord, LaunchLoad
 from infctl.store.gpu_records import GpuRecord
@@ -172,3 +171,35 @@ def event(k: Keys, n: int) -> tuple[str, Record]:
                         reason="process-exited", fault_id="f1", message="stream resumed",
                         fields={"frozen_ms": 80 + n % 40, "replayed_tokens": 900})  # fmt: skip
     return k.event(f"e{n:08}"), moved
+
+
+def stream_record(number: int, at: str) -> StreamRecord:
+    """Build a stream record as a gateway writes it at the first token."""
+    stream = f"r{number:026d}".translate(str.maketrans("0189", "abcd"))
+    group = f"g{number % 40:02}"
+    return StreamRecord(
+        stream=stream,
+        owner=f"gw{number % 4}",
+        owner_url="http://10.0.0.1:8080",
+        owner_peer="http://10.0.0.1:43210",
+        term=1,
+        attempt=1,
+        state="DECODING",
+        model="llama",
+        contract="continuable",
+        contract_reason="endpoint-not-deterministic",
+        rid=f"{stream}-000100011234",
+        group=group,
+        launch=f"{group}-abcdefgh",
+        revision="4f2a" * 16,
+        tokenizer_digest="9b1c" * 16,
+        prompt_tokens=900 + number % 100,
+        committed=1,
+        principal=f"team-{number % 7}",
+        incarnation=4660,
+        journal="interval",
+        chain=[(1, 1)],
+        started_at=at,
+        updated_at=at,
+        deadline_at=at,
+    )

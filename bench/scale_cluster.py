@@ -22,7 +22,6 @@ from msgspec import structs
 
 from bench import big_cluster
 from bench.big_cluster import Size
-from bench.cli import record
 from infctl.adapters.etcd import EtcdStore
 from infctl.ports.store import Put
 from infctl.store import stamp
@@ -82,7 +81,11 @@ class Gateway:
         now = stamp.now_text()
         launch = big_cluster.launch_of(group)
         made = structs.replace(
-            record(number, now), owner=f"gw{self._number}", group=f"g{group:04}", launch=launch, state="PREFILLING"
+            big_cluster.stream_record(number, now),
+            owner=f"gw{self._number}",
+            group=f"g{group:04}",
+            launch=launch,
+            state="PREFILLING",
         )
         fence = Fence(self._keys.stream(made.stream), made.owner, made.incarnation, 1, lambda term: None)
         self._write(made, fence)
