@@ -1,0 +1,28 @@
+"""The benchmarks behind docs/performance.md, by the name that `python -m bench.run` takes."""
+
+MODULES = {
+    "agent_sessions": "bench.recovery.agent_sessions",
+    "all": "bench.all",
+    "chat_layer": "bench.engine.chat_layer",
+    "embeddings": "bench.engine.embeddings",
+    "frames": "bench.gateway.frames",
+    "gateway": "bench.gateway.overhead",
+    "gpu": "bench.node.gpu",
+    "journal_roles": "bench.cluster.journal_roles",
+    "kv_read": "bench.engine.kv_read",
+    "kv_store": "bench.engine.kv_store",
+    "metrics": "bench.gateway.metrics",
+    "noded": "bench.node.noded",
+    "oversized": "bench.gateway.oversized",
+    "planner": "bench.cluster.planner",
+    "plugin": "bench.engine.plugin",
+    "recovery": "bench.recovery.gaps",
+    "request_cost": "bench.gateway.request_cost",
+    "routing": "bench.routing.comparison",
+    "scale": "bench.cluster.scale",
+    "serve": "bench.engine.serve",
+    "standby": "bench.engine.standby",
+    "targets": "bench.targets",
+    "tui": "bench.cluster.tui",
+    "workers": "bench.gateway.workers",
+}

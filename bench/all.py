@@ -20,7 +20,8 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from bench.report import make_report
+from bench import MODULES
+from bench.harness.report import make_report
 
 SECONDS = 90.0
 AT_ONCE = 3
@@ -62,7 +63,7 @@ async def run(args: list[str], *, quick: bool) -> dict[str, Any]:
 async def _one(name: str, places: asyncio.Semaphore, until: float) -> dict[str, Any]:
     async with places:
         if time.monotonic() > until:
-            importlib.import_module(f"bench.{name.split()[0]}")  # at least check that it imports
+            importlib.import_module(MODULES[name.split()[0]])  # at least check that it imports
             return {"state": "no time left"}
         began = time.monotonic()
         command = (sys.executable, "-m", "bench.run", *name.split(), "--quick", "--json")

@@ -11,7 +11,8 @@ import json
 import sys
 from typing import Any
 
-from bench.report import plain
+from bench import MODULES
+from bench.harness.report import plain
 
 USAGE = """\
 usage: python -m bench.run NAME [--quick] [--json] [OPTIONS]
@@ -20,40 +21,14 @@ usage: python -m bench.run NAME [--quick] [--json] [OPTIONS]
   --json   print the report as one JSON object
   --help   after NAME: describe that benchmark and its options
 """
-NAMES = (
-    "agent_sessions",
-    "all",
-    "chat_layer",
-    "embeddings",
-    "frames",
-    "gateway",
-    "gpu",
-    "kv_read",
-    "kv_store",
-    "journal_roles",
-    "metrics",
-    "noded",
-    "oversized",
-    "planner",
-    "plugin",
-    "recovery",
-    "request_cost",
-    "routing",
-    "scale",
-    "serve",
-    "standby",
-    "targets",
-    "tui",
-    "workers",
-)
 
 
 def main(argv: list[str]) -> int:
     names = [a for a in argv if not a.startswith("-")]
-    if not names or names[0] not in NAMES:
-        print(f"{USAGE}\nbenchmarks: {', '.join(NAMES)}", file=sys.stderr)
+    if not names or names[0] not in MODULES:
+        print(f"{USAGE}\nbenchmarks: {', '.join(MODULES)}", file=sys.stderr)
         return 0 if argv in ([], ["--help"], ["-h"]) else 2
-    module = importlib.import_module(f"bench.{names[0]}")
+    module = importlib.import_module(MODULES[names[0]])
     if "--help" in argv or "-h" in argv:
         print(module.__doc__)
         return 0

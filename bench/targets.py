@@ -10,7 +10,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from bench import frames, gateway, recovery_vs_dynamo, steal_time, verdict
+from bench.gateway import frames
+from bench.gateway import overhead as gateway
+from bench.harness import steal_time, verdict
+from bench.recovery import vs_dynamo as recovery_vs_dynamo
 
 MANY = ["--streams", "1000", "--only", "infctl,sglang_router,smg", "--turns", "15", "--seconds", "4", "--probing", "0"]
 

@@ -13,7 +13,7 @@ import httpx
 import pytest
 
 from infctl_daemon.engine.sim import argv
-from infctl_daemon.engine.sim.faults import parse
+from infctl_daemon.engine.sim.api.faults import parse
 from infctl_daemon.proc import procfs
 from tests.conformance.sims import BODY, GREEDY, Sim, Start, launch, wait_gone, wait_ready
 from tests.support.clients.stream_client import until

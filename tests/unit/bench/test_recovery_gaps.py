@@ -2,8 +2,8 @@
 
 import pytest
 
-from bench.arrivals import MORE, pause
-from bench.curve import Replay, curve, drawn
+from bench.recovery.arrivals import MORE, pause
+from bench.recovery.curve import Replay, curve, drawn
 
 
 def steps(first, step, count):

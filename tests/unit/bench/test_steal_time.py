@@ -5,8 +5,8 @@ import time
 from itertools import count
 from types import SimpleNamespace
 
-from bench import gateway
-from bench.steal_time import StealFilter, Ticks, line, ticks
+from bench.gateway import overhead as gateway
+from bench.harness.steal_time import StealFilter, Ticks, line, ticks
 
 BEFORE = Ticks(stolen=500, all=10_000)
 QUIET = Ticks(510, 11_000)

@@ -2,8 +2,9 @@
 
 import pytest
 
-from bench import gateway, targets
-from bench.verdict import interval, judge, lines
+from bench import targets
+from bench.gateway import overhead as gateway
+from bench.harness.verdict import interval, judge, lines
 
 
 @pytest.mark.parametrize(("count", "ranks"), [(1, None), (4, None), (5, (1, 5)), (15, (4, 12)), (30, (11, 20))])

@@ -14,8 +14,8 @@ import signal
 
 from aiohttp import web
 
-from infctl_daemon.engine.sim.faults import Faults, parse
-from infctl_daemon.engine.sim.listener import Listener, serve_admin
+from infctl_daemon.engine.sim.api.faults import Faults, parse
+from infctl_daemon.engine.sim.api.listener import Listener, serve_admin
 from infctl_daemon.engine.sim.tree import Tree
 
 log = logging.getLogger("sim")

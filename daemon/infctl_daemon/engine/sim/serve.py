@@ -11,17 +11,17 @@ from pathlib import Path
 
 from tokenizers import Tokenizer
 
-from infctl_daemon.engine.sim.engine import Engine
-from infctl_daemon.engine.sim.faults import Faults, parse
-from infctl_daemon.engine.sim.http import HttpApi, Status
+from infctl_daemon.engine.sim.api.engine import Engine
+from infctl_daemon.engine.sim.api.faults import Faults, parse
+from infctl_daemon.engine.sim.api.http import HttpApi, Status
+from infctl_daemon.engine.sim.api.kv_transfer import KvTransfer
+from infctl_daemon.engine.sim.api.listener import Listener, serve_admin
+from infctl_daemon.engine.sim.api.stream import Whole
+from infctl_daemon.engine.sim.api.validation import one_token
 from infctl_daemon.engine.sim.ipc import PeerGone
-from infctl_daemon.engine.sim.kv_transfer import KvTransfer
-from infctl_daemon.engine.sim.listener import Listener, serve_admin
 from infctl_daemon.engine.sim.process import calm_collector
-from infctl_daemon.engine.sim.stream import Whole
-from infctl_daemon.engine.sim.tokens import Vocabulary
+from infctl_daemon.engine.sim.sampling.tokens import Vocabulary
 from infctl_daemon.engine.sim.tree import Tree, diagnostics_enabled
-from infctl_daemon.engine.sim.validation import one_token
 
 log = logging.getLogger("sim")
 

@@ -22,13 +22,13 @@ from typing import Any, NoReturn
 
 from infctl.adapters.pidfd import pidfd_open
 from infctl_daemon.engine.sim.argv import Options
-from infctl_daemon.engine.sim.detokenizer import run_detokenizer
 from infctl_daemon.engine.sim.ipc import Outbox, PeerGone, Pipe
-from infctl_daemon.engine.sim.load_snapshot import LoadSnapshot
 from infctl_daemon.engine.sim.process import fork_child
-from infctl_daemon.engine.sim.rank import Collective, run_far_follower, run_follower
-from infctl_daemon.engine.sim.rendezvous import RefusedByLeader, await_loaded, gather, join
-from infctl_daemon.engine.sim.scheduler import Scheduler
+from infctl_daemon.engine.sim.ranks.detokenizer import run_detokenizer
+from infctl_daemon.engine.sim.ranks.load_snapshot import LoadSnapshot
+from infctl_daemon.engine.sim.ranks.rank import Collective, run_far_follower, run_follower
+from infctl_daemon.engine.sim.ranks.rendezvous import RefusedByLeader, await_loaded, gather, join
+from infctl_daemon.engine.sim.ranks.scheduler import Scheduler
 
 log = logging.getLogger("sim")
 
@@ -131,7 +131,9 @@ class Tree:
         time.sleep(options.import_seconds)
         peers = gather(options)
         if options.gate_port:
-            from infctl_daemon.engine.sim.launch_gate import wait_at_gate  # other launches need no HTTP server here
+            from infctl_daemon.engine.sim.ranks.launch_gate import (
+                wait_at_gate,
+            )  # other launches need no HTTP server here
 
             wait_at_gate(options)
         _load_weights(options)

@@ -4,10 +4,10 @@ from typing import Any
 
 import pytest
 
-from infctl_daemon.engine.sim.kv import Memory, to_retract
 from infctl_daemon.engine.sim.model import write_model
-from infctl_daemon.engine.sim.request import Request
-from infctl_daemon.engine.sim.tokens import Vocabulary
+from infctl_daemon.engine.sim.ranks.kv import Memory, to_retract
+from infctl_daemon.engine.sim.ranks.request import Request
+from infctl_daemon.engine.sim.sampling.tokens import Vocabulary
 
 PARAMS: dict[str, Any] = {
     "max_new": 50, "min_new": 0, "stop_ids": [], "stops": [], "ignore_eos": True, "no_stop_trim": False,

@@ -4,11 +4,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from infctl_daemon.engine.sim.logits import Distribution, LogitAdjustments, LogprobRequest
-from infctl_daemon.engine.sim.logprobs import LogprobLists, LogprobOptions
+from infctl_daemon.engine.sim.api.logprobs import LogprobLists, LogprobOptions
 from infctl_daemon.engine.sim.model import write_model
-from infctl_daemon.engine.sim.request import Request
-from infctl_daemon.engine.sim.tokens import Vocabulary, fold, origin
+from infctl_daemon.engine.sim.ranks.request import Request
+from infctl_daemon.engine.sim.sampling.logits import Distribution, LogitAdjustments, LogprobRequest
+from infctl_daemon.engine.sim.sampling.tokens import Vocabulary, fold, origin
 
 STATES = st.integers(0, 2**64 - 1)
 

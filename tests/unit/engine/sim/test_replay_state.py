@@ -7,11 +7,11 @@ import pytest
 from tokenizers import Tokenizer
 
 from infctl.domain.parsing.tool_choice import schema_of_calls
-from infctl_daemon.engine.sim.decode import decode_step
+from infctl_daemon.engine.sim.api.validation import Limits, admit
 from infctl_daemon.engine.sim.model import write_model
-from infctl_daemon.engine.sim.request import Request
-from infctl_daemon.engine.sim.tokens import Vocabulary, states
-from infctl_daemon.engine.sim.validation import Limits, admit
+from infctl_daemon.engine.sim.ranks.decode import decode_step
+from infctl_daemon.engine.sim.ranks.request import Request
+from infctl_daemon.engine.sim.sampling.tokens import Vocabulary, states
 
 PROMPT = [300, 301, 302]
 SCHEMA = {"properties": {"city": {"type": "string"}, "days": {"type": "array", "items": {"type": "integer"}}}}

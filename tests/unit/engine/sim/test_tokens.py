@@ -8,9 +8,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tokenizers import Tokenizer
 
-from infctl_daemon.engine.sim.detokenizer import Text
 from infctl_daemon.engine.sim.model import CHAT_TEMPLATE, SPECIALS, render_chat, revision, write_model
-from infctl_daemon.engine.sim.tokens import Vocabulary, fold, origin
+from infctl_daemon.engine.sim.ranks.detokenizer import Text
+from infctl_daemon.engine.sim.sampling.tokens import Vocabulary, fold, origin
 
 
 @pytest.fixture(scope="module")

@@ -1,0 +1,1 @@
+"""etcd, the planner and the dashboard in a large cluster."""

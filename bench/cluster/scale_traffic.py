@@ -1,0 +1,116 @@
+"""Measures the watch traffic of all daemons while every node replaces its group once.
+
+A sample of the nodes runs the daemon's watcher, and their mean counts for every node. The leader's relay is added once.
+`everything` is the same total if each daemon watched all nodes, pools, groups, faults and intents, as 0.1.0 did.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from typing import Any
+
+import structlog
+from msgspec.structs import replace
+
+from bench.cluster import big_cluster, scale_hour
+from bench.cluster.big_cluster import Size
+from infctl.adapters.etcd import EtcdStore
+from infctl.ports.store import Delete, Events, Op, Put, WatchItem
+from infctl.store.codec import encode
+from infctl.store.intent_records import Intent, IntentStatus
+from infctl.store.keys import Keys
+from infctl.store.notifications import notify
+from infctl.store.records import FaultNotice, GroupSpec
+from infctl_daemon.node.cluster.node_watcher import NodeWatcher
+from infctl_daemon.node.cluster.relay import NotificationRelay
+from infctl_daemon.node.cluster.watcher import StoreWatcher
+
+SAMPLE = 10
+QUIET = 1.0  # seconds without an event after which all have arrived
+
+
+class CountingStore(EtcdStore):
+    """Counts the events that its watches receive, and the bytes of their keys and values."""
+
+    events = size = 0
+
+    async def watch(self, prefix: str, **options: Any) -> AsyncIterator[WatchItem]:  # type: ignore[override]
+        watch = super().watch(prefix, **options)
+        try:
+            async for item in watch:
+                for event in item.events if isinstance(item, Events) else ():
+                    self.events += 1
+                    self.size += len(event.key) + len(event.value or b"")
+                yield item
+        finally:
+            await watch.aclose()
+
+
+async def run(endpoint: str, store: EtcdStore, nodes: int) -> dict[str, Any]:
+    k = Keys()
+    log = structlog.get_logger()
+    await scale_hour.write(store, big_cluster.everything(k, Size(nodes, streams=0, gateways=0, events=0)), 0)
+    sample, leader, old = stores = [CountingStore([endpoint]) for _ in range(3)]
+
+    def ignore(key: str, value: bytes | None, revision: int) -> None:
+        pass
+
+    watchers: list[StoreWatcher] = [
+        NodeWatcher(sample, k, f"n{n * nodes // SAMPLE:04}", log, ignore) for n in range(SAMPLE)
+    ]
+    watchers.append(StoreWatcher(old, (k.nodes, k.pools, k.groups, k.faults, k.intents), log, ignore))
+    tasks = [asyncio.create_task(NotificationRelay(leader, k, log).run())]
+    try:
+        tasks += [asyncio.create_task(watcher.follow(await watcher.list())) for watcher in watchers]
+        await _settle(stores)
+        for one in stores:
+            one.events = one.size = 0
+        for step in _replacement(k):
+            for n in range(nodes):
+                await store.txn([], step(n))
+            await _settle(stores)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        await asyncio.gather(*(one.close() for one in stores))
+    return {
+        "events_per_daemon": sample.events / SAMPLE,
+        "events": sample.events * nodes // SAMPLE + leader.events,
+        "bytes": sample.size * nodes // SAMPLE + leader.size,
+        "everything": {"events": old.events * nodes, "bytes": old.size * nodes},
+    }
+
+
+def _replacement(k: Keys) -> list[Callable[[int], list[Op]]]:
+    """Return the transactions, by node number, that start a second group and drain and delete the first."""
+
+    def new(n: int) -> dict[str, Any]:
+        """Return the records of the node, with its group under another name."""
+        return {key.replace(f"/g{n:04}", f"/h{n:04}"): record for key, record in big_cluster.node(k, n)}
+
+    def create(n: int) -> list[Op]:
+        spec: GroupSpec = replace(new(n)[k.group_spec(f"h{n:04}")], name=f"h{n:04}")
+        drain = Intent(intent=f"i{n:04}", kind="drain", target=f"group/g{n:04}")
+        puts = [Put(k.group_spec(spec.name), encode(spec)), Put(k.intent(drain.intent), encode(drain))]
+        return [*puts, *notify(k, [spec.node], groups=[spec.name], intents=[drain.intent])]
+
+    def finish(n: int) -> list[Op]:
+        group = f"g{n:04}"
+        launch = big_cluster.launch_of(n)
+        done = IntentStatus(intent=f"i{n:04}", executor=f"node/n{n:04}", state="done")
+        notice = FaultNotice(fault_id="f", group=group, launch=launch, generation=3, reason="drained", at="", at_ms=0.0)
+        records = {key: record for key, record in new(n).items() if not key.endswith(("/spec", "/lease"))}
+        records |= {k.intent_status(done.intent, f"n{n:04}"): done, k.fault(group, launch): notice}
+        return [*(Put(key, encode(record)) for key, record in records.items()), Delete(k.group_spec(group))]
+
+    return [create, finish]
+
+
+async def _settle(stores: list[CountingStore]) -> None:
+    while True:
+        before = [one.events for one in stores]
+        await asyncio.sleep(QUIET)
+        if before == [one.events for one in stores]:
+            return

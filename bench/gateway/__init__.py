@@ -1,0 +1,1 @@
+"""The cost of tokens and requests in the gateway."""

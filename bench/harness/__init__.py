@@ -1,0 +1,1 @@
+"""What all benchmarks share: load generators, other routers, statistics and the report."""

@@ -1,0 +1,1 @@
+"""The node daemon and its GPU monitoring."""

@@ -1,0 +1,1 @@
+"""What clients see when a worker, a gateway or a store fails."""

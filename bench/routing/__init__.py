@@ -1,0 +1,1 @@
+"""Routing and admission, compared with other routers."""

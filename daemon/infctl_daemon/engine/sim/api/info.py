@@ -1,0 +1,174 @@
+"""Response bodies of the read-only routes: server information, model information and load.
+
+Keys and their order match SGLang's. Values that have no meaning in a simulation still have SGLang's types.
+"""
+
+from __future__ import annotations
+
+import time
+from datetime import UTC, datetime
+from typing import Any
+
+from infctl_daemon.engine.sim.api.validation import Limits
+from infctl_daemon.engine.sim.argv import Options
+from infctl_daemon.engine.sim.model import VISION_MODEL
+from infctl_daemon.engine.sim.ranks.load_snapshot import Loads
+from infctl_daemon.engine.sim.sampling.tokens import Vocabulary
+
+VERSION = "1.0.1"
+"""The SGLang whose answers these are."""
+_STARTED = round(time.time(), 2)
+
+
+def loads(
+    options: Options, now: Loads, sent: int, before: int = 0, after: int = 0, unplaced: int = 0
+) -> dict[str, Any]:
+    """GET /v1/loads. The outer time is that of the call, the inner one that of the scheduler's last turn.
+
+    `sent` requests were handed to the scheduler since the start.
+    `before` requests of a pair have not reached the scheduler, `after` wait for their other half to fetch them, and
+    `unplaced` tokens of prompts find no memory.
+    """
+    prefill = options.mode == "prefill"
+    decode = options.mode == "decode"
+    total = options.max_total_tokens
+    load = {
+        "timestamp": now.timestamp,
+        "dp_rank": 0,
+        "num_running_reqs": now.running,
+        "num_waiting_reqs": now.waiting + before,
+        "num_waiting_uncached_tokens": 0 if decode else now.pending_tokens,
+        "num_unreceived_reqs": max(0, sent - now.received),
+        "num_used_tokens": now.used_tokens,
+        "num_total_tokens": now.used_tokens + now.pending_tokens,
+        "num_active_tokens": now.used_tokens + now.pending_tokens,
+        "num_prealloc_ready_tokens": unplaced,
+        "max_total_num_tokens": total,
+        "max_running_requests": options.max_running_requests,
+        "token_usage": round(now.used_tokens / total, 4),
+        "gen_throughput": 0.0,
+        "cache_hit_rate": 0.0,
+        "utilization": 0.0,
+        "total_prefill_uncached_tokens": now.prefilled,
+        "total_prefill_busy_us": int(now.prefilled / options.prefill_rate * 1e6),
+        "total_received_reqs": now.received,
+        "total_prefill_steps": now.prefill_steps,
+        "decode_moments": list(now.decode_moments) if now.decode_moments[0] else None,
+        "memory": {"weight_gb": 0.0, "kv_cache_gb": 0.0, "graph_gb": 0.0, "token_capacity": total},
+        "disaggregation": {
+            "mode": options.mode,
+            "prefill_bootstrap_queue_reqs": before if prefill else 0,
+            "prefill_inflight_queue_reqs": after,
+            "decode_prealloc_queue_reqs": 0,
+            "decode_transfer_queue_reqs": before if decode else 0,
+            "decode_retracted_queue_reqs": 0,
+            "kv_transfer_speed_gb_s": 0.0,
+            "kv_transfer_latency_ms": 0.0,
+        },
+        "queues": {"waiting": now.waiting, "grammar": 0, "paused": 0, "retracted": 0, "prealloc_ready": 0},
+    }
+    # rank 0 reports all the work
+    idle = load | {name: 0 for name in load if name.startswith(("num_", "total_"))} | {"decode_moments": None}
+    other_ranks = [idle | {"dp_rank": rank} for rank in range(1, options.attn_dp_size)]
+    return {
+        "timestamp": datetime.now(UTC).isoformat(timespec="microseconds"),
+        "version": VERSION,
+        "accelerator": None,
+        "num_accelerators": options.world,
+        "process_start_time": _STARTED,
+        "loads": [load, *other_ranks] if now.timestamp else [],
+    }
+
+
+def model_info(options: Options, name: str, vocab: Vocabulary, version: str) -> dict[str, Any]:
+    """GET /model_info: answered by the HTTP process alone, whatever the scheduler does."""
+    return {
+        "model_path": options.model_path,
+        "served_model_name": name,
+        "tokenizer_path": options.model_path,
+        "is_generation": not (options.is_embedding or any(name.startswith("Bert") for name in vocab.architectures)),
+        "preferred_sampling_params": None,
+        "weight_version": version,
+        "load_format": "auto",
+        "reasoning_parser": _found(options.reasoning_parser, "qwen3"),
+        "tool_call_parser": _found(options.tool_call_parser, "qwen"),
+        "disaggregation_mode": options.mode,
+        "has_image_understanding": VISION_MODEL in vocab.architectures,
+        "has_audio_understanding": False,
+        "model_type": vocab.model_type,
+        "architectures": vocab.architectures,
+    }
+
+
+def _found(parser: str | None, suggested: str) -> str | None:
+    """SGLang looks for marks in the model's template where it is told `auto`."""
+    return suggested if parser == "auto" else parser
+
+
+def server_info(options: Options, name: str, limits: Limits, state: dict[str, Any]) -> dict[str, Any]:
+    """GET /server_info; `state` came from the scheduler. The weight version stays the one of the start."""
+    running = options.max_running_requests
+    return {
+        "model_path": options.model_path,
+        "tokenizer_path": options.model_path,
+        "served_model_name": name,
+        "weight_version": options.weight_version,
+        "host": options.host,
+        "port": options.port,
+        "tp_size": options.world,
+        "nnodes": options.nnodes,
+        "node_rank": options.node_rank,
+        "dist_init_addr": options.dist_init_addr,
+        "random_seed": options.random_seed,
+        "context_length": options.context_length,
+        "max_running_requests": running,
+        "max_queued_requests": options.max_queued_requests,
+        "max_total_tokens": options.max_total_tokens,
+        "stream_interval": options.stream_interval,
+        "watchdog_timeout": options.watchdog_timeout,
+        "enable_deterministic_inference": options.deterministic,
+        "incremental_streaming_output": False,
+        "chunked_prefill_size": options.chunked_prefill_size,
+        "page_size": 1,
+        "dtype": options.dtype,
+        "kv_cache_dtype": options.kv_cache_dtype,
+        "hicache_storage_backend": options.hicache_storage_backend,
+        "speculative_algorithm": options.speculative_algorithm,
+        "speculative_num_steps": options.speculative_num_steps if limits.speculative else None,
+        "speculative_eagle_topk": options.speculative_eagle_topk if limits.speculative else None,
+        "speculative_num_draft_tokens": options.speculative_num_draft_tokens if limits.speculative else None,
+        "max_total_num_tokens": options.max_total_tokens,
+        "max_req_len": limits.room,
+        "max_req_input_len": limits.longest_prompt,
+        "internal_states": [{"effective_max_running_requests_per_dp": running, "last_gen_throughput": 0.0} | state],
+        "version": VERSION,
+        "frontend": "sim",
+    }
+
+
+def model_card(name: str, context: int) -> dict[str, Any]:
+    """One entry of GET /v1/models."""
+    return {
+        "id": name,
+        "object": "model",
+        "created": int(time.time()),
+        "owned_by": "sglang",
+        "root": name,
+        "parent": None,
+        "max_model_len": context,
+    }
+
+
+def adapter_card(name: str, path: str, parent: str) -> dict[str, Any]:
+    """An adapter's entry: without a length of its own."""
+    return {**model_card(name, 0), "root": path, "parent": parent, "max_model_len": None}
+
+
+def model_missing(name: str) -> dict[str, Any]:
+    error = {
+        "message": f"The model '{name}' does not exist",
+        "type": "invalid_request_error",
+        "param": "model",
+        "code": "model_not_found",
+    }
+    return {"error": error}

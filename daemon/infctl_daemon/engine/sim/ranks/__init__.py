@@ -1,0 +1,1 @@
+"""The processes behind the HTTP process: the ranks with their scheduler and KV cache, and the detokenizer."""

@@ -1,0 +1,1 @@
+"""How the simulated model chooses its next token."""
