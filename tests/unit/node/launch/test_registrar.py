@@ -52,7 +52,7 @@ async def test_a_drain_of_an_earlier_life_is_asked_for_until_everything_was_list
         name=at.launch, spec=SPEC, pool=SimpleNamespace(model="m"), model=MODEL, api_key="k",
         url_at=lambda address: f"http://{address}:1",
         parsers=None, version="", engine=None, bootstrap_port=0, token_limit=1, rank_stopped=False, kv_feed=None,
-        capabilities=[], plugin_problem="", kv_identity="", running_limit=0, kv_tokens=0,
+        capabilities=[], plugin_problem="", task="", kv_identity="", running_limit=0, kv_tokens=0,
     )  # fmt: skip
 
     told = await Registrar(context, "a").publish(launch, at.generation, "ready", lambda: False)
