@@ -61,7 +61,7 @@ test-all: $(STAMP) ## Run the remaining tests that need no SGLang or root: fault
 	$(BIN)/pytest -o testpaths='$(SLOW_TESTS) $(OTHER_TESTS)' -m 'not sglang and not root and not long' $(BY_FILE) $(ARGS)
 
 .PHONY: test-long
-test-long: $(STAMP) sglang mooncake podman agents clients ## Run the tests that wait in real time or start many real engines, and the property tests with more examples
+test-long: $(STAMP) sglang mooncake podman slurm agents clients ## Run the tests that wait in real time or start many real engines, and the property tests with more examples
 	$(BIN)/pytest -m 'long and not root' $(ARGS)
 	INFCTL_HYPOTHESIS=long $(BIN)/pytest tests/property
 
@@ -122,6 +122,10 @@ valkey: ## Install Valkey or Redis into the cache, for the tests of the request 
 .PHONY: podman
 podman: ## Install podman, for the tests of container images (needs root and apt)
 	@.ci/podman.sh
+
+.PHONY: slurm
+slurm: ## Unpack Slurm into the cache, for the test of the sbatch script (needs apt)
+	@.ci/slurm.sh
 
 .PHONY: promtool
 promtool: ## Unpack Prometheus into the cache, for the tests of alerts, dashboards and the production guide (needs apt)

@@ -51,7 +51,7 @@ def find_cluster(endpoints: str = "", context: str = "", cluster: str = "") -> C
     from infctl.config.context import load_contexts, unknown_context
 
     found = load_contexts()
-    name = context or found.current
+    name = context or found.default
     if not name:
         raise UsageError(
             "no cluster is configured",

@@ -59,6 +59,18 @@ class Contexts:
     current: str = ""
     contexts: dict[str, Context] = field(default_factory=dict)
 
+    @property
+    def default(self) -> str:
+        """The context that commands use: in a Slurm job that serves a model, its own."""
+        job = job_context()
+        return job if job in self.contexts else self.current
+
+
+def job_context() -> str:
+    """Return the name under which `infctl serve` saves the context of this Slurm job, or "" outside a job."""
+    job_id = os.environ.get("SLURM_JOB_ID")
+    return f"job-{job_id}@{os.uname().nodename}" if job_id else ""
+
 
 def config_home() -> Path:
     base = os.environ.get("XDG_CONFIG_HOME") or os.path.join(os.path.expanduser("~"), ".config")

@@ -102,7 +102,7 @@ def current() -> None:
     from infctl.domain.errors import NotFound
 
     found = load_contexts()
-    chosen = os.environ.get("INFCTL_CONTEXT", "") or found.current
+    chosen = os.environ.get("INFCTL_CONTEXT", "") or found.default
     if not chosen:
         raise NotFound(
             f"no current context is set in {found.path}", reason="NoContext", hint="infctl config use-context NAME"

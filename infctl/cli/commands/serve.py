@@ -12,6 +12,7 @@ from infctl.cli.tree import leaf
 from infctl.domain.errors import UsageError
 
 if TYPE_CHECKING:
+    from infctl.client.local.plan import Layout
     from infctl.client.serve.plan import ServePlan
 
 HELP = """Serve a model on this machine: etcd, a node daemon, a gateway and one SGLang for each replica.
@@ -69,6 +70,7 @@ def serve(
     from infctl.client.serve import process, run
     from infctl.client.serve.arguments import read_arguments
     from infctl.client.serve.image import add_image
+    from infctl.client.serve.instance import Instance
     from infctl.client.serve.plan import add_kv_store, make_plan, port_of
 
     process.restart_in_utf8()
@@ -89,9 +91,17 @@ def serve(
     def show_progress(line: str) -> None:
         io.err(io.printable(line))
 
-    def plan() -> ServePlan:
+    def plan(layout: Layout) -> ServePlan:
         made = make_plan(
-            arguments, kind, python, replicas, warm_up=warm_up, standby=standby, dry_run=dry_run, has_image=bool(image)
+            arguments,
+            kind,
+            python,
+            replicas,
+            layout,
+            warm_up=warm_up,
+            standby=standby,
+            dry_run=dry_run,
+            has_image=bool(image),
         )
         if image:
             add_image(made, image, mounts or ())
@@ -111,9 +121,11 @@ def serve(
         stopped = run_async(run.stop(number if "--port" in arguments.taken else None))
         io.out(f"stopped: {', '.join(stopped)}" if stopped else "nothing was running")
     elif dry_run:
-        _print_pool(plan())
+        _print_pool(plan(Instance(number).layout))
     else:
         run_async(run.serve(number, plan, show_progress, announce, detach=detach, cors_origins=cors_origins))
+        if not detach:
+            raise typer.Exit(143)  # it has drained after SIGTERM
 
 
 def _print_pool(plan: ServePlan) -> None:

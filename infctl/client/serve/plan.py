@@ -14,7 +14,7 @@ from infctl.adapters import weight_cache
 from infctl.client.local.plan import Engine, Layout
 from infctl.client.serve import gpus, host
 from infctl.client.serve.arguments import SglangArguments
-from infctl.config.context import state_home
+from infctl.client.serve.instance import DEFAULT_PORT
 from infctl.config.host_address import LOOPBACK, only_this_host
 from infctl.domain.engine import cores
 from infctl.domain.engine import env as engine_env
@@ -22,7 +22,6 @@ from infctl.domain.engine.flags import attention_ranks, value_of
 from infctl.domain.engine.hub import repo_of
 from infctl.domain.errors import ConfigError, UsageError
 
-PORT = 30000  # SGLang's default, where its clients expect it
 ONLY_REPLICA_ATTEMPTS = 10  # one poison request may use four
 LOAD_DEADLINE = 3600  # plain SGLang has none, and a load may advance in ways that nobody can see
 _QUEUED = 1024
@@ -52,13 +51,8 @@ class ServePlan:
     notes: list[str]
 
 
-def layout_of(port: int) -> Layout:
-    """Return where the cluster on this port keeps its state. Several can run side by side."""
-    return Layout(state_home() / "serve" / str(port))
-
-
 def port_of(arguments: SglangArguments) -> int:
-    return arguments.number("--port", PORT, 0, 65535)
+    return arguments.number("--port", DEFAULT_PORT, 0, 65535)
 
 
 def make_plan(
@@ -66,6 +60,7 @@ def make_plan(
     engine: Engine,
     python: str,
     replicas: int,
+    layout: Layout,
     *,
     warm_up: bool,
     standby: bool,
@@ -76,9 +71,8 @@ def make_plan(
 
     A dry run may be meant for another machine, so what this one lacks is only noted.
     """
-    port = port_of(arguments)
     listen = arguments.taken.get("--host", LOOPBACK).strip("[]") or "0.0.0.0"
-    model, path = _model(arguments, engine, layout_of(port), dry_run)
+    model, path = _model(arguments, engine, layout, dry_run)
     keys = _keys(arguments)
     tls = _tls(arguments)
     env, skipped = _environment(os.environ)

@@ -21,49 +21,53 @@ from infctl.adapters.etcd import EtcdStore
 from infctl.adapters.etcd_server import start_ticks
 from infctl.client.local.cluster import GATEWAYD, NODED, DaemonOptions, LocalCluster, OnProgress, specs_of
 from infctl.client.local.group_watch import GroupWatch
-from infctl.client.local.plan import NODE, Layout, read_facts, write_facts, write_json
+from infctl.client.local.plan import GATEWAY, NODE, Layout, read_facts, write_json
 from infctl.client.local.processes import ProcessRecord, boot_id, send, wait_gone
-from infctl.client.serve.plan import PORT, ServePlan, layout_of
+from infctl.client.ops.gateway_drain import write_gateway_intent
+from infctl.client.serve.instance import DEFAULT_PORT, Instance, list_candidates, list_instances
+from infctl.client.serve.plan import ServePlan
 from infctl.client.state.read import read_prefixes
-from infctl.config.context import Context, load_contexts, remove_context, save_context, use_context
+from infctl.config.context import job_context
 from infctl.config.host_address import in_url
 from infctl.config.security.tls_files import check_files, from_words
 from infctl.domain.engine.embedding import task_of
-from infctl.domain.errors import ConfigError, Conflict, Crashed, UsageError
+from infctl.domain.errors import ConfigError, Conflict, Crashed, InfctlError, UsageError
+from infctl.domain.operations.intents import CLOSED, IntentKind
 from infctl.ports.store import Delete, Store
 from infctl.store.codec import decode
+from infctl.store.intent_records import IntentStatus
 from infctl.store.keys import Keys
 from infctl.store.records import EndpointRecord, PoolSpec
 
 _START_DEADLINE = 24 * 3600.0  # for a download of any size; the daemon ends a launch that stalls
 _STOP_DEADLINE = 60.0
+_DRAIN_DEADLINE = 900.0
 _POLL = 0.5
 _OPS_PER_TXN = 100  # etcd allows 128
 _RESTARTS = 5
 _RESTART_WINDOW = 60.0
 
 
-def context_of(port: int) -> str:
-    return "serve" if port == PORT else f"serve-{port}"
-
-
 def stop_command(port: int) -> str:
-    return "infctl serve --stop" + ("" if port == PORT else f" --port {port}")
+    return "infctl serve --stop" + ("" if port == DEFAULT_PORT else f" --port {port}")
 
 
 async def serve(
     port: int,
-    make_plan: Callable[[], ServePlan],
+    make_plan: Callable[[Layout], ServePlan],
     on_progress: OnProgress,
     announce: Callable[[ServePlan, str, str], None],
     *,
     detach: bool,
     cors_origins: str,
 ) -> None:
-    """Start the cluster and `announce` its URL and task; unless `detach`, run until cancelled. Raises InfctlError."""
-    layout = layout_of(port)
-    async with _owned(port, on_progress):
-        plan = make_plan()  # only now, because an abandoned cluster would have occupied the GPUs
+    """Start the cluster and `announce` its URL and task. Raises InfctlError.
+
+    Unless `detach`, run until cancelled, or until requests have finished after SIGTERM.
+    """
+    async with _own_instance(port, on_progress) as instance:
+        layout = instance.layout
+        plan = make_plan(layout)  # only now, because an abandoned cluster would have occupied the GPUs
         (pool,) = specs_of([plan.document])
         assert isinstance(pool, PoolSpec)
         role = pool.roles["unified"]
@@ -73,25 +77,30 @@ async def serve(
         detached = False
         try:
             endpoints = await cluster.start_etcd()
-            _note(layout, context=load_contexts().current)
-            save_context(Context(context_of(port), endpoints, cluster.keys.cluster), make_current=True)
+            instance.add_context(endpoints, cluster.keys.cluster)
             if role.template.model_path == str(layout.sim_model):
                 await cluster.write_sim_model()
             store = EtcdStore(endpoints)
             try:
-                await _forget_last_run(store, cluster.keys, layout, pool.name)
+                await _forget_last_run(store, cluster.keys, instance, pool.name)
                 groups = GroupWatch(
                     store, cluster.keys, layout, (), on_progress, _START_DEADLINE, retries=False, pool=pool
                 )
                 url = (await cluster.launch(store, endpoints, [pool], groups)).gateway
                 published = (await store.range(cluster.keys.endpoints)).kvs
                 task = task_of(decode(EndpointRecord, published[0].value).role) if published else ""
+                terminated = asyncio.Event()
+                if not detach:
+                    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, terminated.set)
                 announce(plan, url, task)
                 if detach:
-                    _note(layout, detached=url)
+                    instance.record(detached=url)
                     detached = True
                 else:
-                    await _supervise(cluster, groups, on_progress)
+                    await _supervise(cluster, groups, on_progress, terminated)
+                    terminated.clear()
+                    on_progress("waiting for running requests; send SIGTERM again to stop now")
+                    await _drain(instance, store, cluster.keys, terminated)
             finally:
                 await store.close()
         finally:
@@ -99,84 +108,112 @@ async def serve(
                 for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):  # a second one must not leave engines
                     asyncio.get_running_loop().add_signal_handler(number, lambda: None)
                 on_progress("stopping")
-                await _stop(port)
+                await _stop(instance)
 
 
 async def stop(port: int | None) -> list[str]:
     """Stop the cluster on `port`, by default the only one, and return what was running. Raises UsageError."""
-    if port is None:
-        folders = layout_of(PORT).root.parent.glob("[0-9]*")
-        ports = sorted(int(one.name) for one in folders if one.name.isdigit() and _running(int(one.name)))
-        if len(ports) > 1:
-            raise UsageError(f"models are served on ports {', '.join(map(str, ports))}", hint="choose one with --port")
-        port = ports[0] if ports else PORT
-    running = _running(port)
-    if (owner := _owner(port)) is not None:
+    instance = _choose_instance(port)
+    if instance is None:
+        return []
+    running = _list_running(instance)
+    if (owner := _find_owner(instance)) is not None:
+        deadline = time.monotonic() + _STOP_DEADLINE
         send(owner, signal.SIGTERM)
-        await wait_gone([owner], _STOP_DEADLINE)
+        while not await wait_gone([owner], 2 * _POLL) and time.monotonic() < deadline:
+            send(owner, signal.SIGTERM)  # ends the drain
         send(owner, signal.SIGKILL)  # it may be suspended
-    return await _stop(port) or running
+    return await _stop(instance) or running
+
+
+def _choose_instance(port: int | None) -> Instance | None:
+    """Return the instance to stop. A job must name the port of one that it has not started. Raises UsageError."""
+    instances = [instance for instance in list_instances() if port in (None, instance.port)]
+    if job_context() and not port:
+        instances = [instance for instance in instances if read_facts(instance.layout).get("job") == job_context()]
+    running = list(filter(_list_running, instances))
+    if len(running) > 1:
+        ports = ", ".join(str(instance.port) for instance in running)
+        raise UsageError(f"models are served on ports {ports}", hint="choose one with --port, or cancel its job")
+    if running:
+        return running[0]
+    # its daemons may have been killed, and have left engines
+    return next((instance for instance in instances if instance.port in (port, DEFAULT_PORT)), None)
 
 
 @contextlib.asynccontextmanager
-async def _owned(port: int, on_progress: OnProgress) -> AsyncIterator[None]:
+async def _own_instance(port: int, on_progress: OnProgress) -> AsyncIterator[Instance]:
     """Own the port's state, and stop what an abandoned run left. Raises Conflict if it is in use, or ConfigError."""
-    layout = layout_of(port)
-    try:
-        layout.root.mkdir(mode=0o700, parents=True, exist_ok=True)
-        lock = os.open(layout.root / "lock", os.O_RDWR | os.O_CREAT, 0o600)
-    except OSError as error:
-        hint = "set XDG_STATE_HOME to a writable folder"
-        raise ConfigError(f"cannot keep state in {layout.root}: {error.strerror}", hint=hint) from None
-    in_use = Conflict(
+    for instance in list_candidates(port):
+        lock = _open_lock(instance.layout)
+        try:
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                continue
+            if read_facts(instance.layout).get("detached") and _is_whole(instance):
+                continue
+            if leftovers := await _stop(instance):
+                on_progress(f"stopped what an earlier run left: {', '.join(leftovers)}")
+            owner = ProcessRecord("serve", os.getpid(), start_ticks(os.getpid()) or 0, boot_id())
+            instance.record(owner=asdict(owner))
+            yield instance
+            return
+        finally:
+            os.close(lock)
+    raise Conflict(
         f"infctl serve is already running on port {port}",
         reason="AlreadyServing",
         hint=f"choose another --port, or run {stop_command(port)}",
     )
+
+
+def _open_lock(layout: Layout) -> int:
     try:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise in_use from None
-        if read_facts(layout).get("detached") and len(_running(port)) == len((NODED, GATEWAYD, "etcd")):
-            raise in_use
-        if left := await _stop(port):
-            on_progress(f"stopped what an earlier run left: {', '.join(left)}")
-        _note(layout, owner=asdict(ProcessRecord("serve", os.getpid(), start_ticks(os.getpid()) or 0, boot_id())))
-        yield
-    finally:
-        os.close(lock)
+        layout.root.mkdir(mode=0o700, parents=True, exist_ok=True)
+        return os.open(layout.root / "lock", os.O_RDWR | os.O_CREAT, 0o600)
+    except OSError as error:
+        hint = "set XDG_STATE_HOME to a writable folder"
+        raise ConfigError(f"cannot keep state in {layout.root}: {error.strerror}", hint=hint) from None
 
 
-def _owner(port: int) -> ProcessRecord | None:
+def _find_owner(instance: Instance) -> ProcessRecord | None:
     """Return the command that is starting or supervising the cluster."""
     with contextlib.suppress(KeyError, TypeError):
-        owner = ProcessRecord(**read_facts(layout_of(port))["owner"])
+        owner = ProcessRecord(**read_facts(instance.layout)["owner"])
         return owner if owner.alive else None
     return None
 
 
-def _running(port: int) -> list[str]:
-    cluster = LocalCluster(layout_of(port), lambda _: None)
+def _list_running(instance: Instance) -> list[str]:
+    cluster = LocalCluster(instance.layout, lambda _: None)
     return [*(name for name in (NODED, GATEWAYD) if cluster.book.alive(name)), *cluster.etcd.running]
 
 
-def _note(layout: Layout, **facts: object) -> None:
-    write_facts(layout, read_facts(layout) | facts)
+def _is_whole(instance: Instance) -> bool:
+    return len(_list_running(instance)) == len((NODED, GATEWAYD, "etcd"))
 
 
-async def _stop(port: int) -> list[str]:
+async def _drain(instance: Instance, store: Store, keys: Keys, terminated: asyncio.Event) -> None:
+    """Wait until the gateway is idle, or `terminated` is set."""
+    # Slurm and systemd may have sent the signal to etcd and the daemons as well.
+    with contextlib.suppress(InfctlError, TimeoutError):
+        async with asyncio.timeout(_DRAIN_DEADLINE):
+            target = f"gateway/{GATEWAY}"
+            drain = await write_gateway_intent(store, keys, IntentKind.DRAIN, target, "SIGTERM", _DRAIN_DEADLINE)
+            instance.record(drain=drain.intent.intent)
+            while _is_whole(instance) and not terminated.is_set():
+                status = await store.get(keys.intent_status(drain.intent.intent, GATEWAY))
+                if status is not None and decode(IntentStatus, status.value).state in CLOSED:
+                    return
+                await asyncio.sleep(_POLL)
+
+
+async def _stop(instance: Instance) -> list[str]:
     """Stop the cluster's processes, and select the context that was current before it."""
-    layout = layout_of(port)
-    if not layout.root.exists():
-        return []
-    stopped = await LocalCluster(layout, lambda _: None).stop()
-    contexts = load_contexts()
-    before = read_facts(layout).get("context")
-    remove_context(context_of(port))
-    if contexts.current == context_of(port) != before and before in contexts.contexts:
-        use_context(before)
-    _note(layout, detached="")
+    stopped = await LocalCluster(instance.layout, lambda _: None).stop()
+    instance.remove_context()
+    instance.record(detached="")
     return stopped
 
 
@@ -209,19 +246,27 @@ def _options(plan: ServePlan, layout: Layout, cors_origins: str, *, gpus: bool) 
         gateway += ["--tls-cert", plan.tls[0], "--tls-key", plan.tls[1]]
     node: tuple[str, ...] = ()
     mounts = plan.document["spec"]["template"].get("mounts", [])
-    if plan.hub_cache or gpus or mounts:  # a daemon without a file starts sooner
-        settings = {"gpu": {"canary": "auto" if plan.warm_up else "off"}, "hub": {"cacheDir": plan.hub_cache}}
-        write_json(layout.root / "node.json", settings | {"images": {"allowedMounts": mounts}})
+    if plan.hub_cache or gpus or mounts or job_context():  # a daemon without a file starts sooner
+        settings = {
+            "gpu": {"canary": "auto" if plan.warm_up else "off"},
+            "hub": {"cacheDir": plan.hub_cache},
+            "images": {"allowedMounts": mounts},
+            "container": "session" if job_context() else "auto",  # a systemd unit would leave the job's limits
+        }
+        write_json(layout.root / "node.json", settings)
         node = ("--config", str(layout.root / "node.json"))
     # in this directory, relative paths in the engine's flags mean what they would to plain SGLang
     return DaemonOptions(tuple(gateway), node, plan.directory, any_port=False, has_drill_key=False)
 
 
-async def _forget_last_run(store: Store, keys: Keys, layout: Layout, pool: str) -> None:
+async def _forget_last_run(store: Store, keys: Keys, instance: Instance, pool: str) -> None:
     """Delete what must not outlive a run, so that new flags need no rollout: the pool with its replicas and revisions,
     drains, pauses, and the canary's known answer, which changes with flags such as --dtype."""
-    pools = {pool, read_facts(layout).get("pool", pool)}
+    facts = read_facts(instance.layout)
+    pools = {pool, facts.get("pool", pool)}
     stale = [keys.node_spec(NODE), keys.node_status(NODE), keys.controller_pause]
+    if drain := facts.get("drain"):
+        stale += [keys.intent(drain), keys.intent_status(drain, GATEWAY)]
     for name in pools:
         stale += [key(name) for key in (keys.pool_spec, keys.pool_status, keys.pool_rollout, keys.pool_answer)]
         stale += [keys.disruption(name), keys.pool_launch_time(name)]
@@ -232,16 +277,22 @@ async def _forget_last_run(store: Store, keys: Keys, layout: Layout, pool: str) 
         await store.txn([], [Delete(key) for key in stale[first : first + _OPS_PER_TXN]])
     await store.txn([], [Delete(keys.pool_features(name), prefix=True) for name in pools])
     await store.txn([], [Delete(keys.pool_images(name), prefix=True) for name in pools])
-    _note(layout, pool=pool)
+    instance.record(pool=pool)
 
 
-async def _supervise(cluster: LocalCluster, groups: GroupWatch, on_progress: OnProgress) -> None:
+async def _supervise(
+    cluster: LocalCluster, groups: GroupWatch, on_progress: OnProgress, terminated: asyncio.Event
+) -> None:
     """Report changes of the groups, and restart infctl's own processes. Raises Crashed if they keep exiting."""
     restarts: list[float] = []
     while True:
         await asyncio.sleep(_POLL)
+        if terminated.is_set():
+            return
         gone = [name for name in (NODED, GATEWAYD) if cluster.book.alive(name) is None]
-        if gone := gone + ([] if cluster.etcd.running else ["etcd"]):
+        if not cluster.etcd.running:
+            gone.append("etcd")
+        if gone:
             restarts = [*(at for at in restarts if time.monotonic() - at < _RESTART_WINDOW), time.monotonic()]
             if len(restarts) > _RESTARTS:
                 raise Crashed(f"{gone[0]} keeps exiting", hint=f"logs are in {cluster.layout.root}")

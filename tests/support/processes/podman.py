@@ -72,7 +72,7 @@ network_config_dir = "{folder}/networks"
     def run(self, *arguments: str | Path) -> str:
         """Run a podman command that must succeed, and return its output."""
         result = subprocess.run(
-            ["podman", *arguments], env=os.environ | self.env, capture_output=True, text=True, timeout=120
+            ["podman", *arguments], env=os.environ | self.env, capture_output=True, text=True, timeout=600
         )
         assert result.returncode == 0, result.stderr
         return result.stdout.strip()

@@ -216,3 +216,14 @@ def test_proxy_fabric_and_compiler_variables(plan, monkeypatch):
     _, group, notes = plan(SIM)
     assert names <= set(group["env"])
     assert "https_proxy is not passed" in notes
+
+
+@pytest.mark.parametrize("model", ["model.gguf", "org/model/q4.gguf", "s3://bucket/model"])
+def test_gguf_and_object_stores_are_refused(serve, model):
+    code, _, err = serve(f"{model} --dry-run")
+    assert code == 2 and "infctl reads config.json" in err
+
+
+def test_cpu_standby_gets_a_share_of_memory(plan):
+    assert "--max-total-tokens" in plan(f"{CPU} --standby")[1]["engineArgs"]
+    assert "--max-total-tokens" not in plan(CPU)[1]["engineArgs"]
