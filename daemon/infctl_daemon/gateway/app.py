@@ -147,7 +147,7 @@ class Gateway:
         self._build_ports()
         self.has_table = self.table.ready
 
-    def _session(
+    def _make_session(
         self, limit: int = 0, limit_per_host: int = 0, tls: ssl.SSLContext | None = None
     ) -> aiohttp.ClientSession:
         """Return a separate connection pool, so that slow requests cannot starve heartbeats.
@@ -166,7 +166,7 @@ class Gateway:
         ca = self.settings.access.engine_ca
         self._engine_tls = ClientTls(TlsFiles(ca=ca), self._log, "engines") if ca else None
         self._engine_ssl = self._engine_tls.context if self._engine_tls else None
-        http = self._session(256, tls=self._engine_ssl)
+        http = self._make_session(256, tls=self._engine_ssl)
         self._snapshot = SnapshotFile(settings.state_file("snapshot.json"), settings.cluster, settings.snapshot_max_age)
         table = self.table = RoutingWatcher(
             self.store, context.keys, tokenizers, 2 * context.limits.lease_ttl, self._snapshot
@@ -176,7 +176,7 @@ class Gateway:
         table.open_circuits = self.breakers.open_circuits
         table.daemons = self._daemons = DaemonProbe(http, settings.etcd.tls, ca)
         self._lease_grace = LeaseGrace(table, http, context.limits.probe, table.daemons)
-        self.kv_feeds = KvFeeds(context, table, DaemonProbe(self._session(), settings.etcd.tls, ca))
+        self.kv_feeds = KvFeeds(context, table, DaemonProbe(self._make_session(), settings.etcd.tls, ca))
         self.engines = EngineClient(table, http)
         self.variants = Variants(table)
         self.last_seen = LastSeen(context.now)
@@ -251,15 +251,15 @@ class Gateway:
         self.migrator = Migrator(table, registry, router, self.admission, self.replays)
         self._peer_state = PeerState(context, table, self.admission, self.replays, self.store)
         shared = (context, table, registry, router, self.admission, self.replays, self.breakers, self.engines)
-        pairs = PairCanary(context, table, self.engines, self.records, self._session(tls=self._engine_ssl))
+        pairs = PairCanary(context, table, self.engines, self.records, self._make_session(tls=self._engine_ssl))
         self.detector = FailureDetector(*shared, self.records, self.ownership, self.last_seen, pairs)
         self.rpc = WorkerRpc(
-            table, self._session(0, 64, self._engine_ssl), router.any_worker, self.detector.quarantine.on_failure
+            table, self._make_session(0, 64, self._engine_ssl), router.any_worker, self.detector.quarantine.on_failure
         )
         self._stragglers = StragglerMonitor(
             context=context, table=table, engines=self.engines, registry=registry, router=router, migrator=self.migrator
         )
-        self.tracer = self._tracer()
+        self.tracer = self._make_tracer()
         trace_of = self.tracer.context_for if self.tracer else lambda stream, epoch: stream.caller.trace
         self._launches = LaunchWatch(context=context, table=table, store=self.store)
         self.replays.has_one_engine = self._launches.has_one_engine
@@ -278,14 +278,14 @@ class Gateway:
             dispatcher=self.dispatcher,
             load=self.load,
         )
-        table.on_fault = self._fault
+        table.on_fault = self._on_fault
         # Telemetry comes first: the others forget a stream when it closes.
         registry.observers = [self.records, self.stream_info, self.stream_metrics, self.load, self._poison]
         registry.observers += [self.tracer] if self.tracer else []
         registry.observers += [PublishWatcher(context, table, self._daemons, registry, self.records, self.tracer)]
         registry.observers += [self.requests, self.token_log, self.detector, self.dispatcher, self._probes]
 
-    def _tracer(self) -> Tracer | None:
+    def _make_tracer(self) -> Tracer | None:
         if (traces := self.settings.traces) is None:
             return None
         from infctl_daemon.runtime.otlp import OtlpExporter  # an optional dependency
@@ -321,7 +321,7 @@ class Gateway:
         self._peer_key, self._peer_tls = PeerKey(store, context.keys), PeerTls(access.peer_tls, self._log)
         limiter = ConnectionLimiter(bounds.most, bounds.head, self._peer_tls.server, slow_client=bounds.slow_client)
         peers = Peers(
-            context, requests, responder, self.journal, self._peer_key, self._session(), limiter, self._peer_tls
+            context, requests, responder, self.journal, self._peer_key, self._make_session(), limiter, self._peer_tls
         )
         self._peer_port = Listener(peers.app(), limiter, self._peer_tls.server, bounds.idle)
 
@@ -366,7 +366,7 @@ class Gateway:
             canceller,
             settings.max_body,
             settings.media_hosts,
-            ImageLoader(settings.images, settings.media_hosts or (), self._session(256, 32)),
+            ImageLoader(settings.images, settings.media_hosts or (), self._make_session(256, 32)),
             ModelNames(table, settings.default_model, settings.accept_any_model),
             ResponsesRoutes(responses, launch_queue),
             ToolRoutes(ToolLedger(store, context.keys, space, checks_runs=self._valkey is not None)),
@@ -405,7 +405,7 @@ class Gateway:
     def _held_against(self, stream: Stream) -> tuple[int, int]:
         return self.replays.held_against(stream)
 
-    def _fault(self, notice: FaultNotice) -> None:
+    def _on_fault(self, notice: FaultNotice) -> None:
         if self.table.record(notice.launch) is not None:
             self.stream_metrics.noticed(notice)
         self.detector.fault(notice)
@@ -437,9 +437,9 @@ class Gateway:
         self.table.endpoints_changed.set()  # publishes our record
 
     async def _listen(self, flag: str, address: Address, inherited: Sequence[socket.socket] = ()) -> None:
-        at = (address.host, address.port)
+        host_port = (address.host, address.port)
         context = self.context
-        url = await self._ports[flag][0].open(at, flag, share=address.share, inherited=inherited)
+        url = await self._ports[flag][0].open(host_port, flag, share=address.share, inherited=inherited)
         setattr(context, {"--listen": "url", "--peer": "peer", "--admin": "admin"}[flag], url)
 
     async def warm_up(self, routable: int) -> None:
@@ -475,8 +475,15 @@ class Gateway:
 
     def offer(self) -> tuple[Offer, list[int]]:
         """Return what a successor may take: the sockets of every fixed port."""
-        held = [(address, one) for port, address in self._ports.values() if address.port for one in port.descriptors]
-        return Offer([address for address, _ in held], len(self.table.endpoints())), [one for _, one in held]
+        sockets = [
+            (address, descriptor)
+            for port, address in self._ports.values()
+            if address.port
+            for descriptor in port.descriptors
+        ]
+        return Offer([address for address, _ in sockets], len(self.table.endpoints())), [
+            descriptor for _, descriptor in sockets
+        ]
 
     async def release(self, successor: str) -> Released:
         """Leave the ports and the name to a successor, and stay reachable for gateways and operators.
@@ -509,7 +516,9 @@ class Gateway:
         await self._client_port.connections_closed()
         await streams_ended(self.registry)
 
-    async def _once_open(self, run: Callable[[], Coroutine[Any, Any, None]], *, until_replaced: bool = False) -> None:
+    async def _run_once_open(
+        self, run: Callable[[], Coroutine[Any, Any, None]], *, until_replaced: bool = False
+    ) -> None:
         """Run work that acts under the gateway's name, which may still be a predecessor's before `open`."""
         await self._opened.wait()
         async with asyncio.TaskGroup() as group:
@@ -531,10 +540,10 @@ class Gateway:
         once_per_gateway = (self._drain.run, SnapshotWriter(self.table, self._snapshot).run)
         return [
             *(component.run() for component in components if component is not None),
-            self._once_open(lambda: self.status.publish(self._peer_state)),
-            self._once_open(self._intents.run),
-            self._once_open(self._probes.run),
-            *(self._once_open(run, until_replaced=True) for run in once_per_gateway if self.settings.worker <= 1),
+            self._run_once_open(lambda: self.status.publish(self._peer_state)),
+            self._run_once_open(self._intents.run),
+            self._run_once_open(self._probes.run),
+            *(self._run_once_open(run, until_replaced=True) for run in once_per_gateway if self.settings.worker <= 1),
             self._shedder.run(),
             self._launches.run(),
             self.stream_metrics.impacts.run(self._write_impact),

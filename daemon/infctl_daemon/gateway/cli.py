@@ -222,12 +222,12 @@ def count_workers(arguments: argparse.Namespace, config: GatewayConfig | None) -
 
 def max_age(arguments: argparse.Namespace, config: GatewayConfig | None) -> float:
     """Return the maximum age of a snapshot. Raises ConfigError."""
-    given: float | None = arguments.snapshot_max_age
-    if given is None:
+    seconds: float | None = arguments.snapshot_max_age
+    if seconds is None:
         return config.snapshot_max_age_seconds if config else MAX_AGE
-    if not 0 <= given < float("inf"):
-        raise ConfigError(f"--snapshot-max-age: expected 0 or more seconds, got {given:g}")
-    return given
+    if not 0 <= seconds < float("inf"):
+        raise ConfigError(f"--snapshot-max-age: expected 0 or more seconds, got {seconds:g}")
+    return seconds
 
 
 def media_hosts(arguments: argparse.Namespace, config: GatewayConfig | None) -> list[str] | None:
@@ -235,7 +235,7 @@ def media_hosts(arguments: argparse.Namespace, config: GatewayConfig | None) -> 
     if arguments.media_url_hosts is None:
         return config.media_url_hosts if config else None
     try:
-        return [host_pattern(word.strip()) for word in arguments.media_url_hosts.split(",") if word.strip()]
+        return [host_pattern(host.strip()) for host in arguments.media_url_hosts.split(",") if host.strip()]
     except ValueError as error:
         raise ConfigError(f"--media-url-hosts: {error}") from None
 
@@ -245,7 +245,7 @@ def cors_origins(arguments: argparse.Namespace, config: GatewayConfig | None) ->
     if arguments.cors_origins is None:
         return frozenset(config.cors_origins if config else ())
     try:
-        return frozenset(origin(word) for word in arguments.cors_origins.split(",") if word.strip())
+        return frozenset(origin(text) for text in arguments.cors_origins.split(",") if text.strip())
     except ValueError as error:
         raise ConfigError(f"--cors-origins: {error}") from None
 
@@ -271,8 +271,8 @@ def peer_address(text: str) -> tuple[str, int]:
 def journalled(config: GatewayConfig | None) -> JournalSettings:
     if config is None:
         return JournalSettings()
-    given = config.journal
-    return JournalSettings(JournalMode(given.mode), given.interval_seconds, given.quota_bytes, given.compact)
+    journal = config.journal
+    return JournalSettings(JournalMode(journal.mode), journal.interval_seconds, journal.quota_bytes, journal.compact)
 
 
 def stored_responses(config: GatewayConfig | None) -> ResponseSettings:

@@ -42,13 +42,13 @@ def add_access_options(parser: argparse.ArgumentParser) -> None:
 def find_access(arguments: argparse.Namespace, config: GatewayConfig | None, listen: str, admin: str) -> Access:
     """Apply flags over the file, for listeners on these hosts. TLS files are replaced as a set. Raises ConfigError."""
     access = config.access if config else Access()
-    args = [arguments.tls_client_ca or "", arguments.tls_cert or "", arguments.tls_key or "", ""]
+    tls_paths = [arguments.tls_client_ca or "", arguments.tls_cert or "", arguments.tls_key or "", ""]
     return check_access(
         replace(
             access,
             keys_file=_absolute(arguments.keys_file) or access.keys_file,
             anonymous=access.anonymous or bool(arguments.anonymous),
-            tls=from_words(args) or access.tls,
+            tls=from_words(tls_paths) or access.tls,
             admin_token_file=_absolute(arguments.admin_token_file) or access.admin_token_file,
         ),
         listen,

@@ -49,7 +49,7 @@ def find_traces(arguments: argparse.Namespace, config: GatewayConfig | None) -> 
     """Merge the file, environment and flags; return None if tracing is off. Raises ConfigError."""
     endpoint, origin = arguments.traces_endpoint, "--traces-endpoint"
     if endpoint is None:
-        endpoint, origin = _from_environment()
+        endpoint, origin = _read_environment()
     if not endpoint and config is not None:
         endpoint = config.traces.endpoint
         origin = "traces.endpoint"
@@ -61,7 +61,7 @@ def find_traces(arguments: argparse.Namespace, config: GatewayConfig | None) -> 
     if endpoint in ("", OFF):
         return None
     settings = TraceSettings(_full_url(endpoint, origin), ratio)
-    if not _installed():
+    if not _has_opentelemetry():
         raise ConfigError(
             f"{origin} enables tracing, but OpenTelemetry is not installed",
             hint=f"reinstall infctl with its otel extra (docs/start/install.md), or pass --traces-endpoint {OFF}",
@@ -73,11 +73,11 @@ def trace_values(arguments: argparse.Namespace) -> list[Value]:
     """Return the values that the environment overrides, for `check-config`."""
     from infctl.config.daemons.effective import Value
 
-    endpoint, origin = _from_environment()
+    endpoint, origin = _read_environment()
     return [Value("traces.endpoint", endpoint, origin)] if endpoint and arguments.traces_endpoint is None else []
 
 
-def _from_environment() -> tuple[str, str]:
+def _read_environment() -> tuple[str, str]:
     return next(
         ((value, name) for name in (TRACES_VARIABLE, BASE_VARIABLE) if (value := os.environ.get(name, "").strip())),
         ("", BASE_VARIABLE),
@@ -87,20 +87,20 @@ def _from_environment() -> tuple[str, str]:
 def _full_url(endpoint: str, origin: str) -> str:
     """Return the full URL. Only the traces-specific variable holds one; the rest give a base. Raises ConfigError."""
     try:
-        at = urlsplit(endpoint)
-        known = at.scheme in ("http", "https") and at.hostname and (at.port or True)
+        url = urlsplit(endpoint)
+        is_valid = url.scheme in ("http", "https") and url.hostname and (url.port or True)
     except ValueError:
-        known = False
-    if not known:
+        is_valid = False
+    if not is_valid:
         raise ConfigError(
             f"{origin}: {endpoint[:200]!r} is not an http:// or https:// URL", hint="http://collector:4318"
         )
-    if at.username is not None or at.password is not None:
+    if url.username is not None or url.password is not None:
         raise ConfigError(f"{origin}: the URL must not contain credentials", hint="set OTEL_EXPORTER_OTLP_HEADERS")
-    return endpoint if origin == TRACES_VARIABLE or at.path.endswith(PATH) else endpoint.rstrip("/") + PATH
+    return endpoint if origin == TRACES_VARIABLE or url.path.endswith(PATH) else endpoint.rstrip("/") + PATH
 
 
-def _installed() -> bool:
+def _has_opentelemetry() -> bool:
     """Return whether OpenTelemetry is installed, without loading it."""
     try:
         return all(map(find_spec, ("opentelemetry.sdk", "opentelemetry.exporter.otlp.proto.http")))

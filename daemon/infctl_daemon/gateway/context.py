@@ -18,7 +18,7 @@ from infctl_daemon.runtime.recorder import Recorder
 
 CAP = "limits.requestDeadlineSeconds"
 NO_PROGRESS = "limits.noProgressSeconds"
-LONGEST = 365 * 86400.0  # keeps a deadline within what timers and dates can hold
+MAX_TIMEOUT_SECONDS = 365 * 86400.0  # keeps a deadline within what timers and dates can hold
 
 
 def replaced_name(name: str, incarnation: int) -> str:
@@ -69,8 +69,12 @@ class GatewayContext:
         """
         cap = self.limits.request_deadline
         if requested and (not cap or requested <= cap):
-            return min(requested, LONGEST), "x-infctl-deadline"
-        return (min(cap, LONGEST), CAP) if cap else (min(self.limits.no_progress, LONGEST), NO_PROGRESS)
+            return min(requested, MAX_TIMEOUT_SECONDS), "x-infctl-deadline"
+        return (
+            (min(cap, MAX_TIMEOUT_SECONDS), CAP)
+            if cap
+            else (min(self.limits.no_progress, MAX_TIMEOUT_SECONDS), NO_PROGRESS)
+        )
 
     def spawn(self, work: Coroutine[Any, Any, Any]) -> None:
         """Run `work` in the background."""

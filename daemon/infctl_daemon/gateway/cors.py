@@ -10,14 +10,16 @@ from infctl.domain.request.events import ErrorType
 from infctl_daemon.gateway.errors import ClientError
 
 ORIGINS = web.AppKey("origins", frozenset[str])
-EXPOSED = "x-infctl-request-id, x-infctl-recovery, x-infctl-position, x-infctl-ignored, retry-after, x-should-retry"
+EXPOSED_HEADERS = (
+    "x-infctl-request-id, x-infctl-recovery, x-infctl-position, x-infctl-ignored, retry-after, x-should-retry"
+)
 
 
 def allow_origins(app: web.Application, origins: frozenset[str]) -> None:
     """Answer preflight requests, and add CORS headers to every response that aiohttp prepares."""
     app[ORIGINS] = origins
     if origins:
-        app.middlewares.append(_preflight)
+        app.middlewares.append(_answer_preflight)
         app.on_response_prepare.append(_add_headers)
 
 
@@ -25,7 +27,7 @@ def cors_headers(request: web.Request) -> dict[str, str]:
     """Return the CORS headers of a response. Only a named origin may use the browser's cookies and certificates."""
     if not (origins := request.app.get(ORIGINS)):
         return {}
-    headers = {"vary": "origin", "access-control-expose-headers": EXPOSED}
+    headers = {"vary": "origin", "access-control-expose-headers": EXPOSED_HEADERS}
     if (origin := request.headers.get("origin", "*")) != "*" and origin in origins:
         return headers | {"access-control-allow-origin": origin, "access-control-allow-credentials": "true"}
     return headers | {"access-control-allow-origin": "*"} if "*" in origins else {"vary": "origin"}
@@ -45,7 +47,7 @@ async def _add_headers(request: web.Request, response: web.StreamResponse) -> No
 
 
 @web.middleware
-async def _preflight(
+async def _answer_preflight(
     request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
 ) -> web.StreamResponse:
     if not is_preflight(request):
@@ -53,10 +55,10 @@ async def _preflight(
     if "access-control-allow-origin" not in cors_headers(request):
         message = "this origin is not in the gateway's corsOrigins"
         raise ClientError(ErrorType.INVALID_REQUEST, message, code="origin_not_allowed", param="origin", status=403)
-    wanted = request.headers.get("access-control-request-headers", "")
+    requested = request.headers.get("access-control-request-headers", "")
     headers = {
         "access-control-allow-methods": "GET, POST, PUT, DELETE",
-        "access-control-allow-headers": wanted if wanted.isascii() and wanted.isprintable() else "",
+        "access-control-allow-headers": requested if requested.isascii() and requested.isprintable() else "",
         "access-control-max-age": "600",
     }
     return web.Response(status=204, headers=headers)

@@ -16,7 +16,7 @@ log = structlog.get_logger()
 MAX_MESSAGE_LENGTH = 400  # characters of an engine's message shown to a client
 INTERNAL_ERROR = "internal gateway error; see the gateway's log"
 _INLINE_DATA = re.compile(r"(?<=;base64,)\S+")
-_object = msgspec.json.Decoder(dict[str, Any])
+_object_decoder = msgspec.json.Decoder(dict[str, Any])
 STATUS = {
     ErrorType.INVALID_REQUEST: 400,
     ErrorType.UNAUTHORIZED: 401,
@@ -81,7 +81,7 @@ def error_body(error: ErrorType, message: str, *, code: str | None = None, param
 def engine_message(raw: bytes) -> str:
     """Extract a one-line message from an engine's error body, without paths or source code."""
     try:
-        body = _object.decode(raw)
+        body = _object_decoder.decode(raw)
     except (msgspec.MsgspecError, ValueError, RecursionError):
         return first_line(raw.decode("utf-8", "replace"))
     error = body.get("error")

@@ -66,7 +66,7 @@ class Predecessor:
     @classmethod
     async def find(cls, path: Path) -> Predecessor | None:
         """Return the gateway that listens at `path`, or None if there is none or it does not respond."""
-        connection = _socket()
+        connection = _make_socket()
         try:
             if path.lstat().st_uid != os.geteuid():
                 raise PermissionError("it belongs to another user")
@@ -103,17 +103,17 @@ async def open_ports(
     set_drained: Callable[[bool], None],
 ) -> None:
     """Open the port of each flag, on the predecessor's sockets where it has them. Raises Conflict."""
-    taken = {}
+    inherited = {}
     for flag, address in addresses.items():  # whatever may fail comes before the predecessor lets go
         if predecessor is not None and address.port in predecessor.ports:
-            taken[flag] = address
+            inherited[flag] = address
             _check_host(flag, address.host)
         else:
             await open_port(flag, address, ())
     if predecessor is not None:
-        released, sockets = await predecessor.take(name, list(taken.values()))
+        released, sockets = await predecessor.take(name, list(inherited.values()))
         set_drained(released.drained)
-        for flag, address in taken.items():
+        for flag, address in inherited.items():
             await open_port(flag, address, sockets.get(address, ()))
 
 
@@ -131,7 +131,7 @@ def _check_host(flag: str, host: str) -> None:
 
 def listen(path: Path) -> socket.socket | None:
     """Listen for a successor at `path`, for our own user only. Return None, with a warning, if that is impossible."""
-    server = _socket()
+    server = _make_socket()
     try:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         if path.is_socket():
@@ -172,7 +172,7 @@ async def hand_over(
                 await asyncio.sleep(0.1)  # `accept` fails at once while there are no free descriptors
 
 
-def _socket() -> socket.socket:
+def _make_socket() -> socket.socket:
     return socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
 
 

@@ -122,7 +122,7 @@ async def _serve(gateway: Gateway | Supervisor, notify: Notifier, restarting: as
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(None) as deadline, asyncio.TaskGroup() as group:
             waits = [
-                group.create_task(_notify(gateway.has_table, notify)),
+                group.create_task(_notify_ready(gateway.has_table, notify)),
                 group.create_task(wait_for_successor(deadline)),
             ]
             await (handover.hand_over(server, gateway.offer, gateway.release) if server else asyncio.Event().wait())
@@ -132,7 +132,7 @@ async def _serve(gateway: Gateway | Supervisor, notify: Notifier, restarting: as
             await gateway.finished()
 
 
-async def _notify(has_table: asyncio.Event, notify: Notifier) -> None:
+async def _notify_ready(has_table: asyncio.Event, notify: Notifier) -> None:
     """Report readiness to systemd once listening: an etcd outage must not fail the start."""
     notify.ready("waiting for etcd" if not has_table.is_set() else SERVING)
     await has_table.wait()
@@ -157,9 +157,9 @@ def _follow_sighup(
         "limits.leaseTtlSeconds": None,  # leases keep the length they were granted with
         "limits.resumeWindowSeconds": None,
     }
-    used = check(arguments, arguments.config)
+    current_settings = check(arguments, arguments.config)
     return follow_sighup(
-        Reloader(lambda: check(arguments, arguments.config), used, rules, logger, notify, SERVING), logger
+        Reloader(lambda: check(arguments, arguments.config), current_settings, rules, logger, notify, SERVING), logger
     )
 
 

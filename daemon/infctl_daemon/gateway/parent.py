@@ -11,31 +11,34 @@ import os
 import signal
 from typing import NoReturn
 
-FORWARDED = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGABRT}
-AWAITED = FORWARDED | {signal.SIGWINCH, signal.SIGCHLD}
+FORWARDED_SIGNALS = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGABRT}
+AWAITED_SIGNALS = FORWARDED_SIGNALS | {signal.SIGWINCH, signal.SIGCHLD}
 
 
 def fork() -> int:
     """Fork, before any thread exists. Only the child returns, with a pipe that closes when the parent exits."""
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, AWAITED)
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, AWAITED_SIGNALS)
     reader, writer = os.pipe()
     if child := os.fork():
-        _wait(child)
+        _supervise(child)
     os.close(writer)
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)
     return reader
 
 
-def _wait(child: int) -> NoReturn:
+def _supervise(child: int) -> NoReturn:
     while True:
-        number = signal.sigwait(AWAITED)
-        if signal.SIGWINCH in {number, *signal.sigpending()}:  # the SIGTERM that follows it may be delivered first
+        signal_number = signal.sigwait(AWAITED_SIGNALS)
+        if signal.SIGWINCH in {
+            signal_number,
+            *signal.sigpending(),
+        }:  # the SIGTERM that follows it may be delivered first
             os._exit(0)
-        if number in FORWARDED:
-            os.kill(child, number)
+        if signal_number in FORWARDED_SIGNALS:
+            os.kill(child, signal_number)
             os.kill(child, signal.SIGCONT)  # as systemd does, so that a stopped process acts on it
-        elif (ended := os.waitpid(child, os.WNOHANG))[0]:
-            code = os.waitstatus_to_exitcode(ended[1])
+        elif (wait_result := os.waitpid(child, os.WNOHANG))[0]:
+            code = os.waitstatus_to_exitcode(wait_result[1])
             if code == -signal.SIGTERM:  # a clean end for systemd; it may arrive while the child starts or exits
                 code = 0
             os._exit(code if code >= 0 else 128 - code)

@@ -21,8 +21,8 @@ class RecentCounts:
         self._steps[-1][1][name] += 1
 
     def totals(self, now: float) -> Counter[str]:
-        found: Counter[str] = Counter()
-        for at, counts in self._steps:
-            if now - at < self.window:
-                found.update(counts)
-        return found
+        totals: Counter[str] = Counter()
+        for began_at, counts in self._steps:
+            if now - began_at < self.window:
+                totals.update(counts)
+        return totals

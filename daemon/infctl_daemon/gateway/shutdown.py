@@ -33,12 +33,12 @@ async def drain_streams(registry: StreamRegistry, token_log: TokenLog, journal: 
         async with asyncio.timeout(grace):
             await streams_ended(registry)
     await asyncio.sleep(0)  # lets streams that have just ended close (`Stream._close_after_end`)
-    left = [stream for stream in token_log.streams if not stream.ended.is_set()]
-    for stream in left:
+    unfinished = [stream for stream in token_log.streams if not stream.ended.is_set()]
+    for stream in unfinished:
         stream.pause()
     token_log.flush()
     await journal.drain(DRAIN)
-    for stream in left:
+    for stream in unfinished:
         stream.hand_over()
     for stream in list(registry.streams.values()):
         for subscriber in list(stream.subscribers):  # the client did not cancel, so it gets a retryable error
@@ -46,5 +46,5 @@ async def drain_streams(registry: StreamRegistry, token_log: TokenLog, journal: 
                 ErrorType.UNAVAILABLE, "gateway is shutting down and this request cannot be resumed; retry it"
             )
         stream.feed(ev.CancelRequested("gateway shutdown"))
-    log.info("gateway.left", streams=len(left))
+    log.info("gateway.left", streams=len(unfinished))
     await journal.drain(DRAIN)

@@ -34,7 +34,7 @@ async def test_who_has_no_answer_yet_is_told_that_another_gateway_goes_on_with_i
     stream.hand_over()
     call: Any = None
     with pytest.raises(ClientError) as caught:
-        await Responder(context(), None, Poller(), None, 15.0)._stream_out(
+        await Responder(context(), None, Poller(), None, 15.0)._stream_response(
             make_mocked_request("POST", "/v1/completions"), call, reader.answer, {}
         )
     assert (caught.value.error, caught.value.code) == (ErrorType.UNAVAILABLE, "moved")

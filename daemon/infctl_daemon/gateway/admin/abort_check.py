@@ -25,7 +25,7 @@ from infctl_daemon.gateway.telemetry.latency import LatencyTracker
 log = structlog.get_logger()
 POLL_INTERVAL = 0.1
 POLL_TIMEOUT = 1.0
-POLL_FOR = 4 * ALARM_AFTER
+MAX_POLL_SECONDS = 4 * ALARM_AFTER
 
 
 class AbortCheck:
@@ -46,18 +46,22 @@ class AbortCheck:
         self._records = records
         self._latency = latency
         self._store = store
-        self._since: dict[str, list[float]] = {}
+        self._abort_times: dict[str, list[float]] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self.times = AbortLatency()
         self.orphans = 0
         self._engines.on_abort = self.aborted
 
     def stats(self) -> dict[str, float]:
-        return {**self.times.summary(), "orphan_alarms": self.orphans, "open": sum(map(len, self._since.values()))}
+        return {
+            **self.times.summary(),
+            "orphan_alarms": self.orphans,
+            "open": sum(map(len, self._abort_times.values())),
+        }
 
     def aborted(self, launch: str) -> None:
         """Record an abort, and start polling the launch."""
-        times = self._since.setdefault(launch, [])
+        times = self._abort_times.setdefault(launch, [])
         if len(times) < KEPT:
             times.append(self._context.now())
         if launch not in self._tasks:
@@ -68,7 +72,7 @@ class AbortCheck:
     async def forgotten(self, launch: str, timeout: float) -> bool:
         """Return whether the engine drops all requests aborted so far within `timeout` seconds."""
         started = self._context.now()
-        while (times := self._since.get(launch)) and times[0] <= started:
+        while (times := self._abort_times.get(launch)) and times[0] <= started:
             if self._context.now() - started > timeout:
                 return False
             await asyncio.sleep(POLL_INTERVAL)
@@ -76,53 +80,55 @@ class AbortCheck:
 
     async def _poll(self, launch: str) -> None:
         excess = Excess()
-        stamps: tuple[float, ...] = ()  # of the first poll after the `timed` aborts being measured
-        timed = 0
+        first_timestamps: tuple[float, ...] = ()  # of the first poll after the `timed_aborts`
+        timed_aborts = 0
         try:
-            while self._since.get(launch) and self._table.record(launch) and self._table.faulted(launch) is None:
-                if self._context.now() - self._since[launch][-1] > POLL_FOR:
+            while self._abort_times.get(launch) and self._table.record(launch) and self._table.faulted(launch) is None:
+                if self._context.now() - self._abort_times[launch][-1] > MAX_POLL_SECONDS:
                     return
-                known = len(self._since[launch])
-                counted = await self._count(launch)
-                if counted is not None:
-                    requests, written = counted
+                aborts_before_poll = len(self._abort_times[launch])
+                reading = await self._count_requests(launch)
+                if reading is not None:
+                    requests, timestamps = reading
                     claimed = self._table.load.get(launch, 0)
                     if requests > claimed:
-                        claimed += await self._peer_streams(launch)
-                    if fresh(stamps, written) and requests <= claimed:
+                        claimed += await self._count_peer_streams(launch)
+                    if fresh(first_timestamps, timestamps) and requests <= claimed:
                         now, step = self._context.now(), self._latency.step(launch)
-                        for since in self._since[launch][:timed]:
-                            self.times.add(now - since)
-                            self._context.metrics.add(CANCEL_TO_IDLE, now - since)
+                        for aborted_at in self._abort_times[launch][:timed_aborts]:
+                            self.times.add(now - aborted_at)
+                            self._context.metrics.add(CANCEL_TO_IDLE, now - aborted_at)
                             if step:
-                                self._context.metrics.count(WASTED, by=int((now - since) / step))
-                        del self._since[launch][:timed]
-                        stamps = ()
-                    if not stamps:
-                        stamps = written
-                        timed = known
+                                self._context.metrics.count(WASTED, by=int((now - aborted_at) / step))
+                        del self._abort_times[launch][:timed_aborts]
+                        first_timestamps = ()
+                    if not first_timestamps:
+                        first_timestamps = timestamps
+                        timed_aborts = aborts_before_poll
                     excess, alarm = excess.step(requests, claimed, self._context.now())
                     if alarm:
-                        self._alarm(launch, requests, claimed)
+                        self._report_orphans(launch, requests, claimed)
                 await asyncio.sleep(POLL_INTERVAL)
         finally:
-            self._since.pop(launch, None)
+            self._abort_times.pop(launch, None)
 
-    async def _count(self, launch: str) -> tuple[int, tuple[float, ...]] | None:
+    async def _count_requests(self, launch: str) -> tuple[int, tuple[float, ...]] | None:
         """Return the engine's running and waiting requests and its schedulers' timestamps, or None on an error."""
         loads = await self._engines.loads(launch, POLL_TIMEOUT)
         if not loads:
             return None
-        return sum(one.num_running_reqs + one.num_waiting_reqs for one in loads), tuple(one.timestamp for one in loads)
+        return sum(load.num_running_reqs + load.num_waiting_reqs for load in loads), tuple(
+            load.timestamp for load in loads
+        )
 
-    async def _peer_streams(self, launch: str) -> int:
+    async def _count_peer_streams(self, launch: str) -> int:
         """Return the other gateways' streams on the launch; a huge number if etcd fails, to avoid a false alarm."""
         try:
-            listed = await self._store.range(self._context.keys.gateways)
+            gateways = await self._store.range(self._context.keys.gateways)
         except StoreError:
             return 1 << 30
         claimed = 0
-        for kv in listed.kvs:
+        for kv in gateways.kvs:
             try:
                 record = decode(GatewayRecord, kv.value)
             except BadRecord:
@@ -131,7 +137,7 @@ class AbortCheck:
                 claimed += record.launches[launch].streams
         return claimed
 
-    def _alarm(self, launch: str, requests: int, claimed: int) -> None:
+    def _report_orphans(self, launch: str, requests: int, claimed: int) -> None:
         self.orphans += 1
         record = self._table.record(launch)
         message = f"its engine has {requests} requests, but the gateways account for {claimed}"

@@ -29,12 +29,12 @@ from infctl_daemon.gateway.streams.registry import StreamObserver, StreamRegistr
 from infctl_daemon.gateway.streams.stream import Stream
 
 POLL_INTERVAL = 0.5
-QUIET = 3.0  # seconds without a request, after which load balancers count as having moved on
+QUIET_SECONDS = 3.0  # seconds without a request, after which load balancers count as having moved on
 log = structlog.get_logger()
 
 
 @dataclass(slots=True)
-class _Open:
+class _PendingIntent:
     """An unfinished intent, its lease, and our status of it once it has started."""
 
     intent: Intent
@@ -61,7 +61,7 @@ class GatewayDrain(StreamObserver):
         self._records = records
         self._queued = queued
         self._set_drained = set_drained
-        self._open: dict[str, _Open] = {}  # in the order in which they were written
+        self._pending: dict[str, _PendingIntent] = {}  # in the order in which they were written
         self._wake = asyncio.Event()
         self._busy_at = 0.0
         self._admitted_by_siblings = 0
@@ -76,78 +76,80 @@ class GatewayDrain(StreamObserver):
                 await self._wake.wait()
                 with contextlib.suppress(StoreError):  # the next pass tries again
                     await self._advance()
-                if not self._open:
+                if not self._pending:
                     self._wake.clear()
                 await asyncio.sleep(POLL_INTERVAL)
 
     def _replace(self, kvs: tuple[KeyValue, ...]) -> None:
-        self._open.clear()
+        self._pending.clear()
         for kv in sorted(kvs, key=lambda kv: kv.create_revision):
-            self._changed(kv.key, kv.value, kv.lease)
+            self._on_key_changed(kv.key, kv.value, kv.lease)
 
     def _on_events(self, events: tuple[WatchEvent, ...]) -> None:
         for event in events:
-            self._changed(event.key, event.value, event.lease)
+            self._on_key_changed(event.key, event.value, event.lease)
 
-    def _changed(self, key: str, value: bytes | None, lease: int) -> None:
+    def _on_key_changed(self, key: str, value: bytes | None, lease: int) -> None:
         with contextlib.suppress(BadRecord):
             match self._context.keys.parts(key):
                 case ("intents", name) if value is None:
-                    self._open.pop(name, None)
+                    self._pending.pop(name, None)
                 case ("intents", name) if value is not None:
                     intent = decode(Intent, value)
                     if intent.target == f"gateway/{self._name}" and intent.kind in (
                         IntentKind.DRAIN,
                         IntentKind.UNDRAIN,
                     ):
-                        self._open.setdefault(name, _Open(intent, lease))
+                        self._pending.setdefault(name, _PendingIntent(intent, lease))
                         self._wake.set()
-                case ("intents", name, "status", self._name) if value is not None and name in self._open:
-                    status = self._open[name].status = decode(IntentStatus, value)
+                case ("intents", name, "status", self._name) if value is not None and name in self._pending:
+                    status = self._pending[name].status = decode(IntentStatus, value)
                     if status.state in CLOSED:
-                        del self._open[name]
+                        del self._pending[name]
 
     async def _advance(self) -> None:
         """Take one step of every open intent. Raises StoreError."""
-        drains: list[_Open] = []
-        for one in list(self._open.values()):
-            if why := await self._expired(one):
-                await self._write(one, State.EXPIRED, "expired", why)
-            elif one.intent.kind == IntentKind.DRAIN:
-                drains.append(one)
+        drains: list[_PendingIntent] = []
+        for pending in list(self._pending.values()):
+            if reason := await self._find_expiry_reason(pending):
+                await self._write_status(pending, State.EXPIRED, "expired", reason)
+            elif pending.intent.kind == IntentKind.DRAIN:
+                drains.append(pending)
             else:
                 outcome = ("undrained", "") if self._context.drained or drains else ("unchanged", "is not drained")
                 while drains:
-                    await self._write(drains.pop(), State.DONE, "undrained", f"by {one.intent.actor}")
+                    await self._write_status(drains.pop(), State.DONE, "undrained", f"by {pending.intent.actor}")
                 self._set_drained(False)
-                await self._write(one, State.DONE, *outcome)
+                await self._write_status(pending, State.DONE, *outcome)
         if not drains:
             return
         if not self._context.drained:
             self._set_drained(True)
             self._busy_at = self._context.now()
-        if left := await self._requests():
+        if in_flight := await self._count_requests():
             self._busy_at = self._context.now()
-        running = f"{left or 'no'} request{'' if left == 1 else 's'} in flight"
-        for one in drains:
-            if self._context.now() - self._busy_at >= QUIET:
-                await self._write(one, State.DONE, "drained", "")
-            elif now_ms() >= _deadline_ms(one):
-                await self._write(one, *((State.FAILED, "timeout", running) if left else (State.DONE, "drained", "")))
+        progress = f"{in_flight or 'no'} request{'' if in_flight == 1 else 's'} in flight"
+        for pending in drains:
+            if self._context.now() - self._busy_at >= QUIET_SECONDS:
+                await self._write_status(pending, State.DONE, "drained", "")
+            elif now_ms() >= _deadline_ms(pending):
+                await self._write_status(
+                    pending, *((State.FAILED, "timeout", progress) if in_flight else (State.DONE, "drained", ""))
+                )
             else:
-                await self._write(one, State.RUNNING, "", running)
+                await self._write_status(pending, State.RUNNING, "", progress)
 
-    async def _expired(self, one: _Open) -> str:
+    async def _find_expiry_reason(self, pending: _PendingIntent) -> str:
         """Return why an intent that is not in effect must not be executed any more, or "". Raises StoreError."""
-        if one.status is not None and self._context.drained:
+        if pending.status is not None and self._context.drained:
             return ""
         verdict = judge(
-            generation=0, current=0, not_after_ms=await start_deadline_ms(self._store, one.intent), now_ms=now_ms(),
-            state=State.RUNNING if one.status else "", deadline_ms=_deadline_ms(one),
+            generation=0, current=0, not_after_ms=await start_deadline_ms(self._store, pending.intent), now_ms=now_ms(),
+            state=State.RUNNING if pending.status else "", deadline_ms=_deadline_ms(pending),
         )  # fmt: skip
         return verdict.why if isinstance(verdict, Expire) else ""
 
-    async def _requests(self) -> int:
+    async def _count_requests(self) -> int:
         """Count our requests, those of our other workers, and of the processes that we replaced. Raises StoreError."""
         count = len(self._registry.streams) + self._queued()
         admitted = 0
@@ -162,29 +164,29 @@ class GatewayDrain(StreamObserver):
         self._admitted_by_siblings = admitted
         return count
 
-    async def _write(self, one: _Open, state: State, outcome: str, message: str) -> None:
+    async def _write_status(self, pending: _PendingIntent, state: State, outcome: str, message: str) -> None:
         """Write the intent's status, if it has changed. Raises StoreError."""
         keys = self._context.keys
-        intent = one.intent
-        if one.status is not None and (one.status.state, one.status.message) == (state, message):
+        intent = pending.intent
+        if pending.status is not None and (pending.status.state, pending.status.message) == (state, message):
             return
-        began = one.status or IntentStatus(
+        previous = pending.status or IntentStatus(
             intent=intent.intent, executor=intent.target, state="", began_at=now_text(), began_ms=now_ms(),
-            deadline_at=text_of(_deadline_ms(one)),
+            deadline_at=text_of(_deadline_ms(pending)),
         )  # fmt: skip
-        status = replace(began, state=str(state), outcome=outcome, message=message, updated_at=now_text())
-        put = Put(keys.intent_status(intent.intent, self._name), encode(status), one.lease)
+        status = replace(previous, state=str(state), outcome=outcome, message=message, updated_at=now_text())
+        put = Put(keys.intent_status(intent.intent, self._name), encode(status), pending.lease)
         await self._store.txn([Compare.present(keys.intent(intent.intent))], [put])
-        one.status = status
+        pending.status = status
         if state in CLOSED:
-            self._open.pop(intent.intent, None)
+            self._pending.pop(intent.intent, None)
             summary = f"{intent.kind} by {intent.actor}: {outcome}{f' ({message})' if message else ''}"
             fields = {"intent": intent.intent, "outcome": outcome}
             self._records.announce(f"intent.{state}", intent.target, "", summary, fields)
             log.info("intent.closed", kind=intent.kind, target=intent.target, actor=intent.actor, **fields)
 
 
-def _deadline_ms(one: _Open) -> float:
-    seconds = one.intent.parameters.get("deadline_s")
-    began = one.status.began_ms if one.status else now_ms()
-    return began + 1000.0 * (min(seconds, 86400.0) if isinstance(seconds, int | float) and seconds > 0 else 0.0)
+def _deadline_ms(pending: _PendingIntent) -> float:
+    seconds = pending.intent.parameters.get("deadline_s")
+    began_ms = pending.status.began_ms if pending.status else now_ms()
+    return began_ms + 1000.0 * (min(seconds, 86400.0) if isinstance(seconds, int | float) and seconds > 0 else 0.0)

@@ -34,7 +34,7 @@ from infctl_daemon.gateway.streams.stream import Stream
 log = structlog.get_logger()
 MAX_CONCURRENT = 64
 MAX_OPEN = 4096
-TRIES = 8
+MAX_TRIES = 8
 CANCEL_WAIT = 4.0  # seconds; an abort takes at most 2
 MOVE_WAIT = 15.0
 FLUSH_WAIT = 1.0
@@ -69,7 +69,7 @@ class StreamIntentRunner:
         self._migrator = migrator
         self._aborts = aborts
         self._canceller = canceller
-        self._open: dict[str, Intent] = {}
+        self._open_intents: dict[str, Intent] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._slots = asyncio.Semaphore(MAX_CONCURRENT)
 
@@ -78,54 +78,54 @@ class StreamIntentRunner:
 
     def _on_events(self, events: tuple[WatchEvent, ...]) -> None:
         for event in events:
-            self._changed(event.key, event.value)
+            self._on_key_changed(event.key, event.value)
 
     def _replace(self, kvs: tuple[KeyValue, ...]) -> None:
-        self._open.clear()
+        self._open_intents.clear()
         for kv in kvs:
-            self._changed(kv.key, kv.value)
+            self._on_key_changed(kv.key, kv.value)
 
-    def _changed(self, key: str, value: bytes | None) -> None:
+    def _on_key_changed(self, key: str, value: bytes | None) -> None:
         match self._keys.parts(key):
             case ("intents", name) if value is None:
-                self._open.pop(name, None)
+                self._open_intents.pop(name, None)
             case ("intents", name) if value is not None:
                 try:
                     intent = decode(Intent, value)
                 except BadRecord as error:
                     log.warning("store.bad_record", key=key, why=error.message)
                     return
-                if intent.kind in FOR_GATEWAYS and len(self._open) < MAX_OPEN:
-                    self._open[name] = intent
-                    self._take_up(name, intent)
+                if intent.kind in FOR_GATEWAYS and len(self._open_intents) < MAX_OPEN:
+                    self._open_intents[name] = intent
+                    self._start_intent(name, intent)
             case ("intents", name, "status", executor) if value is not None:
-                known = self._open.get(name)
-                if executor == self._context.name or (known is not None and known.executors == [executor]):
-                    self._open.pop(name, None)
+                open_intent = self._open_intents.get(name)
+                if executor == self._context.name or (open_intent is not None and open_intent.executors == [executor]):
+                    self._open_intents.pop(name, None)
 
     def recheck(self, stream: str) -> None:
         """Evaluate the open intents for a stream that has just become ours."""
-        for name, intent in list(self._open.items()):
+        for name, intent in list(self._open_intents.items()):
             if intent.target in (f"stream/{stream}", f"stream/{stream[:-2]}"):
-                self._take_up(name, intent)
+                self._start_intent(name, intent)
 
-    def _take_up(self, name: str, intent: Intent) -> None:
-        if name in self._tasks or not self._is_ours(intent):
+    def _start_intent(self, name: str, intent: Intent) -> None:
+        if name in self._tasks or not self._is_executor(intent):
             return
-        task = asyncio.get_running_loop().create_task(self._carry_out(name, intent), name=f"intent {name}")
+        task = asyncio.get_running_loop().create_task(self._run_with_retries(name, intent), name=f"intent {name}")
         self._tasks[name] = task
         task.add_done_callback(lambda _: self._tasks.pop(name, None))
 
-    def _is_ours(self, intent: Intent) -> bool:
+    def _is_executor(self, intent: Intent) -> bool:
         kind, _, target = intent.target.partition("/")
         return self._context.name in intent.executors or (kind == "stream" and bool(self._registry.find(target)))
 
-    async def _carry_out(self, name: str, intent: Intent) -> None:
+    async def _run_with_retries(self, name: str, intent: Intent) -> None:
         async with self._slots:
             delay = RETRY_FIRST
             begun = False
             outcome: IntentOutcome | None = None
-            for _ in range(TRIES):
+            for _ in range(MAX_TRIES):
                 try:
                     if outcome is None:
                         evaluated = await self._evaluate(name)
@@ -136,9 +136,9 @@ class StreamIntentRunner:
                             outcome = (State.EXPIRED, "expired", verdict.why, 0)
                         else:
                             begun = True
-                            outcome = await self._do(intent)
+                            outcome = await self._execute(intent)
                     await self._close(intent, *outcome)
-                    self._open.pop(name, None)
+                    self._open_intents.pop(name, None)
                     return
                 except StoreError as error:
                     log.debug("intent.unanswered", intent=name, begun=begun, why=error.message)
@@ -151,13 +151,13 @@ class StreamIntentRunner:
     async def _evaluate(self, name: str) -> tuple[Intent, object] | None:
         """Return the current intent and its verdict, or None if nothing is left to do. Raises StoreError."""
         keys = self._keys
-        seen = await self._store.txn([], [Get(keys.intent(name)), Get(keys.intent_status(name, self._context.name))])
-        if not seen.gets[0]:
+        reply = await self._store.txn([], [Get(keys.intent(name)), Get(keys.intent_status(name, self._context.name))])
+        if not reply.gets[0]:
             return None
         try:
-            intent = decode(Intent, seen.gets[0][0].value)
-            reported = decode(IntentStatus, seen.gets[1][0].value).state if seen.gets[1] else ""
-            terms = {stream.id: stream.state.epoch.term for stream in self._streams(intent)}
+            intent = decode(Intent, reply.gets[0][0].value)
+            reported_state = decode(IntentStatus, reply.gets[1][0].value).state if reply.gets[1] else ""
+            terms = {stream.id: stream.state.epoch.term for stream in self._find_streams(intent)}
             if terms:
                 stored = await self._request_store.txn([], [Get(keys.stream(stream)) for stream in terms])
                 for kvs in stored.gets:
@@ -167,98 +167,102 @@ class StreamIntentRunner:
         except BadRecord as error:
             log.warning("store.bad_record", key=keys.intent(name), why=error.message)
             return None
-        if reported in CLOSED:
+        if reported_state in CLOSED:
             return None
-        seen_term, current = self._generations(intent, terms)
+        seen_term, current = self._compare_generations(intent, terms)
         not_after_ms = await start_deadline_ms(self._store, intent)
         verdict = judge(
-            generation=seen_term, not_after_ms=not_after_ms, now_ms=now_ms(), current=current, state=reported
+            generation=seen_term, not_after_ms=not_after_ms, now_ms=now_ms(), current=current, state=reported_state
         )
         return None if isinstance(verdict, Leave) else (intent, verdict)
 
-    def _generations(self, intent: Intent, terms: dict[str, int]) -> tuple[int, int]:
+    def _compare_generations(self, intent: Intent, terms: dict[str, int]) -> tuple[int, int]:
         """Return the generation or term that the operator saw, and the current one. The first mismatch decides."""
         if intent.target.startswith("group/"):
             record = self._table.of_group(intent.target.removeprefix("group/"))
             return intent.generation, record.generation if record else intent.generation
-        given = intent.parameters.get("terms")
-        seen = given if isinstance(given, dict) else {}
+        parameter = intent.parameters.get("terms")
+        seen_terms = parameter if isinstance(parameter, dict) else {}
         for stream, term in terms.items():
-            if (known := seen.get(stream, intent.generation)) != term:
-                return known if isinstance(known, int) else 0, term
+            if (seen_term := seen_terms.get(stream, intent.generation)) != term:
+                return seen_term if isinstance(seen_term, int) else 0, term
         return intent.generation, intent.generation
 
-    def _streams(self, intent: Intent) -> list[Stream]:
+    def _find_streams(self, intent: Intent) -> list[Stream]:
         kind, _, target = intent.target.partition("/")
         return self._registry.find(target) if kind == "stream" else []
 
-    async def _do(self, intent: Intent) -> IntentOutcome:
-        to = str(intent.parameters.get("to") or "")
+    async def _execute(self, intent: Intent) -> IntentOutcome:
+        target_group = str(intent.parameters.get("to") or "")
         match intent.kind, intent.target.partition("/")[::2]:
             case IntentKind.CANCEL, ("stream", target):
                 return await self._cancel(intent, target)
             case IntentKind.MIGRATE, ("stream", _):
-                return await self._migrate(intent, self._streams(intent), to)
+                return await self._migrate(intent, self._find_streams(intent), target_group)
             case IntentKind.MIGRATE, ("group", group):
                 record = self._table.of_group(group)
                 streams = self._registry.streams_on(record.launch) if record else []
-                return await self._migrate(intent, streams, to)
+                return await self._migrate(intent, streams, target_group)
         return State.FAILED, "refused", f"gateways do not support {intent.kind} of {intent.target}", 0
 
     async def _cancel(self, intent: Intent, target: str) -> IntentOutcome:
         actor = intent.actor or "operator"
-        ours = self._registry.find(target)
-        if not ours and await self._canceller.cancel_leftovers(target, actor):
+        local_streams = self._registry.find(target)
+        if not local_streams and await self._canceller.cancel_leftovers(target, actor):
             return State.DONE, "cancelled", "after its gateway restarted", 0
-        streams = [s for s in ours if s.state.phase not in TERMINAL]
-        launches = {s.state.launch for s in streams if s.state.launch}
+        streams = [stream for stream in local_streams if stream.state.phase not in TERMINAL]
+        launches = {stream.state.launch for stream in streams if stream.state.launch}
         for stream in streams:
             stream.feed(ev.CancelRequested(actor))
-        waits = [asyncio.ensure_future(s.ended.wait()) for s in streams]
+        waits = [asyncio.ensure_future(stream.ended.wait()) for stream in streams]
         if waits:
             await asyncio.wait(waits, timeout=CANCEL_WAIT)
         for wait in waits:
             wait.cancel()
-        ended = [s for s in streams if s.state.phase in (Phase.CANCELLED, Phase.CANCELLING)]
-        if not ended:
+        cancelled = [stream for stream in streams if stream.state.phase in (Phase.CANCELLED, Phase.CANCELLING)]
+        if not cancelled:
             return State.DONE, "unchanged", "it is no longer running", 0
-        message = f"at token {sum(s.state.committed for s in ended)}"
+        message = f"at token {sum(stream.state.committed for stream in cancelled)}"
         if intent.parameters.get("confirm"):
-            rid = await asyncio.gather(*(self._aborts.forgotten(launch, FORGET_WAIT) for launch in launches))
-            if not all(rid):
+            confirmations = await asyncio.gather(*(self._aborts.forgotten(launch, FORGET_WAIT) for launch in launches))
+            if not all(confirmations):
                 return State.DONE, "unconfirmed", f"{message}, but its engine still reports it", 0
         return State.DONE, "cancelled", message, 0
 
-    async def _migrate(self, intent: Intent, streams: list[Stream], to: str) -> IntentOutcome:
+    async def _migrate(self, intent: Intent, streams: list[Stream], target_group: str) -> IntentOutcome:
         """Migrate the streams, and wait until each is decoding elsewhere or has ended."""
         if not streams:
             return State.DONE, "unchanged", "none of its streams runs on this gateway", 0
-        gone: list[tuple[Stream, str]] = []
-        stay: list[NotMigrated] = []
+        moving: list[tuple[Stream, str]] = []
+        refusals: list[NotMigrated] = []
         for stream in streams:
-            left = stream.state.launch
-            why = self._migrator.move(stream, intent.actor or "operator", to)
-            if why is None:
-                gone.append((stream, left))
+            old_launch = stream.state.launch
+            refusal = self._migrator.move(stream, intent.actor or "operator", target_group)
+            if refusal is None:
+                moving.append((stream, old_launch))
             else:
-                stay.append(why)
-        until = self._context.now() + MOVE_WAIT
-        while self._context.now() < until:
-            if not any(s.state.phase in RUNNING - {Phase.DECODING} for s, _ in gone):
+                refusals.append(refusal)
+        deadline = self._context.now() + MOVE_WAIT
+        while self._context.now() < deadline:
+            if not any(stream.state.phase in RUNNING - {Phase.DECODING} for stream, _ in moving):
                 break
             await asyncio.sleep(POLL_INTERVAL)
-        moved = sum(1 for s, left in gone if s.placement.launch != left and s.state.phase is not Phase.FAILED)
-        notes = [f"{w.reason}: {w.message}" for w in stay[:1]]
-        notes += [f"{len(stay)} of {len(streams)} not migrated"] if stay and len(streams) > 1 else []
-        notes += [f"{len(gone) - moved} did not arrive"] if moved < len(gone) else []
+        moved = sum(
+            1
+            for stream, old_launch in moving
+            if stream.placement.launch != old_launch and stream.state.phase is not Phase.FAILED
+        )
+        notes = [f"{refusal.reason}: {refusal.message}" for refusal in refusals[:1]]
+        notes += [f"{len(refusals)} of {len(streams)} not migrated"] if refusals and len(streams) > 1 else []
+        notes += [f"{len(moving) - moved} did not arrive"] if moved < len(moving) else []
         if len(streams) == moved == 1:
             notes.append(f"to group/{streams[0].placement.group} at token {streams[0].state.committed}")
         message = "; ".join(notes)
         if moved:
             return State.DONE, "migrated", message, moved
-        if all(w.reason == "ended" for w in stay) and not gone:
+        if all(refusal.reason == "ended" for refusal in refusals) and not moving:
             return State.DONE, "unchanged", message, 0
-        return State.FAILED, "failed" if gone else "refused", message, 0
+        return State.FAILED, "failed" if moving else "refused", message, 0
 
     async def _close(self, intent: Intent, state: State, outcome: str, message: str, moved: int) -> None:
         """Write the intent's status, after the stream's record that its sender may read next. Raises StoreError."""
@@ -278,6 +282,6 @@ class StreamIntentRunner:
         compares = [Compare.absent(key), Compare.present(keys.intent(intent.intent))]
         await self._store.txn(compares, [Put(key, encode(status), kv.lease)])
         fields = {"intent": intent.intent, "outcome": outcome, "moved": moved}
-        reported = f"{intent.kind} by {intent.actor}: {outcome}{f' ({message})' if message else ''}"
-        self._records.announce(f"intent.{state}", intent.target, "", reported, fields)
+        summary = f"{intent.kind} by {intent.actor}: {outcome}{f' ({message})' if message else ''}"
+        self._records.announce(f"intent.{state}", intent.target, "", summary, fields)
         log.info("intent.closed", kind=intent.kind, target=intent.target, actor=intent.actor, **fields)

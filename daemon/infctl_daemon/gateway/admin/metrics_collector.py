@@ -38,29 +38,29 @@ class GatewayMetricsCollector:
         context = self._status.context
         yield from process_metrics("gateway", context.name)
         usage = list(self._status.load.usage())
-        known: dict[Metric, Rows] = {metric: {(): value} for metric, value in self._now(usage).items()}
-        known |= self._by_label() | _by_model(usage)
+        rows: dict[Metric, Rows] = {metric: {(): value} for metric, value in self._read_unlabelled(usage).items()}
+        rows |= self._read_labelled() | _read_models(usage)
         for metric in of.GATEWAY:
             if metric not in (of.GROUP_SLOWDOWN, of.GROUP_STREAMS, of.GROUP_ATTEMPTS):
                 yield (
                     metric,
-                    {**metric.began(), **known[metric]} if metric in known else context.metrics.rows(metric),
+                    {**metric.began(), **rows[metric]} if metric in rows else context.metrics.rows(metric),
                 )
-        yield from self._groups()
+        yield from self._read_groups()
 
-    def _now(self, usage: list[GroupUsage]) -> dict[Metric, float]:
+    def _read_unlabelled(self, usage: list[GroupUsage]) -> dict[Metric, float]:
         status = self._status
         journal = self._status.journal
         table = status.table
         admission = status.admission.stats()
         counters = status.context.counters
-        after = headroom(usage)
+        largest_loss = headroom(usage)
         return {
             **{metric: counters.get(name, 0) for metric, name in _COUNTERS.items()},
             of.TOKENS: self._streams.tokens
             + sum(sum(tokens.values()) for tokens in status.registry.received().values()),
-            of.MIGRATING: sum(s.state.phase is Phase.MIGRATING for s in status.registry.streams.values()),
-            of.DETACHED: sum(s.state.detached for s in status.registry.streams.values()),
+            of.MIGRATING: sum(stream.state.phase is Phase.MIGRATING for stream in status.registry.streams.values()),
+            of.DETACHED: sum(stream.state.detached for stream in status.registry.streams.values()),
             of.WORKERS: 1,
             of.CONNECTIONS: status.clients.open,
             of.CONNECTIONS_REFUSED: status.clients.refused,
@@ -70,9 +70,9 @@ class GatewayMetricsCollector:
             of.RETRY_BUDGET: admission["retries_left"],
             of.REPLAYS_WAITING: status.replays.stats()["waiting"],
             of.ORPHANS: status.aborts.orphans,
-            of.SURVIVES: int(after.survives),
-            of.LOSS_TIME: round(after.seconds, 3),
-            of.INDEXED_TOKENS: BLOCK * sum(len(one.cache) for launch in table.prefixes.values() for one in launch),
+            of.SURVIVES: int(largest_loss.survives),
+            of.LOSS_TIME: round(largest_loss.seconds, 3),
+            of.INDEXED_TOKENS: BLOCK * sum(len(rank.cache) for ranks in table.prefixes.values() for rank in ranks),
             of.KV_FEEDS: len(table.prefixes.followed),
             of.QUARANTINED: len(table.quarantined()),
             of.SNAPSHOT_AGE: round(status.context.now() - table.fresh_at, 3) if table.source else 0,
@@ -85,41 +85,51 @@ class GatewayMetricsCollector:
             of.ACCESS_LOG_DROPPED: status.usage.access_log.dropped_lines if status.usage.access_log else 0,
         }
 
-    def _by_label(self) -> dict[Metric, Rows]:
+    def _read_labelled(self) -> dict[Metric, Rows]:
         status = self._status
         counters = self._status.context.counters
         return {
-            of.STREAMS: _counted(str(stream.contract) for stream in status.registry.streams.values()),
-            of.ENDPOINTS: _counted(str(endpoint.state) for endpoint in status.table.endpoints()),
-            of.CALLERS_REFUSED: _named(counters, "refused_"),
-            of.DROPPED: _named(counters, "dropped_"),
+            of.STREAMS: _count_labels(str(stream.contract) for stream in status.registry.streams.values()),
+            of.ENDPOINTS: _count_labels(str(endpoint.state) for endpoint in status.table.endpoints()),
+            of.CALLERS_REFUSED: _select_counters(counters, "refused_"),
+            of.DROPPED: _select_counters(counters, "dropped_"),
             of.RETRIES: {("allowed",): counters.get("retries", 0), ("refused",): counters.get("retries_refused", 0)},
         }
 
-    def _groups(self) -> Iterator[Family]:
+    def _read_groups(self) -> Iterator[Family]:
         """Yield the metrics of the groups in the routing table."""
         table = self._status.table
         records = sorted(table.records(), key=lambda record: record.group)
         stragglers = table.speeds.stragglers()
-        yield of.GROUP_SLOWDOWN, {(r.pool, r.group): stragglers[r.launch] for r in records if r.launch in stragglers}
-        yield of.GROUP_STREAMS, {(r.pool, r.group): table.load.get(r.launch, 0) for r in records}
-        yield of.GROUP_ATTEMPTS, {(r.pool, r.group): table.dispatched.get(r.launch, (0, 0.0))[0] for r in records}
+        yield (
+            of.GROUP_SLOWDOWN,
+            {
+                (record.pool, record.group): stragglers[record.launch]
+                for record in records
+                if record.launch in stragglers
+            },
+        )
+        yield of.GROUP_STREAMS, {(record.pool, record.group): table.load.get(record.launch, 0) for record in records}
+        yield (
+            of.GROUP_ATTEMPTS,
+            {(record.pool, record.group): table.dispatched.get(record.launch, (0, 0.0))[0] for record in records},
+        )
 
 
-def _by_model(usage: list[GroupUsage]) -> dict[Metric, Rows]:
+def _read_models(usage: list[GroupUsage]) -> dict[Metric, Rows]:
     groups: dict[tuple[str, ...], list[GroupUsage]] = {}
-    for one in usage:
-        groups.setdefault((one.model,), []).append(one)
+    for group in usage:
+        groups.setdefault((group.model,), []).append(group)
     return {
-        of.MODEL_GROUPS: {model: len(found) for model, found in groups.items()},
-        of.MODEL_SURVIVES: {model: int(headroom(found).survives) for model, found in groups.items()},
+        of.MODEL_GROUPS: {model: len(model_usage) for model, model_usage in groups.items()},
+        of.MODEL_SURVIVES: {model: int(headroom(model_usage).survives) for model, model_usage in groups.items()},
     }
 
 
-def _counted(labels: Iterator[str]) -> dict[tuple[str, ...], float]:
+def _count_labels(labels: Iterator[str]) -> dict[tuple[str, ...], float]:
     return {(label,): count for label, count in Counter(labels).items()}
 
 
-def _named(counters: dict[str, int], prefix: str) -> dict[tuple[str, ...], float]:
+def _select_counters(counters: dict[str, int], prefix: str) -> dict[tuple[str, ...], float]:
     """Return the counters with this prefix, labelled by the rest of their name."""
     return {(name.removeprefix(prefix),): count for name, count in counters.items() if name.startswith(prefix)}

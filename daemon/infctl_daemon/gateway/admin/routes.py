@@ -26,17 +26,17 @@ def make_admin_app(tokens: BearerTokens, limiter: ConnectionLimiter, name: Calla
 
     @web.middleware
     async def authorize(request: web.Request, handler: Handler) -> web.StreamResponse:
-        if why := tokens.refusal(request.headers):
-            raise ClientError(ErrorType.UNAUTHORIZED, why)
+        if refusal := tokens.refusal(request.headers):
+            raise ClientError(ErrorType.UNAUTHORIZED, refusal)
         limiter.request_received(request.protocol)
         request[VIEWER] = tokens.is_viewers(request.headers)
         return await handler(request)
 
-    async def sign(request: web.Request, response: web.StreamResponse) -> None:
+    async def add_gateway_header(request: web.Request, response: web.StreamResponse) -> None:
         response.headers["x-infctl-gateway"] = name()
 
     app = web.Application(middlewares=[typed_errors, authorize], client_max_size=1024)
-    app.on_response_prepare.append(sign)
+    app.on_response_prepare.append(add_gateway_header)
     return app
 
 
@@ -54,48 +54,48 @@ class AdminRoutes:
         app = make_admin_app(self.tokens, self.limiter, lambda: self.status.context.name)
         if self.status.context.worker_of:
             app.router.add_get(SERIES_PATH, self._list_series)
-        app.router.add_get("/v1/launches", self._launches)
-        app.router.add_get("/v1/streams", self._streams)
+        app.router.add_get("/v1/launches", self._list_launches)
+        app.router.add_get("/v1/streams", self._list_streams)
         app.router.add_get("/v1/streams/{id}", self.stream_routes.show, allow_head=False)
         app.router.add_get("/v1/streams/{id}/follow", self.stream_routes.follow, allow_head=False)
-        app.router.add_get("/v1/status", self._status)
-        app.router.add_get("/metrics", self._metrics)
+        app.router.add_get("/v1/status", self._get_status)
+        app.router.add_get("/metrics", self._get_metrics)
         return app
 
-    async def _launches(self, request: web.Request) -> web.Response:
+    async def _list_launches(self, request: web.Request) -> web.Response:
         """Return the number of attempts ever sent and still running, by launch."""
         table = self.status.table
         return json_response(
             {
-                launch: {"dispatched": count, "last_dispatch_at_ms": at, "running": table.load.get(launch, 0)}
-                for launch, (count, at) in table.dispatched.items()
+                launch: {"dispatched": count, "last_dispatch_at_ms": last_ms, "running": table.load.get(launch, 0)}
+                for launch, (count, last_ms) in table.dispatched.items()
             }
         )
 
-    async def _streams(self, request: web.Request) -> web.Response:
+    async def _list_streams(self, request: web.Request) -> web.Response:
         """List the running streams, or those that `ids` names, without their content."""
         streams = self.status.registry.streams
         if (ids := request.query.get("ids")) is not None:
-            streams = {i: streams[i] for i in ids.split(",") if i in streams}
+            streams = {stream_id: streams[stream_id] for stream_id in ids.split(",") if stream_id in streams}
         return json_response(
             {
                 stream_id: {
-                    "state": s.state.phase.value,
-                    "term": s.state.epoch.term,
-                    "attempt": s.state.epoch.attempt,
-                    "group": s.placement.group,
-                    "launch": s.placement.launch,
-                    "committed": s.state.committed,
-                    "migrations": s.state.migrations,
+                    "state": stream.state.phase.value,
+                    "term": stream.state.epoch.term,
+                    "attempt": stream.state.epoch.attempt,
+                    "group": stream.placement.group,
+                    "launch": stream.placement.launch,
+                    "committed": stream.state.committed,
+                    "migrations": stream.state.migrations,
                 }
-                for stream_id, s in streams.items()
+                for stream_id, stream in streams.items()
             }
         )
 
-    async def _status(self, request: web.Request) -> web.Response:
+    async def _get_status(self, request: web.Request) -> web.Response:
         return json_response(self.status.document())
 
-    async def _metrics(self, request: web.Request) -> web.Response:
+    async def _get_metrics(self, request: web.Request) -> web.Response:
         return await metrics_response(request, self.collector.read())
 
     async def _list_series(self, request: web.Request) -> web.Response:

@@ -31,7 +31,7 @@ from infctl_daemon.gateway.telemetry.usage import UsageMeter
 from infctl_daemon.runtime.connection_limiter import ConnectionLimiter
 
 PUBLISH_EVERY = 2.0
-PUBLISH_AGAIN = 0.1  # the shortest interval
+MIN_PUBLISH_SECONDS = 0.1  # the shortest interval
 
 
 @dataclass(eq=False)
@@ -55,7 +55,7 @@ class GatewayStatus:
     etcd_writer: JournalWriter
     journal_lease: RotatingLease
     _incarnation: str = field(default_factory=lambda: base32(os.urandom(5), 8))
-    _started: str = ""
+    _started_at: str = ""
 
     def document(self) -> dict[str, Any]:
         """Return the body of `/v1/status`."""
@@ -65,7 +65,7 @@ class GatewayStatus:
             "gateway": self.context.name,
             "streams": len(self.registry.streams),
             "gateways": table.cluster_load.peer_load.gateways,
-            "routable": sorted(e.launch for e in table.endpoints()),
+            "routable": sorted(endpoint.launch for endpoint in table.endpoints()),
             "connections": {"open": self.clients.open, "refused": self.clients.refused},
             **self._stats(),
             "resting": self.breakers.stats(),
@@ -87,15 +87,15 @@ class GatewayStatus:
     async def publish(self, peers: PeerState) -> None:
         """Keep the etcd record fresh. A changed endpoint is acknowledged at once, because drains wait for that."""
         table = self.table
-        self._started = stamp.now_text()
+        self._started_at = stamp.now_text()
         while True:
             table.endpoints_changed.clear()
             peers.refresh()
             self.report()
-            await asyncio.sleep(PUBLISH_AGAIN)
+            await asyncio.sleep(MIN_PUBLISH_SECONDS)
             with contextlib.suppress(TimeoutError):
                 # `wait_for` would swallow a cancellation that coincides with the event
-                async with asyncio.timeout(PUBLISH_EVERY - PUBLISH_AGAIN if self.lease.id else 0.0):
+                async with asyncio.timeout(PUBLISH_EVERY - MIN_PUBLISH_SECONDS if self.lease.id else 0.0):
                     await table.endpoints_changed.wait()
 
     def report(self) -> None:
@@ -125,7 +125,7 @@ class GatewayStatus:
             poison=self.poison.count_by_model(),
             trials=self.replays.trials(),
             usage=self.usage.list_recent(),
-            started_at=self._started,
+            started_at=self._started_at,
             updated_at=stamp.now_text(),
             stats={
                 "admin": context.admin,

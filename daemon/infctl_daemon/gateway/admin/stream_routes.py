@@ -33,9 +33,9 @@ ACTOR_HEADER = "x-infctl-actor"
 MAX_FOLLOWERS = 16
 POLL_INTERVAL = 0.25
 KEEP_ALIVE = 5.0  # seconds between lines when nothing changes
-MAX_NAME = 100
+MAX_ACTOR_LENGTH = 100
 log = structlog.get_logger()
-_line = msgspec.json.Encoder().encode
+_encode_json = msgspec.json.Encoder().encode
 
 
 @dataclass(eq=False)
@@ -52,52 +52,52 @@ class StreamRoutes:
 
     async def show(self, request: web.Request) -> web.Response:
         """Return the details of a stream or request. Raises ClientError."""
-        named = request.match_info["id"]
-        found = self._known(named)
+        target_id = request.match_info["id"]
+        streams = self._find_streams(target_id)
         if not self._wants_content(request):
-            current = [self.info.describe(stream) for stream in found] or self.info.find(named)
-            if not current:
-                raise self._unknown()
-            return json_response({"streams": current})
-        if not found:
-            raise self._unknown()
-        self._audit_read(request, named)
+            details = [self.info.describe(stream) for stream in streams] or self.info.find(target_id)
+            if not details:
+                raise self._not_found_error()
+            return json_response({"streams": details})
+        if not streams:
+            raise self._not_found_error()
+        self._audit_read(request, target_id)
         return json_response(
-            {"streams": [{**self.info.describe(stream), "content": _content(stream)} for stream in found]}
+            {"streams": [{**self.info.describe(stream), "content": _content(stream)} for stream in streams]}
         )
 
     async def follow(self, request: web.Request) -> web.StreamResponse:
         """Stream a stream's changes. Raises ClientError before the first line."""
-        named = request.match_info["id"]
+        target_id = request.match_info["id"]
         content = self._wants_content(request)
-        found = self._known(named)
-        if not found:
-            raise self._unknown()
-        if len(found) > 1:
+        streams = self._find_streams(target_id)
+        if not streams:
+            raise self._not_found_error()
+        if len(streams) > 1:
             raise invalid(
-                f"the request has several choices; follow one: {', '.join(stream.id for stream in found)}", "id"
+                f"the request has several choices; follow one: {', '.join(stream.id for stream in streams)}", "id"
             )
-        places = self.followers
-        if places.locked():
+        followers = self.followers
+        if followers.locked():
             raise ClientError(ErrorType.OVERLOADED, f"at most {MAX_FOLLOWERS} streams can be followed at once")
-        async with places:
-            log.info("stream.followed", stream=named, by=_reader(request))
+        async with followers:
+            log.info("stream.followed", stream=target_id, by=_reader_name(request))
             if content:
-                self._audit_read(request, named)
+                self._audit_read(request, target_id)
             response = web.StreamResponse(headers={"content-type": "application/jsonl"})
             await response.prepare(request)
-            await _write_changes(response, found[0], content=content)
+            await _write_changes(response, streams[0], content=content)
             return response
 
-    def _known(self, named: str) -> list[Stream]:
+    def _find_streams(self, target_id: str) -> list[Stream]:
         """Return the matching streams that are running or retained for resume."""
-        if found := self.registry.find(named):
-            return found
-        client_request = self.requests.find(named)
+        if streams := self.registry.find(target_id):
+            return streams
+        client_request = self.requests.find(target_id)
         return (
             []
             if client_request is None
-            else [stream for stream in client_request.streams if named in (stream.id, client_request.id)]
+            else [stream for stream in client_request.streams if target_id in (stream.id, client_request.id)]
         )
 
     def _wants_content(self, request: web.Request) -> bool:
@@ -111,12 +111,12 @@ class StreamRoutes:
             raise ClientError(ErrorType.UNAUTHORIZED, "a viewer token cannot read prompts or output", status=403)
         return True
 
-    def _audit_read(self, request: web.Request, named: str) -> None:
-        principal = _reader(request)
-        self.records.announce("stream.content-read", f"stream/{named}", "", f"by {principal}", {}, actor=principal)
-        log.info("stream.content_read", stream=named, by=principal)
+    def _audit_read(self, request: web.Request, target_id: str) -> None:
+        principal = _reader_name(request)
+        self.records.announce("stream.content-read", f"stream/{target_id}", "", f"by {principal}", {}, actor=principal)
+        log.info("stream.content_read", stream=target_id, by=principal)
 
-    def _unknown(self) -> ClientError:
+    def _not_found_error(self) -> ClientError:
         message = f"gateway/{self.context.name} has no such stream, or no longer retains it"
         return ClientError(ErrorType.INVALID_REQUEST, message, code="not_found", status=404)
 
@@ -124,20 +124,20 @@ class StreamRoutes:
 async def _write_changes(response: web.StreamResponse, stream: Stream, *, content: bool) -> None:
     sent: dict[str, Any] = {}
     sent_at = 0.0
-    length = 0
+    sent_length = 0
     while True:
-        over = stream.ended.is_set()
+        has_ended = stream.ended.is_set()
         now = stream.context.now()
-        current = _progress(stream)
-        if current != sent or over or now - sent_at >= KEEP_ALIVE:
-            sent = current
+        progress = _progress(stream)
+        if progress != sent or has_ended or now - sent_at >= KEEP_ALIVE:
+            sent = progress
             sent_at = now
             if content:
                 text = stream.full_text
-                current = {**current, "text": text[length:]}
-                length = len(text)
-            await response.write(_line(current) + b"\n")
-        if over:
+                progress = {**progress, "text": text[sent_length:]}
+                sent_length = len(text)
+            await response.write(_encode_json(progress) + b"\n")
+        if has_ended:
             return
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(POLL_INTERVAL):
@@ -173,7 +173,7 @@ def _content(stream: Stream) -> dict[str, Any]:
     }
 
 
-def _reader(request: web.Request) -> str:
+def _reader_name(request: web.Request) -> str:
     """Return the reader's self-reported name; all operators share one token."""
-    given = request.headers.get(ACTOR_HEADER, "")[:MAX_NAME]
-    return given if given and given.isprintable() else f"unknown user at {request.remote}"
+    actor = request.headers.get(ACTOR_HEADER, "")[:MAX_ACTOR_LENGTH]
+    return actor if actor and actor.isprintable() else f"unknown user at {request.remote}"

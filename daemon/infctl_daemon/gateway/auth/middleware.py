@@ -28,7 +28,7 @@ from infctl_daemon.runtime.server_tls import ServerTls
 
 OPEN = frozenset({"/health", "/ready", "/health_generate"})  # load balancers have no key
 # reading or cancelling a response, or running its tool calls, does not count as a new request
-STREAMS = ("/v1/streams/", "/v1/responses/", "/v1/tool-executions/")
+UNCOUNTED_PATHS = ("/v1/streams/", "/v1/responses/", "/v1/tool-executions/")
 
 
 class AuthMiddleware:
@@ -49,7 +49,7 @@ class AuthMiddleware:
             slow_client=bounds.slow_client,
             per_address=bounds.most_per_address,
         )
-        self._open = access.anonymous or not access.closed
+        self._allows_anonymous = access.anonymous or not access.closed
         self._usage: dict[str, PrincipalUsage] = {}
         self._usage_file = None if usage_descriptor is None else UsageFile(usage_descriptor)
         self._counters = counters
@@ -81,22 +81,22 @@ class AuthMiddleware:
             self._usage[key.name] = SharedUsage(self._usage_file, key.name) if self._usage_file else PrincipalUsage()
         rate_limiter = RateLimiter(key.limits, self._usage[key.name])
         set_rate_limiter(request, rate_limiter)
-        if not request.path.startswith(STREAMS):
+        if not request.path.startswith(UNCOUNTED_PATHS):
             rate_limiter.count_request()
 
     def _key_of(self, request: web.Request) -> ApiKey | None:
         """Return the client's entry, or None if anonymous. An unknown key counts as none: SDKs always send one."""
-        given = [key for key in (bearer(request.headers), request.headers.get("x-api-key", "").strip()) if key]
-        for key in given:  # Anthropic's clients may send both
-            if (known := self.api_keys.of(key)) is not None:
-                return known
+        sent_keys = [key for key in (bearer(request.headers), request.headers.get("x-api-key", "").strip()) if key]
+        for key in sent_keys:  # Anthropic's clients may send both
+            if (api_key := self.api_keys.of(key)) is not None:
+                return api_key
         if self.tls is not None and (name := _common_name(request)):
             if not NAME.fullmatch(name) or name == ANYONE.name:
                 raise ClientError(ErrorType.UNAUTHORIZED, f"the certificate's CN {name[:80]!r} is not a valid name")
             return self.api_keys.of_certificate(name)
-        if self._open:
+        if self._allows_anonymous:
             return None
-        message = "invalid API key" if given else "an API key is required; send Authorization: Bearer KEY"
+        message = "invalid API key" if sent_keys else "an API key is required; send Authorization: Bearer KEY"
         raise ClientError(ErrorType.UNAUTHORIZED, message)
 
 

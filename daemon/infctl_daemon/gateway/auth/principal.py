@@ -25,8 +25,8 @@ _KEY = web.RequestKey("principal", Principal)
 
 def principal_of(request: web.Request) -> Principal:
     """Return the principal that this listener authenticated, or `ANYONE`."""
-    found: Principal = request.get(_KEY, ANYONE)
-    return found
+    principal: Principal = request.get(_KEY, ANYONE)
+    return principal
 
 
 def set_principal(request: web.Request, principal: Principal) -> None:

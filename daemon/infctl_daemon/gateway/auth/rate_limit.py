@@ -19,7 +19,7 @@ from infctl.domain.request.events import ErrorType
 from infctl.domain.routing.token_bucket import TokenBucket
 from infctl_daemon.gateway.errors import ClientError, invalid
 
-DEFAULT_ESTIMATE = 1024  # tokens reserved without `max_tokens`; a whole context would block the next request
+DEFAULT_ESTIMATE_TOKENS = 1024  # tokens reserved without `max_tokens`; a whole context would block the next request
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +125,7 @@ class RateLimiter:
         if choices > limit:
             raise invalid(f"{choices} choices exceed this key's concurrency limit of {limit}", "n")
         if in_use + choices > limit:
-            raise _limited(f"this key's concurrency limit of {limit} is reached; retry later", 1.0)
+            raise _rate_limit_error(f"this key's concurrency limit of {limit} is reached; retry later", 1.0)
 
     def reserve(self, choices: Sequence[tuple[int, int, bool]]) -> QuotaReservation | None:
         """Reserve quota for choices, each given as (prompt tokens, max new tokens, whether the client set that limit).
@@ -142,7 +142,7 @@ class RateLimiter:
             tokens = 0.0
             if limit := limits.tokens_per_minute:
                 # a request larger than the per-minute limit is admitted once the bucket is full
-                tokens = min(limit, sum(_expected(*choice, usage.average) for choice in choices))
+                tokens = min(limit, sum(_estimate_tokens(*choice, usage.average) for choice in choices))
                 try:
                     usage.tokens = _spend(usage.tokens, limit, tokens, "tokens")
                 except ClientError:
@@ -153,25 +153,27 @@ class RateLimiter:
         return QuotaReservation(usage, count, tokens / count)
 
 
-def _expected(prompt: int, new: int, limited: bool, average: float) -> float:
+def _estimate_tokens(prompt: int, max_new: int, has_client_limit: bool, average: float) -> float:
     """Estimate a choice's tokens, prompt included. Without a client limit, use the principal's average."""
-    return prompt + new if limited else min(prompt + new, max(prompt + DEFAULT_ESTIMATE, average))
+    return (
+        prompt + max_new if has_client_limit else min(prompt + max_new, max(prompt + DEFAULT_ESTIMATE_TOKENS, average))
+    )
 
 
-def _spend(bucket: TokenBucket | None, limit: int, amount: float, what: str) -> TokenBucket:
+def _spend(bucket: TokenBucket | None, limit: int, amount: float, unit: str) -> TokenBucket:
     """Take `amount` from a bucket of `limit` per minute, and return the new bucket. Raises ClientError (429)."""
     now = time.monotonic()
     if bucket is None:
         bucket = TokenBucket.full(limit / 60, limit, now)
     elif bucket.burst != limit:  # another key of the principal, or a new limit
         bucket = replace(bucket, rate=limit / 60, burst=limit, level=min(limit, bucket.held(now)), at=now)
-    left, wait = bucket.take(amount, now)
+    new_bucket, wait = bucket.take(amount, now)
     if wait:
-        raise _limited(f"this key's rate limit of {limit} {what} per minute is reached; retry later", wait)
-    return left
+        raise _rate_limit_error(f"this key's rate limit of {limit} {unit} per minute is reached; retry later", wait)
+    return new_bucket
 
 
-def _limited(message: str, wait: float) -> ClientError:
+def _rate_limit_error(message: str, wait: float) -> ClientError:
     return ClientError(ErrorType.OVERLOADED, message, code="rate_limited", status=429, retry_after=math.ceil(wait))
 
 
@@ -180,8 +182,8 @@ UNBOUNDED = RateLimiter()
 
 
 def rate_limiter_of(request: web.Request) -> RateLimiter:
-    found: RateLimiter = request.get(_KEY, UNBOUNDED)
-    return found
+    rate_limiter: RateLimiter = request.get(_KEY, UNBOUNDED)
+    return rate_limiter
 
 
 def set_rate_limiter(request: web.Request, rate_limiter: RateLimiter) -> None:

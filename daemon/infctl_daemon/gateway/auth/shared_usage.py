@@ -21,11 +21,11 @@ from infctl_daemon.gateway.auth.rate_limit import PrincipalUsage
 
 T = TypeVar("T")
 
-PAGE = 4096
+PAGE_BYTES = 4096
 LOCK_SECONDS = 0.05  # a lock is held for microseconds, unless its worker is stopped
 
 
-class _Stored(msgspec.Struct):
+class _UsagePage(msgspec.Struct):
     choices: dict[int, tuple[int, int]] = {}  # running and preparing, by pid
     average: float = 0.0
     requests: TokenBucket | None = None
@@ -66,12 +66,14 @@ class UsageFile:
 
     def read(self, page: int, kind: type[T]) -> T:
         try:
-            return msgspec.json.decode(os.pread(self.descriptor, PAGE, page * PAGE).partition(b"\n")[0], type=kind)
+            return msgspec.json.decode(
+                os.pread(self.descriptor, PAGE_BYTES, page * PAGE_BYTES).partition(b"\n")[0], type=kind
+            )
         except msgspec.DecodeError:  # never written
             return kind()
 
     def write(self, page: int, value: object) -> None:
-        os.pwrite(self.descriptor, msgspec.json.encode(value) + b"\n", page * PAGE)
+        os.pwrite(self.descriptor, msgspec.json.encode(value) + b"\n", page * PAGE_BYTES)
 
 
 class SharedUsage(PrincipalUsage):
@@ -88,7 +90,7 @@ class SharedUsage(PrincipalUsage):
     def update(self) -> Iterator[None]:
         with self._file.lock():
             siblings = set(self._file.read(0, list[int])) - {os.getpid()}
-            stored = self._file.read(self._page, _Stored)
+            stored = self._file.read(self._page, _UsagePage)
             choices = {pid: counts for pid, counts in stored.choices.items() if pid in siblings}
             running_elsewhere = sum(running for running, _ in choices.values())
             preparing_elsewhere = sum(preparing for _, preparing in choices.values())
@@ -103,4 +105,4 @@ class SharedUsage(PrincipalUsage):
                 self.running -= running_elsewhere
                 self.preparing -= preparing_elsewhere
                 choices[os.getpid()] = (self.running, self.preparing)
-                self._file.write(self._page, _Stored(choices, self.average, self.requests, self.tokens))
+                self._file.write(self._page, _UsagePage(choices, self.average, self.requests, self.tokens))

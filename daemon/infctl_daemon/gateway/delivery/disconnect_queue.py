@@ -9,7 +9,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
-SLICE = 0.005  # seconds per loop iteration
+SLICE_SECONDS = 0.005  # seconds per loop iteration
 
 
 class DisconnectQueue:
@@ -17,25 +17,25 @@ class DisconnectQueue:
 
     def __init__(self) -> None:
         self._waiting: deque[Callable[[], None]] = deque()
-        self._until = 0.0
+        self._slice_end = 0.0
         self._scheduled = False
 
     def take(self, callback: Callable[[], None]) -> None:
         loop = asyncio.get_running_loop()
         if not self._scheduled:
             self._scheduled = True
-            self._until = loop.time() + SLICE
-            loop.call_soon(self._next)
-        if self._waiting or loop.time() >= self._until:
+            self._slice_end = loop.time() + SLICE_SECONDS
+            loop.call_soon(self._run_slice)
+        if self._waiting or loop.time() >= self._slice_end:
             self._waiting.append(callback)
         else:
             callback()
 
-    def _next(self) -> None:
+    def _run_slice(self) -> None:
         loop = asyncio.get_running_loop()
-        self._until = loop.time() + SLICE
+        self._slice_end = loop.time() + SLICE_SECONDS
         self._scheduled = bool(self._waiting)
         if self._scheduled:
-            loop.call_soon(self._next)
-        while self._waiting and loop.time() < self._until:
+            loop.call_soon(self._run_slice)
+        while self._waiting and loop.time() < self._slice_end:
             self._waiting.popleft()()

@@ -30,10 +30,10 @@ def read_event_id(text: str) -> EventId | None:
     """Parse the header; return None if it is empty. Raises ClientError."""
     if not text:
         return None
-    found = _EVENT_ID.fullmatch(text) if len(text) <= MAX_LENGTH else None
-    if found is None:
+    match = _EVENT_ID.fullmatch(text) if len(text) <= MAX_LENGTH else None
+    if match is None:
         raise invalid("Last-Event-ID must be the id of an event of this stream", "last-event-id")
-    return EventId(tuple(map(int, found[1].split("."))), int(found[2], 16))
+    return EventId(tuple(map(int, match[1].split("."))), int(match[2], 16))
 
 
 def fits(event_id: EventId, choices: Sequence[Sequence[int]]) -> bool:

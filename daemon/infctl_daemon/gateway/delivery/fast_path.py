@@ -36,8 +36,8 @@ class SocketFastPath:
     of a frame from its position and digest.
     """
 
-    __slots__ = ("_choice", "_client", "_crc", "_deltas", "_detokenizer", "_fast_paths", "_fd", "_frames", "_id_format",
-                 "_last_token_at", "_stream", "_synced", "_tokens", "_transport", "launch")  # fmt: skip
+    __slots__ = ("_choice", "_client_fd", "_crc", "_deltas", "_detokenizer", "_fast_paths", "_fd", "_frames",
+                 "_id_format", "_last_token_at", "_stream", "_synced", "_tokens", "_transport", "launch")  # fmt: skip
 
     def __init__(
         self,
@@ -55,7 +55,7 @@ class SocketFastPath:
         self._stream = stream
         self._choice = choice
         self._transport = transport
-        self._client: int = transport.get_extra_info("socket").fileno()
+        self._client_fd: int = transport.get_extra_info("socket").fileno()
         self._id_format = id_format
         self._tokens = stream.tokens
         self._deltas = stream.job.deltas
@@ -79,20 +79,20 @@ class SocketFastPath:
         self._last_token_at = now
         event_id = self._id_format % (len(self._tokens), self._crc)
         frame = self._choice.frame(ids, self._detokenizer.feed(ids), event_id)
-        return self, self._client, frame and b"%x\r\n%b\r\n" % (len(frame), frame)
+        return self, self._client_fd, frame and b"%x\r\n%b\r\n" % (len(frame), frame)
 
-    def overflow(self, rest: bytes) -> None:
+    def overflow(self, unsent: bytes) -> None:
         """Close, and hand the unsent bytes to the transport, which buffers them or reports the error."""
         self.close()
         if not self._transport.is_closing():
-            self._transport.write(rest)
+            self._transport.write(unsent)
 
     def sync(self) -> None:
         """Bring the stream and writer up to date."""
         count = len(self._tokens)
-        if more := count - self._synced:
+        if new_tokens := count - self._synced:
             self._synced = count
-            self._stream.passed(more, self._crc, self._last_token_at)
+            self._stream.passed(new_tokens, self._crc, self._last_token_at)
             self._choice.passed(count, self._crc)
 
     def close(self) -> None:

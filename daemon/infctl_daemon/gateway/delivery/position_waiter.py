@@ -47,9 +47,9 @@ async def caught_up(behind: Sequence[tuple[Stream, int]], seconds: float) -> Non
     try:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                for one in waiters:
-                    await one.reached.wait()
+                for waiter in waiters:
+                    await waiter.reached.wait()
     finally:
-        for (stream, _), one in zip(behind, waiters, strict=True):
-            if one in stream.subscribers:
-                stream.subscribers.remove(one)
+        for (stream, _), waiter in zip(behind, waiters, strict=True):
+            if waiter in stream.subscribers:
+                stream.subscribers.remove(waiter)

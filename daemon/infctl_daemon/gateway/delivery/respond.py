@@ -90,24 +90,24 @@ class Responder:
             self.poller,
             ids=self.sends_ids(request),
         )
-        choices = [writer.join(one.id, one.job) for one in client_request.streams]
-        for one, choice, position in zip(client_request.streams, choices, positions or (), strict=False):
-            choice.seek(one.tokens[:position])
+        choices = [writer.join(source.id, source.job) for source in client_request.streams]
+        for source, choice, position in zip(client_request.streams, choices, positions or (), strict=False):
+            choice.seek(source.tokens[:position])
         headers = client_request.headers
         if positions is not None:
             headers = {**headers, "x-infctl-position": ".".join(map(str, positions))}
         if background and stream:
             choices[0].tokens((), "", 0, 0, "")  # the first event has the id, so it must not wait for a token
-        for one in client_request.streams if stream and not client_request.batch.stream else ():
-            one.feed(ev.OutputSeen())
+        for source in client_request.streams if stream and not client_request.batch.stream else ():
+            source.feed(ev.OutputSeen())
         client_request.responses.append(writer)
         try:
-            for one, choice, position in zip(
+            for source, choice, position in zip(
                 client_request.streams, choices, positions or [0] * len(choices), strict=True
             ):
-                one.show(choice, position)
+                source.show(choice, position)
             if stream:
-                return await self._stream_out(request, client_request, writer, headers)
+                return await self._stream_response(request, client_request, writer, headers)
             if background and writer.error is None:
                 return json_response(await snapshot(client_request), headers=headers)
             await writer.done.wait()
@@ -123,13 +123,13 @@ class Responder:
             # a disconnect arrives here as a cancellation
             client_request.responses.remove(writer)
             writer.release()
-            self.disconnects.take(partial(_leave, client_request.streams, writer))
+            self.disconnects.take(partial(_unsubscribe, client_request.streams, writer))
 
     async def reconnect(
-        self, request: web.Request, named: str, principal: Principal, options: ResumeOptions
+        self, request: web.Request, target_id: str, principal: Principal, options: ResumeOptions
     ) -> web.StreamResponse:
         """Reconnect a client to a request on this gateway. Raises ClientError."""
-        client_request = self.requests.find(named)
+        client_request = self.requests.find(target_id)
         if client_request is None or not principal.may_access(client_request.principal.name):
             raise ClientError(ErrorType.INVALID_REQUEST, "no such stream here", code="not_found", status=404)
         if options.stream and client_request.batch.keep != client_request.batch.per_prompt:
@@ -142,12 +142,12 @@ class Responder:
             message = "another gateway continued this response from before that event; read it again from the start"
             raise ClientError(ErrorType.CONFLICT, message, code="position_unknown", param="starting_after")
         event_id = read_event_id(options.event_id) if options.stream else None
-        for one in client_request.streams:
-            one.feed(ev.ReaderJoined())
+        for stream in client_request.streams:
+            stream.feed(ev.ReaderJoined())
         positions: Sequence[int] = [0] * len(client_request.streams)
         if event_id is not None:
             try:
-                if await _matches(client_request, event_id):
+                if await _matches_event_id(client_request, event_id):
                     positions = event_id.positions
                 else:
                     error = _mismatch_error(client_request, event_id)
@@ -156,15 +156,15 @@ class Responder:
                     if not options.rewind:
                         raise error
             except BaseException:
-                for one in client_request.streams:
-                    one.feed(ev.ReaderLeft())
+                for stream in client_request.streams:
+                    stream.feed(ev.ReaderLeft())
                 raise
         self.context.metrics.count(RETURNS, "shown")
         return await self.respond(
             request, client_request, stream=options.stream, positions=positions, after=options.after
         )
 
-    async def _stream_out(
+    async def _stream_response(
         self, request: web.Request, client_request: ClientRequest, writer: ResponseWriter, headers: dict[str, str]
     ) -> web.StreamResponse:
         """Stream the response. Raises ClientError if it fails before the headers are sent."""
@@ -177,7 +177,7 @@ class Responder:
         else:
             response = web.StreamResponse(headers=headers)
             end_with_connection(request, response)
-        whole = False
+        is_complete = False
         try:
             await writer.wait_for_output(HEAD_WAIT)
             if writer.error is not None and not writer.began_ms:
@@ -185,18 +185,18 @@ class Responder:
             await writer.begin(request, response)
             await writer.follow()
             await response.write_eof()
-            whole = writer.error is None
+            is_complete = writer.error is None
         except (ConnectionError, TimeoutError):
             log.debug("client.gone", request_id=client_request.id)
         finally:
             if writer.began_ms and self.tracer is not None:
-                self.tracer.written(client_request.streams[0], writer.began_ms, whole=whole)
+                self.tracer.written(client_request.streams[0], writer.began_ms, whole=is_complete)
         return response
 
 
-def _leave(streams: Sequence[Stream], writer: ResponseWriter) -> None:
-    for one, choice in zip(streams, writer.choices, strict=True):
-        one.leave(choice)
+def _unsubscribe(streams: Sequence[Stream], writer: ResponseWriter) -> None:
+    for stream, choice in zip(streams, writer.choices, strict=True):
+        stream.leave(choice)
     writer.choices.clear()  # breaks a reference cycle
 
 
@@ -249,17 +249,17 @@ def _is_event_certain(client_request: ClientRequest, sequence_number: int) -> bo
     return sequence_number <= items.sequence_number
 
 
-async def _matches(client_request: ClientRequest, event_id: EventId) -> bool:
+async def _matches_event_id(client_request: ClientRequest, event_id: EventId) -> bool:
     """Return whether the output begins with what the client has.
 
     A client that is ahead after a takeover gets nothing until the missing tokens are regenerated and compared.
     """
     if len(event_id.positions) != len(client_request.streams):
         return False
-    places = zip(client_request.streams, event_id.positions, strict=True)
-    if behind := [(stream, position) for stream, position in places if _is_behind(stream, position)]:
+    positions = zip(client_request.streams, event_id.positions, strict=True)
+    if behind := [(stream, position) for stream, position in positions if _is_behind(stream, position)]:
         await caught_up(behind, CATCH_UP)
-    return fits(event_id, [one.tokens[: one.shown] for one in client_request.streams])
+    return fits(event_id, [stream.tokens[: stream.shown] for stream in client_request.streams])
 
 
 def _mismatch_error(client_request: ClientRequest, event_id: EventId) -> ClientError:

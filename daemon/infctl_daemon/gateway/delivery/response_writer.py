@@ -99,9 +99,9 @@ class ChoiceWriter(Subscriber):
         if self._pending is None:
             self._pending = (list(ids), text, position, crc, note)
         else:
-            before, earlier_text, _, _, earlier = self._pending
-            before.extend(ids)
-            self._pending = (before, earlier_text + text, position, crc, note or earlier)
+            pending_ids, earlier_text, _, _, earlier_note = self._pending
+            pending_ids.extend(ids)
+            self._pending = (pending_ids, earlier_text + text, position, crc, note or earlier_note)
         writer.wait()
 
     def rewind(self) -> None:
@@ -225,7 +225,7 @@ class ResponseWriter:
         self._response: web.StreamResponse | None = None
         self.began_ms = 0.0  # Unix time when the headers were sent; later errors go in frames
         self._transport: asyncio.Transport | None = None
-        self._last: list[bytes | memoryview] = []
+        self._queued_frames: list[bytes | memoryview] = []
         self._has_pending = False
         self._wake = asyncio.Event()
         self._keep_alive = keep_alive
@@ -234,8 +234,8 @@ class ResponseWriter:
         self._parse_tasks: set[asyncio.Future[None]] = set()
 
     def join(self, stream: str, job: GenerationJob) -> ChoiceWriter:
-        kind = ChoiceWriter if self.batch.parsing is None else ParsedChoiceWriter
-        choice = kind(self, self.encoder.choice_encoder(len(self.choices), stream, job), job)
+        writer_type = ChoiceWriter if self.batch.parsing is None else ParsedChoiceWriter
+        choice = writer_type(self, self.encoder.choice_encoder(len(self.choices), stream, job), job)
         self.choices.append(choice)
         self._running += 1
         return choice
@@ -255,11 +255,11 @@ class ResponseWriter:
         transport = self._transport
         if not self.direct or not self._has_pending or transport is None:
             return
-        self._collect()
+        self._encode_pending()
         if self.error is not None:
             return
-        pieces = self._last
-        self._last = []
+        pieces = self._queued_frames
+        self._queued_frames = []
         size = 0
         for piece in pieces:
             size += len(piece)
@@ -300,8 +300,8 @@ class ResponseWriter:
         choices = self.choices
         if len(choices) == 1:
             return EVENT_ID % (choice.position, choice.crc), note
-        digest = crc_of([p.crc for p in choices])
-        return b"id: %s-%08x\n\n" % (".".join([str(p.position) for p in choices]).encode(), digest), note
+        digest = crc_of([other.crc for other in choices])
+        return b"id: %s-%08x\n\n" % (".".join([str(other.position) for other in choices]).encode(), digest), note
 
     def wait(self) -> None:
         """Schedule pending output: in this poll batch if the socket has room, else through the handler's task."""
@@ -326,16 +326,16 @@ class ResponseWriter:
         self.catch_up()
         if self.done.is_set():
             return  # encoding the pending output failed
-        self._last.append(frame)
+        self._queued_frames.append(frame)
         self._wake.set()
 
     def catch_up(self) -> None:
         """Encode pending output now, since each event id must count the frames before it."""
         if self._has_pending:
-            self._collect()
+            self._encode_pending()
 
     def wait_for(self, parsing: Awaitable[None], then: Callable[[], None]) -> None:
-        def over(done: asyncio.Future[None]) -> None:
+        def on_done(done: asyncio.Future[None]) -> None:
             self._parse_tasks.discard(done)
             error = None if done.cancelled() else done.exception()
             if isinstance(error, ClientError):
@@ -347,7 +347,7 @@ class ResponseWriter:
 
         task = asyncio.ensure_future(parsing)
         self._parse_tasks.add(task)
-        task.add_done_callback(over)
+        task.add_done_callback(on_done)
 
     def ended(self, choice: ChoiceWriter) -> None:
         self._running -= 1
@@ -382,7 +382,7 @@ class ResponseWriter:
         self.error = (ErrorType.UNAVAILABLE, "another gateway took over this request")
         self.close_fast_path()
         self.direct = self._has_pending = False
-        self._last.clear()
+        self._queued_frames.clear()
         if self._response is not None and self._transport is not None:
             self._transport.abort()
         self.done.set()
@@ -393,7 +393,7 @@ class ResponseWriter:
         """Allow the first frame to be written directly, with the headers of `response`."""
         self._pending_response = response
         self._transport = response.transport
-        self.direct = not self._has_pending and not self._last
+        self.direct = not self._has_pending and not self._queued_frames
 
     def release(self) -> None:
         """Stop writing, since the connection may be reused for another response."""
@@ -418,7 +418,7 @@ class ResponseWriter:
         # direct writes use chunked encoding, which needs HTTP/1.1; otherwise the handler's task writes
         if transport is not None and request.version >= (1, 1):
             self._transport = transport
-            self.direct = not self._has_pending and not self._last
+            self.direct = not self._has_pending and not self._queued_frames
         self._response = response
         self.began_ms = time.time() * 1000.0
 
@@ -427,10 +427,10 @@ class ResponseWriter:
         response = self._response
         assert response is not None
         while True:
-            while self._has_pending or self._last:
-                self._collect()
-                frames = self._last
-                self._last = []
+            while self._has_pending or self._queued_frames:
+                self._encode_pending()
+                frames = self._queued_frames
+                self._queued_frames = []
                 await response.write(b"".join(frames))
             if self.done.is_set():
                 return
@@ -442,25 +442,25 @@ class ResponseWriter:
         """Wait for work, sending keep-alives while the stream is idle."""
         response = self._response
         while not self._wake.is_set():
-            before = self.written
+            written_before = self.written
             try:
                 async with asyncio.timeout(self._keep_alive):
                     await self._wake.wait()
             except TimeoutError:
                 if self.choices and (fast_path := self.choices[0].fast_path) is not None:
                     fast_path.sync()
-                if self.written == before and response is not None:
+                if self.written == written_before and response is not None:
                     self.close_fast_path()
                     await response.write(self.encoder.keep_alive or (PING if self._ids else BLANK))
 
-    def _collect(self) -> None:
+    def _encode_pending(self) -> None:
         self._has_pending = False
-        before = self.error
+        earlier_error = self.error
         for choice in self.choices:
             pieces = choice.take_pending()
-            if self.error is not before:
+            if self.error is not earlier_error:
                 return  # encoding failed, and nothing may follow the error
-            self._last += pieces
+            self._queued_frames += pieces
 
     def usage(self) -> Usage:
         """Return the usage: each prompt once, however many choices it has, and every generated token."""
@@ -473,20 +473,22 @@ class ResponseWriter:
 
     def body(self) -> Any:
         """Return the body of a non-streaming response."""
-        return self.encoder.body([self._numbered(i, choice) for i, choice in enumerate(self._chosen())], self.usage())
+        return self.encoder.body(
+            [self._encode_choice(i, choice) for i, choice in enumerate(self._select_best())], self.usage()
+        )
 
-    def _numbered(self, number: int, choice: ChoiceWriter) -> dict[str, Any]:
+    def _encode_choice(self, number: int, choice: ChoiceWriter) -> dict[str, Any]:
         body = choice.choice()
         return {**body, "index": number} if "index" in body else body
 
-    def _chosen(self) -> list[ChoiceWriter]:
-        each = self.batch.per_prompt
+    def _select_best(self) -> list[ChoiceWriter]:
+        per_prompt = self.batch.per_prompt
         keep = self.batch.keep
-        if keep == each:
+        if keep == per_prompt:
             return self.choices
         chosen: list[ChoiceWriter] = []
-        for first in range(0, len(self.choices), each):
-            chosen += sorted(self.choices[first : first + each], key=_likelihood, reverse=True)[:keep]
+        for first in range(0, len(self.choices), per_prompt):
+            chosen += sorted(self.choices[first : first + per_prompt], key=_likelihood, reverse=True)[:keep]
         return chosen
 
 

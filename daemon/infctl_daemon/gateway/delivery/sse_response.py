@@ -14,7 +14,7 @@ from aiohttp.abc import AbstractStreamWriter
 
 
 @lru_cache(1)
-def _date(second: int) -> str:
+def _format_date(second: int) -> str:
     return formatdate(second, usegmt=True)
 
 
@@ -26,19 +26,18 @@ class SseResponse(web.StreamResponse):
         super().__init__()
         self.transport = request.transport
         self._writer = request.writer
-        self._stays = request.keep_alive
+        self._keeps_connection = request.keep_alive
         if not "".join(headers.values()).isprintable():
             raise ValueError(f"a header has control characters: {headers}")
         lines = [f"{name}: {value}\r\n" for name, value in headers.items()]
-        if not self._stays:
+        if not self._keeps_connection:
             lines.append("connection: close\r\n")
-        self._head = (
-            f"HTTP/1.1 200 OK\r\n{''.join(lines)}date: {_date(int(time.time()))}\r\ntransfer-encoding: chunked\r\n\r\n"
-        ).encode()
+        date = _format_date(int(time.time()))
+        self._head = f"HTTP/1.1 200 OK\r\n{''.join(lines)}date: {date}\r\ntransfer-encoding: chunked\r\n\r\n".encode()
 
     @property
     def keep_alive(self) -> bool:
-        return self._stays
+        return self._keeps_connection
 
     def begin(self) -> bytes:
         """Return the header block, only once. The caller must write it first."""

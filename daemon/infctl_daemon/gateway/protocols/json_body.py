@@ -16,11 +16,11 @@ from infctl_daemon.gateway.request.size_limits import SLICE_BYTES, YIELD_SECONDS
 
 raw_fields = msgspec.json.Decoder(dict[str, msgspec.Raw])
 any_value = msgspec.json.Decoder()
-_ids = msgspec.json.Decoder(list[int])
+_ids_decoder = msgspec.json.Decoder(list[int])
 DECODE_BYTES = 32 * 1024  # copies of this size reuse their memory; larger ones cost page faults
 _COMMA = re.compile(b",")
 _NULL = msgspec.Raw(b"null")
-_SCALAR = 32  # bytes; longer values are left as they are
+_MAX_SCALAR_BYTES = 32  # bytes; longer values are left as they are
 _BOOLEANS = {
     **dict.fromkeys(("1.0", "on", "t", "y", "yes"), True),
     **dict.fromkeys(("0.0", "off", "f", "n", "no"), False),
@@ -60,7 +60,7 @@ def split_ids(body: bytes, fields: dict[str, msgspec.Raw], name: str) -> tuple[l
         comma = _COMMA.search(text, start + DECODE_BYTES)
         end = comma.start() if comma else len(text) - 1
         try:
-            ids += _ids.decode(b"".join((b"[", text[start:end], b"]")))
+            ids += _ids_decoder.decode(b"".join((b"[", text[start:end], b"]")))
         except ValueError:
             return None, body
         start = end + 1
@@ -89,7 +89,7 @@ class LaxDecoder:
             if types is None or (raw == _NULL and NoneType not in types):
                 continue
             fields[name] = raw
-            if len(raw) <= _SCALAR and str not in types:
+            if len(raw) <= _MAX_SCALAR_BYTES and str not in types:
                 value = decode(any_value, raw)
                 if bool in types:
                     fields[name] = _BOOLEANS.get(str(value).lower(), value)

@@ -67,28 +67,28 @@ class OpenAiResponseEncoder(ResponseEncoder):
         metadata = {"weight_version": self._revision}
         if len(self._batch.answers) == 1:
             metadata = weight_versions(self._revision, usage.completion_tokens)
-        own = {"object": self.OBJECT, "choices": choices, "usage": usage, "metadata": metadata}
-        return self._chunk | own | self._sglext()
+        fields = {"object": self.OBJECT, "choices": choices, "usage": usage, "metadata": metadata}
+        return self._chunk | fields | self._sglext()
 
     def _sglext(self) -> dict[str, Any]:
         """Return the `sglext` field, or nothing. As in SGLang, most of it describes the first choice."""
         if not self._extended:
             return {}
-        first = self._extended[0].job
+        first_job = self._extended[0].job
         metas = [choice.job.meta or {} for choice in self._extended]
         speculation = [
             {name: meta.get(name) or default for name, default in _SPECULATION.items()}
             for meta in metas
             if not meta.keys().isdisjoint(_SPECULATION)
         ]
-        known = {
+        available = {
             "routed_experts": metas[0].get("routed_experts"),
-            "cached_tokens_details": first.cached_details,
+            "cached_tokens_details": first_job.cached_details,
             "spec_tokens_details": speculation[0] if speculation and self._batch.keep == 1 else speculation,
-            "input_ids": first.prompt_ids,
+            "input_ids": first_job.prompt_ids,
             "output_ids": [choice.ids for choice in self._extended],
         }
-        sglext = {name: value for name, value in known.items() if value and name in self._batch.returns}
+        sglext = {name: value for name, value in available.items() if value and name in self._batch.returns}
         return {"sglext": sglext} if sglext else {}
 
 
@@ -131,12 +131,12 @@ class ExtendedChoiceEncoder:
     def choice(self, ids: Sequence[int], text: str, reason: str, matched: str | int | None) -> dict[str, Any]:
         self.ids, job = list(ids), self.job
         finish = finish_reason(job, ids, reason, matched)
-        known = {
+        available = {
             "prompt_token_ids": job.prompt_ids,
             "response_token_ids": self.ids,
             "meta_info": meta_info(job, job.meta or {}, self._name, self._revision, len(ids), finish),
         }
-        extras = {name: value for name, value in known.items() if name in self._returns}
+        extras = {name: value for name, value in available.items() if name in self._returns}
         return self._inner.choice(ids, text, reason, matched) | extras | self.hidden_states()
 
     def hidden_states(self) -> dict[str, Any]:

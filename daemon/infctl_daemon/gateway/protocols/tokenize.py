@@ -35,13 +35,13 @@ class DetokenizeBody(msgspec.Struct, kw_only=True):
     skip_special_tokens: bool | None = None
 
 
-_tokenize = msgspec.json.Decoder(TokenizeBody)
-_detokenize = msgspec.json.Decoder(DetokenizeBody)
+_tokenize_decoder = msgspec.json.Decoder(TokenizeBody)
+_detokenize_decoder = msgspec.json.Decoder(DetokenizeBody)
 
 
 def read_tokenize(body: bytes) -> TokenizeBody | ChatRequest:
     """Parse a body. Raises ClientError naming the invalid field."""
-    parsed: TokenizeBody = decode(_tokenize, body)
+    parsed: TokenizeBody = decode(_tokenize_decoder, body)
     if (parsed.prompt is None) == (parsed.messages is None):
         raise invalid("give exactly one of prompt and messages", "prompt")
     if parsed.messages is None:
@@ -55,7 +55,7 @@ def read_tokenize(body: bytes) -> TokenizeBody | ChatRequest:
 
 def read_detokenize(body: bytes) -> DetokenizeBody:
     """Parse a body. Raises ClientError naming the invalid field."""
-    parsed: DetokenizeBody = decode(_detokenize, body)
+    parsed: DetokenizeBody = decode(_detokenize_decoder, body)
     if len({*map(type, parsed.tokens)}) > 1:
         raise invalid("tokens must be a list of token ids, or a list of such lists", "tokens")
     return parsed
@@ -65,31 +65,31 @@ async def tokenize(
     parsed: TokenizeBody | ChatRequest, size: int, served: ServedVariant, rpc: WorkerRpc
 ) -> dict[str, Any]:
     """Return the response to a body of `size` bytes. Raises ClientError."""
-    context = served.record.context_length
+    context_length = served.record.context_length
     if isinstance(parsed, ChatRequest):
         ids = (await render_batch(parsed, size, served, rpc, "")).answers[0].prompt
     else:
         texts = [parsed.prompt] if isinstance(parsed.prompt, str) else parsed.prompt or []
         affixes = PromptAffixes() if parsed.add_special_tokens is False else served.record.prompt_affixes
-        found = await encode_within(served.tokenizer, texts, max(MAX_TOKENS, 2 * context), affixes=affixes)
+        id_lists = await encode_within(served.tokenizer, texts, max(MAX_TOKENS, 2 * context_length), affixes=affixes)
         if isinstance(parsed.prompt, list):
-            return {"tokens": found, "count": [len(ids) for ids in found], "max_model_len": context}
-        ids = found[0]
-    return {"tokens": ids, "count": len(ids), "max_model_len": context}
+            return {"tokens": id_lists, "count": [len(ids) for ids in id_lists], "max_model_len": context_length}
+        ids = id_lists[0]
+    return {"tokens": ids, "count": len(ids), "max_model_len": context_length}
 
 
 async def detokenize(parsed: DetokenizeBody, served: ServedVariant) -> dict[str, Any]:
     """Return the response. Raises ClientError."""
-    several = bool(parsed.tokens) and isinstance(parsed.tokens[0], list)
-    lists = cast("list[list[int]]", parsed.tokens if several else [parsed.tokens])
-    size = served.record.vocab_size
+    is_batch = bool(parsed.tokens) and isinstance(parsed.tokens[0], list)
+    lists = cast("list[list[int]]", parsed.tokens if is_batch else [parsed.tokens])
+    vocab_size = served.record.vocab_size
 
     def run() -> list[str]:
         for ids in filter(None, lists):
             for token in (min(ids), max(ids)):
-                if not 0 <= token < size:
-                    raise invalid(f"token id {token} is outside the vocabulary of {size}", "tokens")
+                if not 0 <= token < vocab_size:
+                    raise invalid(f"token id {token} is outside the vocabulary of {vocab_size}", "tokens")
         return list(served.tokenizer.decode_batch(lists, skip_special_tokens=parsed.skip_special_tokens is not False))
 
     texts = await asyncio.to_thread(run)
-    return {"text": texts if several else texts[0]}
+    return {"text": texts if is_batch else texts[0]}

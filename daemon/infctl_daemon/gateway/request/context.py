@@ -40,7 +40,7 @@ class RequestContext:
     def with_quota(self, jobs: Sequence[GenerationJob]) -> RequestContext:
         """Return a copy with quota reserved for `jobs`. Raises ClientError (429)."""
         reservation = self.rate_limiter.reserve(
-            [(j.prompt_tokens, j.sampling.max_new, j.request.max_new is not None) for j in jobs]
+            [(job.prompt_tokens, job.sampling.max_new, job.request.max_new is not None) for job in jobs]
         )
         return self if reservation is None else replace(self, reservation=reservation)
 

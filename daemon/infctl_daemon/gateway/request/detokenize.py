@@ -19,20 +19,20 @@ def detokenizer_of(job: GenerationJob, served: ServedVariant) -> Detokenizer:
         stops=job.stops,
         skip_special_tokens=bool(sampling.get("skip_special_tokens", True)),
         no_stop_trim=bool(sampling.get("no_stop_trim", False)),
-        ends=_ends(job, served),
+        ends=_stop_ids_to_trim(job, served),
     )
 
 
-def _ends(job: GenerationJob, served: ServedVariant) -> Container[int]:
+def _stop_ids_to_trim(job: GenerationJob, served: ServedVariant) -> Container[int]:
     """Return the stop ids to trim from the text. The model's EOS ids are special tokens, usually skipped anyway."""
-    given = job.request.sampling
+    params = job.request.sampling
     sampling = job.sampling
-    if sampling.ignore_eos or given.get("no_stop_trim"):
+    if sampling.ignore_eos or params.get("no_stop_trim"):
         return ()
     eos_ids = served.record.eos_ids
-    if given.get("skip_special_tokens", True):
+    if params.get("skip_special_tokens", True):
         eos_ids = [token for token in eos_ids if served.tokenizer.decode([token], skip_special_tokens=True)]
-    ends = sampling.stop_token_ids | set(eos_ids)
+    stop_ids = sampling.stop_token_ids | set(eos_ids)
     if served.record.tool_call_parser == "gpt-oss":
-        return ends - {GPT_OSS_CALL_ID}
-    return ends
+        return stop_ids - {GPT_OSS_CALL_ID}
+    return stop_ids

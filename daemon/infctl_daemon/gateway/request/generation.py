@@ -157,10 +157,12 @@ def check_count(n: Any, name: str = "n") -> int:
     return n
 
 
-def check_total(prompts: int, each: int) -> None:
+def check_total(prompts: int, per_prompt: int) -> None:
     """Raise ClientError if one request would need too many streams."""
-    if prompts * each > MAX_STREAMS:
-        raise invalid(f"{prompts} prompts with {each} choices each exceed the limit of {MAX_STREAMS} per request", "n")
+    if prompts * per_prompt > MAX_STREAMS:
+        raise invalid(
+            f"{prompts} prompts with {per_prompt} choices each exceed the limit of {MAX_STREAMS} per request", "n"
+        )
 
 
 def for_prompt(value: Any, name: str, number: int, prompts: int) -> Any:
@@ -177,5 +179,7 @@ def multiply(request: GenerationRequest, n: int) -> list[GenerationRequest]:
     seed = request.sampling.get("sampling_seed")
     if n == 1 or type(seed) is not int:
         return [request] * n
-    seeds = [one - 2**64 if seed < 2**63 <= one else one for one in range(seed, seed + n)]  # signed 64 bits
-    return [replace(request, sampling={**request.sampling, "sampling_seed": one}) for one in seeds]
+    seeds = [
+        choice_seed - 2**64 if seed < 2**63 <= choice_seed else choice_seed for choice_seed in range(seed, seed + n)
+    ]  # signed 64 bits
+    return [replace(request, sampling={**request.sampling, "sampling_seed": choice_seed}) for choice_seed in seeds]

@@ -20,8 +20,8 @@ from infctl_daemon.gateway.request.media import MAX_URL, host_allowed
 
 FORMATS = ("PNG", "JPEG", "WEBP", "GIF")
 MAX_REDIRECTS = 3
-DECODERS = 2  # threads; each holds one image's pixels
-REMEMBERED = 4096  # images that were decoded: each turn of a conversation repeats the earlier ones
+DECODER_THREADS = 2  # threads; each holds one image's pixels
+MAX_REMEMBERED_IMAGES = 4096  # images that were decoded: each turn of a conversation repeats the earlier ones
 _REDIRECTS = (301, 302, 303, 307, 308)
 
 
@@ -49,12 +49,12 @@ class Image:
 class _Budget:
     """What is left of one of a request's limits."""
 
-    left: int
+    remaining: int
     excess: str
 
     def spend(self, amount: int) -> None:
-        self.left -= amount
-        if self.left < 0:
+        self.remaining -= amount
+        if self.remaining < 0:
             raise invalid(f"the request has {self.excess}", "messages", code="field_too_large")
 
 
@@ -62,8 +62,8 @@ def is_remote(source: str) -> bool:
     return source[:8].lower().startswith(("http://", "https://"))
 
 
-def invalid_image(number: int, why: str, code: str = "invalid_image") -> ClientError:
-    return invalid(f"image {number} {why}", "messages", code=code)
+def invalid_image(number: int, reason: str, code: str = "invalid_image") -> ClientError:
+    return invalid(f"image {number} {reason}", "messages", code=code)
 
 
 class ImageLoader:
@@ -73,26 +73,30 @@ class ImageLoader:
         self._limits = limits
         self._hosts = hosts
         self._http = http
-        self._decoders = asyncio.Semaphore(DECODERS)
+        self._decoders = asyncio.Semaphore(DECODER_THREADS)
         self._decoded: set[int] = set()
 
     async def load(self, sources: list[str]) -> list[Image]:
         """Raises ClientError."""
         limits = self._limits
         _Budget(limits.max_count, f"more than {limits.max_count} images (images.maxCount)").spend(len(sources))
-        size = _Budget(limits.max_bytes, f"more than {limits.max_bytes} bytes of images (images.maxBytes)")
-        pixels = _Budget(limits.max_total_pixels, f"more than {limits.max_total_pixels} pixels (images.maxTotalPixels)")
+        byte_budget = _Budget(limits.max_bytes, f"more than {limits.max_bytes} bytes of images (images.maxBytes)")
+        pixel_budget = _Budget(
+            limits.max_total_pixels, f"more than {limits.max_total_pixels} pixels (images.maxTotalPixels)"
+        )
         urls = {source: sources.index(source) + 1 for source in sources if is_remote(source)}
         try:
             async with asyncio.TaskGroup() as group:
-                fetched = {url: group.create_task(self._fetch(url, number, size)) for url, number in urls.items()}
+                fetched = {
+                    url: group.create_task(self._fetch(url, number, byte_budget)) for url, number in urls.items()
+                }
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
 
         def read(source: str, number: int) -> Image:
-            data = fetched[source].result() if source in urls else _inline(source, number)
-            size.spend(0 if urls.get(source) == number else len(data))
-            return self._decode(data, number, pixels)
+            data = fetched[source].result() if source in urls else _decode_base64(source, number)
+            byte_budget.spend(0 if urls.get(source) == number else len(data))
+            return self._decode(data, number, pixel_budget)
 
         images = []
         for number, source in enumerate(sources, 1):
@@ -100,31 +104,31 @@ class ImageLoader:
                 images.append(await asyncio.to_thread(read, source, number))
         return images
 
-    async def _fetch(self, url: str, number: int, size: _Budget) -> bytes:
-        why = f"more than {MAX_REDIRECTS} redirects"
+    async def _fetch(self, url: str, number: int, byte_budget: _Budget) -> bytes:
+        reason = f"more than {MAX_REDIRECTS} redirects"
         try:
             async with asyncio.timeout(self._limits.fetch_seconds):
                 for hop in range(MAX_REDIRECTS + 1):
                     if len(url) > MAX_URL:
                         raise invalid_image(number, f"has a URL of more than {MAX_URL} characters", "field_too_large")
                     if not (is_remote(url) and host_allowed(url, self._hosts)):
-                        what = f"{'redirects to' if hop else 'is on'} a host outside this gateway's mediaUrlHosts"
-                        raise invalid_image(number, f"{what}; send its data instead", "media_not_allowed")
+                        problem = f"{'redirects to' if hop else 'is on'} a host outside this gateway's mediaUrlHosts"
+                        raise invalid_image(number, f"{problem}; send its data instead", "media_not_allowed")
                     target = URL(url, encoded=url.isascii() and " " not in url)  # requoting would break a signature
                     async with self._http.get(target, allow_redirects=False) as response:
                         if response.status == 200:
-                            return await _body(response, size)
+                            return await _read_body(response, byte_budget)
                         if response.status not in _REDIRECTS or "location" not in response.headers:
-                            why = f"status {response.status}"
+                            reason = f"status {response.status}"
                             break
                         url = str(target.join(URL(response.headers["location"], encoded=True)))
         except TimeoutError:
-            why = f"no complete response within {self._limits.fetch_seconds:g} s (images.fetchSeconds)"
+            reason = f"no complete response within {self._limits.fetch_seconds:g} s (images.fetchSeconds)"
         except (aiohttp.ClientError, OSError, ValueError) as error:
-            why = type(error).__name__
-        raise invalid_image(number, f"could not be fetched: {why}", "image_fetch_failed")
+            reason = type(error).__name__
+        raise invalid_image(number, f"could not be fetched: {reason}", "image_fetch_failed")
 
-    def _decode(self, data: bytes, number: int, pixels: _Budget) -> Image:
+    def _decode(self, data: bytes, number: int, pixel_budget: _Budget) -> Image:
         """Check the dimensions in the header, then decode. Blocking. Raises ClientError."""
         import PIL.Image  # late: most gateways never see an image
 
@@ -135,9 +139,9 @@ class ImageLoader:
             with PIL.Image.open(io.BytesIO(data), formats=FORMATS) as image:
                 width, height = image.size
                 if width * height > limit:
-                    why = f"has {width} x {height} pixels; the limit is {limit} (images.maxPixels)"
-                    raise invalid_image(number, why, "field_too_large")
-                pixels.spend(width * height)
+                    reason = f"has {width} x {height} pixels; the limit is {limit} (images.maxPixels)"
+                    raise invalid_image(number, reason, "field_too_large")
+                pixel_budget.spend(width * height)
                 if key not in self._decoded:
                     image.load()
                 head = f"data:{image.get_format_mimetype()};base64,"
@@ -145,7 +149,7 @@ class ImageLoader:
             raise
         except Exception:  # Pillow's decoders raise many types
             raise invalid_image(number, "is damaged, or is not a PNG, JPEG, WebP or GIF image") from None
-        if len(self._decoded) >= REMEMBERED:
+        if len(self._decoded) >= MAX_REMEMBERED_IMAGES:
             self._decoded.clear()
         self._decoded.add(key)
         return Image(head + base64.b64encode(data).decode(), (width, height), key)
@@ -162,20 +166,20 @@ class RequestImages:
         """Raises ClientError."""
         loaded = self.loaded
         if not loaded.keys() >= set(sources):
-            images = await self.loader.load([loaded[one].url if one in loaded else one for one in sources])
+            images = await self.loader.load([loaded[source].url if source in loaded else source for source in sources])
             loaded.update(zip(sources, images, strict=True))
         return [loaded[source] for source in sources]
 
 
-async def _body(response: aiohttp.ClientResponse, size: _Budget) -> bytes:
+async def _read_body(response: aiohttp.ClientResponse, byte_budget: _Budget) -> bytes:
     chunks = []
     async for chunk in response.content.iter_any():
-        size.spend(len(chunk))
+        byte_budget.spend(len(chunk))
         chunks.append(chunk)
     return b"".join(chunks)
 
 
-def _inline(source: str, number: int) -> bytes:
+def _decode_base64(source: str, number: int) -> bytes:
     """Return the bytes of a data URL or of bare base64, which may have line breaks. Raises ClientError."""
     text = "".join((source.partition(",")[2] if source[:5].lower() == "data:" else source).split())
     try:

@@ -34,10 +34,10 @@ def checked_media(field: str, value: Any, hosts: AllowedHosts) -> Any:
             key: item if key in _OPTIONS and isinstance(item, str) else checked_media(field, item, hosts)
             for key, item in value.items()
         }
-    return _source(field, value, hosts) if isinstance(value, str) and value else value
+    return _check_source(field, value, hosts) if isinstance(value, str) and value else value
 
 
-def _source(field: str, source: str, hosts: AllowedHosts) -> str:
+def _check_source(field: str, source: str, hosts: AllowedHosts) -> str:
     if source.startswith(("http://", "https://")):
         if len(source) > MAX_URL:
             raise invalid(f"a URL in {field} has more than {MAX_URL} characters", field, code="field_too_large")
@@ -58,12 +58,12 @@ def host_allowed(url: str, hosts: Sequence[str]) -> bool:
     """Match a URL against entries of the forms `host`, `host:port`, `*.domain` and `*`."""
     if "*" in hosts:
         return True
-    if (found := _URL.match(url)) is None:
+    if (match := _URL.match(url)) is None:
         return False
-    host = found[2].lower()
-    port = int(found[3] or (443 if found[1] == "https" else 80))
+    host = match[2].lower()
+    port = int(match[3] or (443 if match[1] == "https" else 80))
     return any(
-        name.endswith(entry[1:]) if entry.startswith("*.") else name == entry
-        for entry in hosts
+        name.endswith(pattern[1:]) if pattern.startswith("*.") else name == pattern
+        for pattern in hosts
         for name in (host, f"{host}:{port}")
     )

@@ -22,7 +22,7 @@ from functools import lru_cache
 from infctl.domain.routing.admission import Priority
 from infctl_daemon.gateway.errors import invalid
 
-MAX_KEY = 255
+MAX_KEY_LENGTH = 255
 STREAM_IDS = "x-infctl-stream-ids"
 
 
@@ -49,54 +49,56 @@ class RequestOptions:
 
 def read_options(headers: Mapping[str, str], recovery: str | None = None) -> RequestOptions:
     """Parse the options. `recovery` is the body's field. Raises ClientError naming the invalid header."""
-    given = headers.get
+    header = headers.get
     wants_ids(headers, default=False)  # reject a bad value before anything is generated
-    options = _read(
-        recovery or given("x-infctl-recovery", ""),
-        given("x-infctl-resume", "off"),
-        given("x-infctl-journal", ""),
-        given("x-infctl-priority", Priority.STANDARD),
-        given("x-infctl-deadline", ""),
+    options = _parse_options(
+        recovery or header("x-infctl-recovery", ""),
+        header("x-infctl-resume", "off"),
+        header("x-infctl-journal", ""),
+        header("x-infctl-priority", Priority.STANDARD),
+        header("x-infctl-deadline", ""),
     )
-    key = given("idempotency-key", "")
-    session = given("x-infctl-session", "")
+    key = header("idempotency-key", "")
+    session = header("x-infctl-session", "")
     if key or session:
-        return replace(options, key=_text(key, "idempotency-key"), session=_text(session, "x-infctl-session"))
+        return replace(
+            options, key=_check_text(key, "idempotency-key"), session=_check_text(session, "x-infctl-session")
+        )
     return options
 
 
 def wants_ids(headers: Mapping[str, str], *, default: bool) -> bool:
     """Return whether a client gets SSE event ids and comments. Raises ClientError."""
     if value := headers.get(STREAM_IDS):
-        return _switch(value, STREAM_IDS)
+        return _parse_switch(value, STREAM_IDS)
     return default or headers.get("x-infctl-resume", "").lower() == "on"
 
 
 @lru_cache(256)
-def _read(recovery: str, resume: str, journal: str, priority: str, deadline: str) -> RequestOptions:
+def _parse_options(recovery: str, resume: str, journal: str, priority: str, deadline: str) -> RequestOptions:
     """Parse the header values. Cached, because clients use few distinct combinations."""
     return RequestOptions(
-        recovery_required=_recovery(recovery),
-        resume=_switch(resume, "x-infctl-resume"),
-        journal=_journal(journal),
-        priority=_priority(priority),
-        deadline=_seconds(deadline, "x-infctl-deadline"),
+        recovery_required=_parse_recovery(recovery),
+        resume=_parse_switch(resume, "x-infctl-resume"),
+        journal=_parse_journal(journal),
+        priority=_parse_priority(priority),
+        deadline=_parse_seconds(deadline, "x-infctl-deadline"),
     )
 
 
-def _recovery(value: str) -> bool:
+def _parse_recovery(value: str) -> bool:
     if value not in ("", "best-effort", "require"):
         raise invalid(f"recovery must be best-effort or require, not {value[:40]!r}", "recovery")
     return value == "require"
 
 
-def _switch(value: str, name: str) -> bool:
+def _parse_switch(value: str, name: str) -> bool:
     if (value := value.lower()) not in ("on", "off"):
         raise invalid(f"{name} must be on or off, not {value[:40]!r}", name)
     return value == "on"
 
 
-def _journal(value: str) -> JournalMode | None:
+def _parse_journal(value: str) -> JournalMode | None:
     if not value:
         return None
     try:
@@ -107,15 +109,15 @@ def _journal(value: str) -> JournalMode | None:
         ) from None
 
 
-def _priority(value: str) -> Priority:
+def _parse_priority(value: str) -> Priority:
     try:
         return Priority(value)
     except ValueError:
-        known = ", ".join(Priority)
-        raise invalid(f"x-infctl-priority must be one of {known}, not {value[:40]!r}", "x-infctl-priority") from None
+        names = ", ".join(Priority)
+        raise invalid(f"x-infctl-priority must be one of {names}, not {value[:40]!r}", "x-infctl-priority") from None
 
 
-def _seconds(value: str, name: str) -> float:
+def _parse_seconds(value: str, name: str) -> float:
     if not value:
         return 0.0
     try:
@@ -127,7 +129,7 @@ def _seconds(value: str, name: str) -> float:
     return seconds
 
 
-def _text(value: str, name: str) -> str:
-    if len(value) > MAX_KEY or not value.isprintable():
-        raise invalid(f"{name} must have at most {MAX_KEY} printable characters", name)
+def _check_text(value: str, name: str) -> str:
+    if len(value) > MAX_KEY_LENGTH or not value.isprintable():
+        raise invalid(f"{name} must have at most {MAX_KEY_LENGTH} printable characters", name)
     return value

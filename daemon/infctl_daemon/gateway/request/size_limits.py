@@ -73,8 +73,8 @@ async def yield_after(tokens: int) -> None:
         await asyncio.sleep(YIELD_SECONDS)
 
 
-def too_large(what: str) -> ClientError:
-    return ClientError(ErrorType.INVALID_REQUEST, f"the body {what}", code="body_too_large", status=413)
+def too_large(problem: str) -> ClientError:
+    return ClientError(ErrorType.INVALID_REQUEST, f"the body {problem}", code="body_too_large", status=413)
 
 
 def check_json(body: bytes, limits: BodyLimits) -> None:
@@ -83,28 +83,28 @@ def check_json(body: bytes, limits: BodyLimits) -> None:
         return
     if b"\\" in body:
         body = body.replace(b"\\\\", b"").replace(b'\\"', b"")
-    marks = body.translate(None, _NOT_STRUCTURE)
-    objects = marks.count(b'"') // 2
+    punctuation = body.translate(None, _NOT_STRUCTURE)
+    objects = punctuation.count(b'"') // 2
     if objects <= MAX_OBJECTS:
-        marks = b"".join(marks.split(b'"')[::2])  # drops what is inside strings
-        objects += marks.count(b"[") + marks.count(b"{")
+        punctuation = b"".join(punctuation.split(b'"')[::2])  # drops what is inside strings
+        objects += punctuation.count(b"[") + punctuation.count(b"{")
     if objects > MAX_OBJECTS:
         raise too_large(f"has more than {MAX_OBJECTS} strings, arrays and objects")
-    if marks.count(b",") >= limits.values:
+    if punctuation.count(b",") >= limits.values:
         raise too_large(f"has more than {limits.values} values")
-    if b":," * MAX_KEYS in marks:
+    if b":," * MAX_KEYS in punctuation:
         raise too_large(f"has an object with more than {MAX_KEYS} keys")
-    if b"," * limits.array in marks:
+    if b"," * limits.array in punctuation:
         raise context_exceeded(limits.context, f"An array has more than {limits.array} entries.", None)
-    brackets = marks.translate(None, b",:")[: 2 * MAX_OBJECTS]
+    brackets = punctuation.translate(None, b",:")[: 2 * MAX_OBJECTS]
     if max(accumulate(map(_NESTING.__getitem__, brackets)), default=0) > MAX_DEPTH:
         raise invalid(f"the body is nested deeper than {MAX_DEPTH} levels", code="malformed_json")
 
 
-def check_at_most(found: int, limit: int, unit: str, param: str) -> None:
+def check_at_most(count: int, limit: int, unit: str, param: str) -> None:
     """Raise ClientError if the field `param` has more than `limit` of `unit`."""
-    if found > limit:
-        raise invalid(f"{param} has {found} {unit}; the limit is {limit}", param, code="field_too_large")
+    if count > limit:
+        raise invalid(f"{param} has {count} {unit}; the limit is {limit}", param, code="field_too_large")
 
 
 def check_bytes(value: Any, limit: int, param: str) -> int:
@@ -116,8 +116,8 @@ def check_bytes(value: Any, limit: int, param: str) -> int:
     return size
 
 
-def check_settings(prompts: Sequence[GenerationRequest], each: int) -> None:
-    """Check the size of all forwarded fields but the prompt. Each prompt has `each` choices. Raises ClientError."""
+def check_settings(prompts: Sequence[GenerationRequest], per_prompt: int) -> None:
+    """Check the size of all forwarded fields but the prompt, for `per_prompt` choices each. Raises ClientError."""
     total = media = 0
     for request in prompts:
         check_at_most(len(request.model), MAX_NAME, "characters", "model")
@@ -128,10 +128,10 @@ def check_settings(prompts: Sequence[GenerationRequest], each: int) -> None:
             if len(name) > MAX_NAME:
                 check_at_most(len(name), MAX_NAME, "characters in its name", name[:40])
             if name in _BOUND_BY_BODY and value is request.extra.get(name):
-                media += each * len(msgspec.json.encode(value)) if len(prompts) * each > 1 else 0
+                media += per_prompt * len(msgspec.json.encode(value)) if len(prompts) * per_prompt > 1 else 0
                 check_at_most(media, MAX_MEDIA_BYTES, "bytes across all choices", name)
             elif type(value) in (str, list, dict):
-                total += each * check_bytes(value, _LARGE_FIELDS.get(name, MAX_FIELD_BYTES), name)
+                total += per_prompt * check_bytes(value, _LARGE_FIELDS.get(name, MAX_FIELD_BYTES), name)
         if total > MAX_SETTINGS_BYTES:
             message = f"the parameters of all choices together exceed {MAX_SETTINGS_BYTES} bytes"
             raise invalid(message, "n", code="field_too_large")
@@ -141,16 +141,16 @@ def checked_rids(rid: str | list[str] | None, prompts: int) -> list[str]:
     """Return the client's id for each prompt; as in SGLang, one string is a prefix for several. Raises ClientError."""
     if not rid:
         return []
-    for one in [rid] if isinstance(rid, str) else rid:
-        check_at_most(len(one), MAX_NAME, "characters", "rid")
+    for request_id in [rid] if isinstance(rid, str) else rid:
+        check_at_most(len(request_id), MAX_NAME, "characters", "rid")
     if isinstance(rid, str) and prompts > 1:
         return [f"{rid}_{number}" for number in range(prompts)]
     return [for_prompt(rid, "rid", number, prompts) for number in range(prompts)]
 
 
-def _check_stops(given: Any) -> None:
-    stops = [given] if isinstance(given, str) else given
-    if not isinstance(stops, list) or len(stops) > MAX_STOPS or not all(isinstance(s, str) for s in stops):
+def _check_stops(stop_field: Any) -> None:
+    stops = [stop_field] if isinstance(stop_field, str) else stop_field
+    if not isinstance(stops, list) or len(stops) > MAX_STOPS or not all(isinstance(stop, str) for stop in stops):
         raise invalid(f"stop must be a string or a list of at most {MAX_STOPS} strings", "stop")
     for stop in stops:
         check_at_most(len(stop), MAX_STOP_LENGTH, "characters in one string", "stop")

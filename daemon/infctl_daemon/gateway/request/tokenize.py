@@ -39,7 +39,7 @@ async def encode(
             if await exceeds(tokenizer, text, context_length - max(0, new)):
                 raise too_long(context_length, new)
             await asyncio.sleep(0)
-    found: list[list[int]] = []
+    id_lists: list[list[int]] = []
     for text in texts:
         if in_thread:
             loop = asyncio.get_running_loop()
@@ -50,8 +50,8 @@ async def encode(
         ids = _with_affixes(encoding.ids, affixes)
         await yield_after(len(ids))  # freeing the encoding takes as long
         check_length(len(ids), context_length)
-        found.append(ids)
-    return found
+        id_lists.append(ids)
+    return id_lists
 
 
 async def encode_within(

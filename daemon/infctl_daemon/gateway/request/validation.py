@@ -46,8 +46,8 @@ def validate(
     max_new = room if request.max_new is None else request.max_new
     if not request.limit_given:
         max_new = min(max_new, room)  # a default limit is clamped instead of rejected
-    if max_new < (least := 0 if request.may_be_empty else 1):
-        raise invalid(f"max_tokens must be at least {least}", "max_tokens")
+    if max_new < (minimum := 0 if request.may_be_empty else 1):
+        raise invalid(f"max_tokens must be at least {minimum}", "max_tokens")
     if max_new + tokens > context_length:
         raise context_exceeded(
             context_length,
@@ -55,7 +55,7 @@ def validate(
             f"messages and {max_new} tokens for the completion.",
             "max_tokens",
         )
-    sampling = _sampling(request, max_new, vocab_size, deterministic=deterministic)
+    sampling = _validate_sampling(request, max_new, vocab_size, deterministic=deterministic)
     if request.extra:
         _check_logprobs(request.extra, vocab_size, len(prompt_ids))
     # SGLang trims a `stop_regex` from the text only if it occurs there literally.
@@ -67,8 +67,8 @@ def validate(
     )
 
 
-def strings_of(given: Any) -> tuple[str, ...]:
-    return tuple(one for one in (given if isinstance(given, list) else [given]) if isinstance(one, str))
+def strings_of(field: Any) -> tuple[str, ...]:
+    return tuple(text for text in (field if isinstance(field, list) else [field]) if isinstance(text, str))
 
 
 def validate_all(
@@ -86,8 +86,8 @@ def validate_all(
     """
     if stop_ids := answers[0].sampling.get("stop_token_ids"):
         # Ids outside the vocabulary can never match, and an engine uses stop ids as indices.
-        kept = {"stop_token_ids": [token for token in stop_ids if 0 <= token < record.vocab_size]}
-        answers = [replace(one, sampling=one.sampling | kept) for one in answers]
+        valid_stops = {"stop_token_ids": [token for token in stop_ids if 0 <= token < record.vocab_size]}
+        answers = [replace(answer, sampling=answer.sampling | valid_stops) for answer in answers]
     wants_seed = (len(answers) > 1 and record.deterministic) or (
         seed_requests and answers[0].sampling.get("temperature") != 0
     )
@@ -132,7 +132,7 @@ def check_length(tokens: int, context_length: int) -> None:
         raise context_exceeded(context_length, detail, "prompt")
 
 
-def _check_logprobs(extra: dict[str, Any], vocab_size: int, prompt: int) -> None:
+def _check_logprobs(extra: dict[str, Any], vocab_size: int, prompt_tokens: int) -> None:
     """Reject what crashes an engine: more alternatives than its vocabulary, a list of counts, a start below -1."""
     if type(extra.get("return_logprob", False)) is not bool:
         raise invalid("return_logprob must be true or false", "return_logprob")
@@ -141,20 +141,25 @@ def _check_logprobs(extra: dict[str, Any], vocab_size: int, prompt: int) -> None
     if top is not None and (type(top) is not int or not 0 <= top <= limit):
         raise invalid(f"top_logprobs_num must be between 0 and {limit}", "top_logprobs_num")
     start = extra.get("logprob_start_len")
-    if start is not None and (type(start) is not int or (extra.get("return_logprob") and not -1 <= start <= prompt)):
-        raise invalid(f"logprob_start_len must be between -1 and the prompt's {prompt} tokens", "logprob_start_len")
-    picked = extra.get("token_ids_logprob")
-    if picked is not None and (
-        not isinstance(picked, list) or not all(type(t) is int and 0 <= t < vocab_size for t in picked)
+    if start is not None and (
+        type(start) is not int or (extra.get("return_logprob") and not -1 <= start <= prompt_tokens)
+    ):
+        raise invalid(
+            f"logprob_start_len must be between -1 and the prompt's {prompt_tokens} tokens", "logprob_start_len"
+        )
+    token_ids = extra.get("token_ids_logprob")
+    if token_ids is not None and (
+        not isinstance(token_ids, list)
+        or not all(type(token) is int and 0 <= token < vocab_size for token in token_ids)
     ):
         raise invalid("token_ids_logprob must be a list of token ids in the vocabulary", "token_ids_logprob")
 
 
-def _sampling(request: GenerationRequest, max_new: int, vocab_size: int, *, deterministic: bool) -> Sampling:
+def _validate_sampling(request: GenerationRequest, max_new: int, vocab_size: int, *, deterministic: bool) -> Sampling:
     """Validate the sampling parameters. Iterates over the given ones, because most requests set only a few."""
-    given = request.sampling
-    known: dict[str, Any] = {}
-    for name, number in given.items():
+    params = request.sampling
+    fields: dict[str, Any] = {}
+    for name, number in params.items():
         if name not in _NUMBERS or number is None:
             continue
         if not (type(number) is float and isfinite(number)) and (type(number) is not int or number.bit_length() > 64):
@@ -162,32 +167,34 @@ def _sampling(request: GenerationRequest, max_new: int, vocab_size: int, *, dete
         if name in ("temperature", "top_p", "min_p") and number < 0:
             raise invalid(f"{name} must not be negative", name)
         if name not in ("top_p", "min_p"):
-            known[name] = float(number)
-    if deterministic and given.get("min_p"):
+            fields[name] = float(number)
+    if deterministic and params.get("min_p"):
         raise invalid("min_p is not supported in deterministic mode: it crashes SGLang (#33695)", "min_p")
-    min_new = given.get("min_new_tokens") or 0
+    min_new = params.get("min_new_tokens") or 0
     if not isinstance(min_new, int) or min_new < 0 or min_new > max_new:
         raise invalid(f"min_tokens must be between 0 and max_tokens ({max_new})", "min_tokens")
-    if stop_ids := given.get("stop_token_ids"):
-        known["stop_token_ids"] = frozenset(stop_ids)
-    if bias := given.get("logit_bias"):
-        known["logit_bias"] = _bias(bias, vocab_size)
-    if request.extra or not _AFFECT_REPLAY_SAMPLING.isdisjoint(given):
-        extras = {n for n in _AFFECT_REPLAY_TOP & request.extra.keys() if request.extra[n]}
+    if stop_ids := params.get("stop_token_ids"):
+        fields["stop_token_ids"] = frozenset(stop_ids)
+    if bias := params.get("logit_bias"):
+        fields["logit_bias"] = _validate_bias(bias, vocab_size)
+    if request.extra or not _AFFECT_REPLAY_SAMPLING.isdisjoint(params):
+        extras = {name for name in _AFFECT_REPLAY_TOP & request.extra.keys() if request.extra[name]}
         extras |= {"max_thinking_tokens"} & request.extra.keys()  # 0 is a budget too
         if request.images:
             extras.discard("image_data")  # checked by the gateway, unlike that of `/generate`
-        known["extras"] = frozenset(extras | {n for n in _AFFECT_REPLAY_SAMPLING & given.keys() if given[n]})
+        fields["extras"] = frozenset(
+            extras | {name for name in _AFFECT_REPLAY_SAMPLING & params.keys() if params[name]}
+        )
     if request.max_new is None or not request.limit_given:
-        known["open_ended"] = True
-    seed = given.get("sampling_seed")
-    ignore_eos = bool(given.get("ignore_eos"))
-    return Sampling(max_new, min_new, seed=seed, ignore_eos=ignore_eos, **known)
+        fields["open_ended"] = True
+    seed = params.get("sampling_seed")
+    ignore_eos = bool(params.get("ignore_eos"))
+    return Sampling(max_new, min_new, seed=seed, ignore_eos=ignore_eos, **fields)
 
 
-def _bias(given: Any, vocab_size: int) -> tuple[tuple[int, float], ...]:
+def _validate_bias(logit_bias: Any, vocab_size: int) -> tuple[tuple[int, float], ...]:
     try:
-        bias = tuple((int(k), float(v)) for k, v in given.items())
+        bias = tuple((int(token), float(number)) for token, number in logit_bias.items())
     except (AttributeError, OverflowError, TypeError, ValueError):
         raise invalid("logit_bias must map token ids to numbers", "logit_bias") from None
     if not all(0 <= token < vocab_size and isfinite(number) for token, number in bias):

@@ -128,8 +128,8 @@ class LaunchQueue:
     ) -> asyncio.Future[ClientError | None]:
         """Raises ClientError if the request may not wait."""
         now = self.context.now()
-        if why := why_not_wait(forecast, waited=0.0, since_coming=math.inf, until_deadline=deadline - now):
-            raise _unavailable(model, why, forecast)
+        if reason := why_not_wait(forecast, waited=0.0, since_coming=math.inf, until_deadline=deadline - now):
+            raise _unavailable_error(model, reason, forecast)
         loop = asyncio.get_running_loop()
         if model not in self._queues:
             self._queues[model] = FairQueue()
@@ -156,10 +156,10 @@ class LaunchQueue:
         if len(self) >= bounds.queued or tokens + waiter.tokens > bounds.queued_tokens:
             return True
         gateways = max(1, self.pipeline.table.cluster_load.peer_load.gateways)
-        places = math.ceil(forecast.capacity * (1 - bounds.for_recovery - bounds.for_interactive) / gateways)
+        capacity = math.ceil(forecast.capacity * (1 - bounds.for_recovery - bounds.for_interactive) / gateways)
         streams = self.pipeline.dispatcher.registry.streams.values()
         interrupted = sum(stream.job.request.model == model for stream in streams)
-        return interrupted + sum(other.count for other in self._entries[model]) + waiter.count > places
+        return interrupted + sum(other.count for other in self._entries[model]) + waiter.count > capacity
 
     def _poll(self, model: str) -> None:
         queue = self._queues[model]
@@ -170,7 +170,7 @@ class LaunchQueue:
                 self._release(model, first, None)
         else:
             for waiter, entry in list(self._entries[model].items()):
-                if (error := self._judge(model, waiter, entry, forecast)) is not None:
+                if (error := self._find_refusal(model, waiter, entry, forecast)) is not None:
                     self._release(model, waiter, error)
         if queue.queued:
             asyncio.get_running_loop().call_later(POLL_SECONDS, self._poll, model)
@@ -178,7 +178,7 @@ class LaunchQueue:
             del self._queues[model]
             del self._entries[model]
 
-    def _judge(self, model: str, waiter: Waiter, entry: _Entry, forecast: Forecast) -> ClientError | None:
+    def _find_refusal(self, model: str, waiter: Waiter, entry: _Entry, forecast: Forecast) -> ClientError | None:
         now = self.context.now()
         if now >= entry.deadline:
             return ClientError(ErrorType.DEADLINE, f"the request's deadline passed while it waited: {forecast}")
@@ -186,11 +186,11 @@ class LaunchQueue:
             entry.coming_at = now
         since_coming = now - entry.coming_at
         if since_coming >= UNKNOWN_SECONDS:
-            return _unavailable(model, str(forecast), forecast)
-        why = why_not_wait(
+            return _unavailable_error(model, str(forecast), forecast)
+        reason = why_not_wait(
             forecast, waited=now - waiter.arrived_at, since_coming=since_coming, until_deadline=entry.deadline - now
         )
-        return _unavailable(model, why, forecast) if why else None
+        return _unavailable_error(model, reason, forecast) if reason else None
 
     def _release(self, model: str, waiter: Waiter, error: ClientError | None) -> None:
         if (entry := self._entries.get(model, {}).pop(waiter, None)) is not None:
@@ -198,8 +198,8 @@ class LaunchQueue:
             entry.result.set_result(error)
 
 
-def _unavailable(model: str, why: str, forecast: Forecast) -> ClientError:
-    message = f"no ready group serves {model} now; {why}"
+def _unavailable_error(model: str, reason: str, forecast: Forecast) -> ClientError:
+    message = f"no ready group serves {model} now; {reason}"
     return ClientError(ErrorType.UNAVAILABLE, message, retry_after=forecast.seconds_left)
 
 

@@ -23,8 +23,8 @@ from infctl_daemon.runtime.server_tls import ServerTls
 
 BACKLOG = 1024
 ACCEPTORS = 4  # libuv accepts one connection per descriptor and loop iteration, however many are waiting
-HANDSHAKE = 10.0  # seconds for a TLS handshake
-LINGER = 2.0  # seconds spent reading the rest of a body that is not needed
+HANDSHAKE_SECONDS = 10.0  # seconds for a TLS handshake
+LINGER_SECONDS = 2.0  # seconds spent reading the rest of a body that is not needed
 POLL_INTERVAL = 0.2
 log = structlog.get_logger()
 
@@ -68,25 +68,25 @@ class Listener:
             self._runner.server or await self._set_up(),
             loop=loop,
             keepalive_timeout=self._idle,
-            lingering_time=LINGER,
+            lingering_time=LINGER_SECONDS,
             access_log=None,  # type: ignore[arg-type]  # aiohttp's own way to turn it off
             tcp_keepalive=False,  # inherited from the listening socket
         )
         return {
             "protocol_factory": self._limiter.opened(connection),
             "ssl": tls.context if tls else None,
-            "ssl_handshake_timeout": HANDSHAKE if tls else None,
+            "ssl_handshake_timeout": HANDSHAKE_SECONDS if tls else None,
             "ssl_shutdown_timeout": 2.0 if tls else None,
         }
 
     async def open(
-        self, at: tuple[str, int], flag: str, *, share: bool = False, inherited: Sequence[socket.socket] = ()
+        self, host_port: tuple[str, int], flag: str, *, share: bool = False, inherited: Sequence[socket.socket] = ()
     ) -> str:
-        """Listen at `at`, or on the `inherited` sockets, and return the URL. Raises Conflict.
+        """Listen at `host_port`, or on the `inherited` sockets, and return the URL. Raises Conflict.
 
         With `share`, other processes may use the port too.
         """
-        sockets = inherited or bind(at, flag, share=share)
+        sockets = inherited or bind(host_port, flag, share=share)
         url = announce_url(sockets[0], flag, has_tls=self._tls is not None)
         await self.serve(sockets)
         return url
@@ -131,7 +131,7 @@ class Listener:
 
     async def connections_closed(self) -> None:
         """Wait, after `stop_accepting`, until no connection is left. One counts only after its TLS handshake."""
-        await asyncio.sleep(HANDSHAKE if self._tls else POLL_INTERVAL)
+        await asyncio.sleep(HANDSHAKE_SECONDS if self._tls else POLL_INTERVAL)
         while self._limiter.open:  # noqa: ASYNC110
             await asyncio.sleep(POLL_INTERVAL)
 
@@ -141,22 +141,24 @@ class Listener:
         await self._runner.cleanup()
 
 
-def bind(at: tuple[str, int], flag: str, *, share: bool = False) -> list[socket.socket]:
+def bind(host_port: tuple[str, int], flag: str, *, share: bool = False) -> list[socket.socket]:
     """Return a listening socket for each address of a host. Raises Conflict."""
     sockets = []
     try:
-        addresses = list(dict.fromkeys(socket.getaddrinfo(*at, type=socket.SOCK_STREAM)))
-        for entry in addresses:
-            family, _, _, _, address = entry
+        addresses = list(dict.fromkeys(socket.getaddrinfo(*host_port, type=socket.SOCK_STREAM)))
+        for address_info in addresses:
+            family, _, _, _, address = address_info
             try:
                 sockets.append(socket.create_server(address, family=family, backlog=BACKLOG, reuse_port=share))
             except OSError as error:
-                is_last_chance = not sockets and entry is addresses[-1]
+                is_last_chance = not sockets and address_info is addresses[-1]
                 if is_last_chance or error.errno not in (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL):  # IPv6 may be off
                     raise
     except OSError as error:
         hint = "choose another port, or 0 for a free one"
-        raise Conflict(f"{flag} {at[0]}:{at[1]}: {error.strerror}".lower(), reason="PortTaken", hint=hint) from None
+        raise Conflict(
+            f"{flag} {host_port[0]}:{host_port[1]}: {error.strerror}".lower(), reason="PortTaken", hint=hint
+        ) from None
     return sockets
 
 
@@ -180,13 +182,13 @@ class _Connection(web.RequestHandler):
     ) -> tuple[web.StreamResponse, bool]:
         """Also discard the unread rest of a compressed body: aiohttp would inflate it without yielding to the loop."""
         result = await super().finish_response(request, resp, start_time)
-        rest = request.content
-        if not rest.is_eof() and "content-encoding" in request.headers:
+        unread = request.content
+        if not unread.is_eof() and "content-encoding" in request.headers:
             with contextlib.suppress(TimeoutError, web.RequestPayloadError, ConnectionError):
-                async with asyncio.timeout(LINGER):
-                    async for _ in rest.iter_any():
+                async with asyncio.timeout(LINGER_SECONDS):
+                    async for _ in unread.iter_any():
                         await asyncio.sleep(0)
-            if not rest.is_eof():
+            if not unread.is_eof():
                 self.force_close()
         return result
 
@@ -201,9 +203,9 @@ class _Connection(web.RequestHandler):
         if request.writer.output_size > 0:
             raise ConnectionError("the response has already started")
         # after the colon, aiohttp's message repeats the client's bytes
-        why = (message or "").partition(":")[0].strip()[:100] or "cannot be parsed"
-        log.debug("request.unreadable", why=why)
-        body = error_body(ErrorType.INVALID_REQUEST, f"malformed HTTP request: {why}", code="malformed_http")
+        reason = (message or "").partition(":")[0].strip()[:100] or "cannot be parsed"
+        log.debug("request.unreadable", why=reason)
+        body = error_body(ErrorType.INVALID_REQUEST, f"malformed HTTP request: {reason}", code="malformed_http")
         response = json_response(body, status if status < 500 else 400)
         response.force_close()
         return response

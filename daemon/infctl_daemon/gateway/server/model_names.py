@@ -56,7 +56,7 @@ class ModelNames:
         model, _, adapter = name.partition(":")
         model = self._choose(request, self.table.aliases().get(model, [model]))
         if not model or (self.accept_any and model not in self.table.models()):
-            model = self._default(request) or model
+            model = self._find_default(request) or model
         if not model:
             if models := self.allowed(request):
                 raise invalid(f"model is required: this gateway serves {', '.join(models)}", "model")
@@ -65,7 +65,7 @@ class ModelNames:
             raise ClientError(ErrorType.MODEL_NOT_FOUND, f"this key may not use {name or model!r}", param="model")
         return ResolvedModel(name, model, adapter.strip())
 
-    def _default(self, request: web.Request) -> str:
+    def _find_default(self, request: web.Request) -> str:
         """Return the configured default if the caller may use it, else the caller's only model, else ""."""
         default = self._choose(request, self.table.aliases().get(self.default, [self.default]))
         if default and rate_limiter_of(request).limits.allows(default):

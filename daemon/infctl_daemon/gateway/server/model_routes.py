@@ -27,7 +27,7 @@ PUBLIC = frozenset({
     "speculative_num_draft_tokens", "speculative_num_steps", "stream_interval", "tokenizer_mode", "tokenizer_path",
     "tool_call_parser", "tp_size", "version", "weight_version",
 })  # fmt: skip
-_fields = msgspec.json.Decoder(dict[str, msgspec.Raw])  # raw: the rest may hold numbers that do not decode
+_fields_decoder = msgspec.json.Decoder(dict[str, msgspec.Raw])  # raw: the rest may hold numbers that do not decode
 
 
 @dataclass(eq=False)
@@ -38,7 +38,7 @@ class ModelRoutes:
     variants: Variants
     rpc: WorkerRpc
     # by path and model: the launches that served it, and what one of them answered
-    _known: dict[tuple[str, str], tuple[set[str], dict[str, msgspec.Raw]]] = field(default_factory=dict)
+    _cache: dict[tuple[str, str], tuple[set[str], dict[str, msgspec.Raw]]] = field(default_factory=dict)
 
     def add_to(self, router: web.UrlDispatcher) -> None:
         router.add_get("/v1/models", self.models)
@@ -48,16 +48,16 @@ class ModelRoutes:
                 router.add_get(path, partial(self.info, f"/{name}"))
 
     async def models(self, request: web.Request) -> web.Response:
-        return json_response({"object": "list", "data": self._cards(request)})
+        return json_response({"object": "list", "data": self._list_cards(request)})
 
     async def model(self, request: web.Request) -> web.Response:
         name = request.match_info["id"]
-        for card in self._cards(request):
+        for card in self._list_cards(request):
             if card["id"] == name:
                 return json_response(card)
         raise ClientError(ErrorType.MODEL_NOT_FOUND, f"the model {name[:200]!r} does not exist", param="model")
 
-    def _cards(self, request: web.Request) -> list[dict[str, Any]]:
+    def _list_cards(self, request: web.Request) -> list[dict[str, Any]]:
         """Describe each model, followed by its aliases and adapters."""
         endpoints = self.names.table.endpoints()
         aliases = self.names.table.aliases()
@@ -65,13 +65,15 @@ class ModelRoutes:
         models = self.names.allowed(request)
         listed = set(models)
         for model in models:
-            own = [e for e in endpoints if e.model == model]
+            replicas = [endpoint for endpoint in endpoints if endpoint.model == model]
             card = {"id": model, "object": "model", "created": 0, "owned_by": "infctl", "root": model, "parent": None}
-            cards.append(card := card | {"max_model_len": min((e.context_length for e in own), default=None)})
+            cards.append(
+                card := card | {"max_model_len": min((endpoint.context_length for endpoint in replicas), default=None)}
+            )
             own_aliases = [alias for alias, targets in aliases.items() if model in targets and alias not in listed]
             listed.update(own_aliases)
             cards += [card | {"id": alias} for alias in own_aliases]
-            adapters = sorted({adapter for e in own for adapter in e.adapters})
+            adapters = sorted({adapter for endpoint in replicas for adapter in endpoint.adapters})
             cards += [card | {"id": f"{model}:{adapter}", "parent": model} for adapter in adapters]
         return cards
 
@@ -79,11 +81,14 @@ class ModelRoutes:
         """Return the public part of one worker's answer. It is cached, because `/server_info` needs the scheduler."""
         model = self.names.resolve(request, request.query.get("model", "")).model
         served = self.variants.best(model)
-        launches = {e.launch for e in served.endpoints}
-        if (known := self._known.get((path, model))) is None or known[0] != launches:
+        launches = {endpoint.launch for endpoint in served.endpoints}
+        if (cached := self._cache.get((path, model))) is None or cached[0] != launches:
             try:
-                fields = _fields.decode((await self.rpc.post(served.record, path, None)).body)
+                fields = _fields_decoder.decode((await self.rpc.post(served.record, path, None)).body)
             except (NoWorkerResponse, msgspec.MsgspecError) as error:
                 raise ClientError(ErrorType.UNAVAILABLE, f"no worker of {model} answered {path}: {error}") from None
-            known = self._known[path, model] = launches, {k: v.copy() for k, v in fields.items() if k in PUBLIC}
-        return json_response(known[1])
+            cached = self._cache[path, model] = (
+                launches,
+                {name: raw.copy() for name, raw in fields.items() if name in PUBLIC},
+            )
+        return json_response(cached[1])

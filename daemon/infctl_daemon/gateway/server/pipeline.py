@@ -117,7 +117,7 @@ class Pipeline:
         """Admit the request, start it and respond; or respond from an earlier one with the same idempotency key."""
         caller = prepared.caller
         request_id = stream_id(int(time.time() * 1000), self.idempotency.make_entropy(request, caller))
-        self._check(prepared)
+        self._check_journal(prepared)
         binding: IdempotencyBinding | None = None
         restart = partial(self.guard.restart, prepared.batch, caller.principal.name)
         if caller.options.key and not self.token_log.budget.has_room(caller.principal.name):
@@ -137,7 +137,7 @@ class Pipeline:
                 await restart(replaced)
             caller = caller.with_quota(prepared.jobs)
             prepared = await variants.admit(prepared)
-            mode, why_not = self._check(prepared)
+            mode, blocker = self._check_journal(prepared)
         except BaseException:
             if caller.reservation is not None:
                 caller.reservation.cancel()
@@ -147,24 +147,24 @@ class Pipeline:
         request_id = request.pop(REQUEST_ID, request_id)
         created = int(time.time())
         resume = caller.options.resume
-        streams = self._start(request_id, created, prepared, caller, mode)
+        streams = self._start_streams(request_id, created, prepared, caller, mode)
         try:
             headers = {"x-infctl-request-id": request_id, "x-infctl-recovery": recovery_header(prepared.contracts)}
             if prepared.batch.ignored:
                 headers["x-infctl-ignored"] = ", ".join(prepared.batch.ignored)
-            if resume and why_not:
-                headers["x-infctl-recovery"] += f"; no-takeover={why_not}"
+            if resume and blocker:
+                headers["x-infctl-recovery"] += f"; no-takeover={blocker}"
             retained = resume or bool(caller.options.key) or mode is not JournalMode.OFF
             client_request = ClientRequest(
                 request_id,
                 caller.principal,
                 prepared.batch,
-                self._encoder(request_id, created, prepared),
+                self._make_encoder_factory(request_id, created, prepared),
                 headers,
                 streams,
                 retained=retained,
             )
-            client_request.switch = partial(self._switch, variants, created)
+            client_request.switch = partial(self._switch_variant, variants, created)
             self.requests.add(client_request)
             request[CLIENT_REQUEST] = client_request
             for stream in streams:
@@ -176,32 +176,32 @@ class Pipeline:
             raise
         return await self.responder.respond(request, client_request, stream=prepared.batch.stream)
 
-    def _check(self, prepared: PreparedRequest) -> tuple[JournalMode, str]:
+    def _check_journal(self, prepared: PreparedRequest) -> tuple[JournalMode, str]:
         """Return how the request is journalled, and why no other gateway could take it over.
 
         Raises ClientError if it requires a journal that it cannot have, or if the gateway is shutting down.
         """
-        why_not = prepared.blocker
-        if not why_not and not self.token_log.budget.has_room(prepared.caller.principal.name, estimate_size(prepared)):
-            why_not = "store-full"
-        if why_not and prepared.caller.options.journal is JournalMode.SYNC:
-            message = f"this request cannot be journalled: {why_not}"
-            if why_not == "store-full":
+        blocker = prepared.blocker
+        if not blocker and not self.token_log.budget.has_room(prepared.caller.principal.name, estimate_size(prepared)):
+            blocker = "store-full"
+        if blocker and prepared.caller.options.journal is JournalMode.SYNC:
+            message = f"this request cannot be journalled: {blocker}"
+            if blocker == "store-full":
                 raise ClientError(ErrorType.UNAVAILABLE, message)
             raise invalid(message, "x-infctl-journal", code="journal_impossible")
         if self.context.stopping:
             raise ClientError(ErrorType.UNAVAILABLE, "gateway is shutting down; retry on another gateway")
-        return (JournalMode.OFF if why_not else prepared.journal), why_not
+        return (JournalMode.OFF if blocker else prepared.journal), blocker
 
-    def _start(
+    def _start_streams(
         self, request_id: str, created: int, prepared: PreparedRequest, caller: RequestContext, mode: JournalMode
     ) -> list[Stream]:
         """Create a stream for each job and dispatch it."""
-        several = len(prepared.jobs) > 1
+        has_several = len(prepared.jobs) > 1
         sync = mode is JournalMode.SYNC
         streams = [
             self.dispatcher.admit(
-                f"{request_id}{number:02x}" if several else request_id, job, contract, caller, prepared
+                f"{request_id}{number:02x}" if has_several else request_id, job, contract, caller, prepared
             )
             for number, (job, contract) in enumerate(zip(prepared.jobs, prepared.contracts, strict=True))
         ]
@@ -230,12 +230,14 @@ class Pipeline:
                 stream.feed(ev.ReaderJoined())  # it never leaves
         return streams
 
-    def _encoder(self, request_id: str, created: int, prepared: PreparedRequest) -> Callable[[], ResponseEncoder]:
+    def _make_encoder_factory(
+        self, request_id: str, created: int, prepared: PreparedRequest
+    ) -> Callable[[], ResponseEncoder]:
         return partial(
             APIS[prepared.api].encoder, ResponseInfo(request_id, created, prepared.batch, prepared.served, self.rpc)
         )
 
-    def _switch(
+    def _switch_variant(
         self, variants: PreparedVariants, created: int, client_request: ClientRequest, variant: Variant
     ) -> None:
         """Start preparing a request that has no token yet for another variant, because its own has no worker."""
@@ -259,7 +261,7 @@ class Pipeline:
         variants.current = prepared
         client_request.batch, client_request.encoder = (
             prepared.batch,
-            self._encoder(client_request.id, created, prepared),
+            self._make_encoder_factory(client_request.id, created, prepared),
         )
         for stream, job, contract in zip(client_request.streams, prepared.jobs, prepared.contracts, strict=True):
             stream.job = job
@@ -269,11 +271,11 @@ class Pipeline:
             self.records.state_changed(stream)
         for response in client_request.responses:
             response.restart(client_request.encoder(), [(stream.id, stream.job) for stream in client_request.streams])
-        if (lead := client_request.streams[0]).journal is not JournalMode.OFF:
+        if (first_stream := client_request.streams[0]).journal is not JournalMode.OFF:
             record = partial(
-                prompt_record_of, client_request.id, created, prepared, sync=lead.journal is JournalMode.SYNC
+                prompt_record_of, client_request.id, created, prepared, sync=first_stream.journal is JournalMode.SYNC
             )
-            self.token_log.write_prompt(lead, record, estimate_size(prepared), soon=True)
+            self.token_log.write_prompt(first_stream, record, estimate_size(prepared), soon=True)
         log.info("stream.variant_changed", request_id=client_request.id, revision=prepared.served.record.revision)
         self.replays.wake()
         self.admission.wake()

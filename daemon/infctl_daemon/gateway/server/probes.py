@@ -87,7 +87,7 @@ class RolloutProbes(StreamObserver):
         served = self.load.served.totals(now)
         probes = self.load.probes.totals(now)
         failures = self.load.failures.totals(now)
-        self._sent_at = {launch: at for launch, at in self._sent_at.items() if now - at < PROBE_INTERVAL}
+        self._sent_at = {launch: sent_at for launch, sent_at in self._sent_at.items() if now - sent_at < PROBE_INTERVAL}
         for endpoint in self._find_targets():
             launch = endpoint.launch
             if launch in self._running or self.table.cluster_load.load.get(launch, 0) >= endpoint.max_running:
@@ -102,7 +102,9 @@ class RolloutProbes(StreamObserver):
         """Yield the latest new and old groups of each rollout that has a new group to judge."""
         published_at = {record.launch: record.published_at for record in self.table.records()}
         for pool, trial in self.table.trials.items():
-            replicas = answering(e for e in self.table.endpoints() if e.pool == pool and e.template_hash)
+            replicas = answering(
+                endpoint for endpoint in self.table.endpoints() if endpoint.pool == pool and endpoint.template_hash
+            )
             decoders = [endpoint for endpoint in replicas if endpoint.role is not Role.PREFILL]
             decoders.sort(key=lambda endpoint: published_at[endpoint.launch])
             new = [endpoint for endpoint in decoders if endpoint.template_hash == trial.template_hash]

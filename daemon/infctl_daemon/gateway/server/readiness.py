@@ -19,22 +19,22 @@ def readiness(table: RoutingWatcher, now: float, *, leaving: str = "") -> tuple[
 
     `leaving` is why load balancers should move on anyway.
     """
-    groups = sorted(e.group for e in complete(table.endpoints()))
-    known = table.ready.is_set()
+    groups = sorted(endpoint.group for endpoint in complete(table.endpoints()))
+    is_loaded = table.ready.is_set()
     reason = (
         None
         if groups
-        else ("no group is ready, or only one half of a pair" if known else "routing table not loaded yet")
+        else ("no group is ready, or only one half of a pair" if is_loaded else "routing table not loaded yet")
     )
     if not groups and table.source == "snapshot":
         reason = "from snapshot: no worker in it has answered a probe"
     body = {
-        "ready": bool(known and groups and not leaving),
+        "ready": bool(is_loaded and groups and not leaving),
         "groups": groups,
         "store": store_state(table),
         "from_snapshot": table.source == "snapshot",
         "snapshot_revision": table.revision,
-        "snapshot_age_ms": round((now - table.fresh_at) * 1000.0, 1) if known else None,
+        "snapshot_age_ms": round((now - table.fresh_at) * 1000.0, 1) if is_loaded else None,
         "reason": leaving or reason,
     }
     if table.replaced:

@@ -38,16 +38,18 @@ class ResponsesRoutes:
         return await self.launch_queue.serve_reconnect(request, lambda: self._retrieve(request))
 
     async def _retrieve(self, request: web.Request) -> web.StreamResponse:
-        response = request.match_info["id"]
+        response_id = request.match_info["id"]
         principal = principal_of(request)
         stream = bool_param(request, "stream", default=False)
         after = starting_after(request)
-        record = await self.responses.find(response, principal)
+        record = await self.responses.find(response_id, principal)
         if not stream:
             return json_response(record.response)
         options = ResumeOptions(after=-1 if after is None else after)
         try:
-            return await self.responses.takeover.reconnect(request, request_of_response(response), principal, options)
+            return await self.responses.takeover.reconnect(
+                request, request_of_response(response_id), principal, options
+            )
         except ClientError as error:
             if error.status != 404:
                 raise
@@ -67,42 +69,46 @@ class ResponsesRoutes:
         earlier: list[Item] = []
         check_at_most(len(body.items), MAX_MESSAGES, "items", "input")
         if body.previous_response_id:
-            record = await self._ended(body.previous_response_id, principal, "previous_response_id")
+            record = await self._load_finished_response(body.previous_response_id, principal, "previous_response_id")
             earlier = [*record.input, *record.response["output"]]
-        items = await self._resolved(body.items, principal)
+        items = await self._resolve_references(body.items, principal)
         if len(earlier) + len(items) > TRANSLATE_IN_THREAD:
             return await asyncio.to_thread(responses_request, body, earlier, items)
         return responses_request(body, earlier, items)
 
-    async def _resolved(self, items: list[Item], principal: Principal) -> list[Item]:
+    async def _resolve_references(self, items: list[Item], principal: Principal) -> list[Item]:
         """Replace references by the items that they name.
 
         The newest comes first: its response usually has all the others in its input, also those that have expired.
         """
         resolved = []
         reads = 0
-        known: dict[str, Item] = {}
+        stored_items: dict[str, Item] = {}
         used: set[str] = set()
         for number, item in reversed(list(enumerate(items))):
             reference = reference_of(item)
-            where = f"input[{number}].id"
-            if reference is not None and reference not in known:
+            path = f"input[{number}].id"
+            if reference is not None and reference not in stored_items:
                 check_at_most(reads := reads + 1, MAX_REFERENCED, "references to separate conversations", "input")
-                record = await self._ended(response_of_item(reference), principal, where)
-                known |= {str(one["id"]): one for one in (*record.input, *record.response["output"]) if "id" in one}
-                if reference not in known:
-                    raise invalid(f"{where}: no stored item has the id {reference[:80]!r}", where)
+                record = await self._load_finished_response(response_of_item(reference), principal, path)
+                stored_items |= {
+                    str(stored["id"]): stored
+                    for stored in (*record.input, *record.response["output"])
+                    if "id" in stored
+                }
+                if reference not in stored_items:
+                    raise invalid(f"{path}: no stored item has the id {reference[:80]!r}", path)
             if reference in used:  # a small body could otherwise expand without bound
-                raise invalid(f"{where}: the input refers to this item twice", where)
+                raise invalid(f"{path}: the input refers to this item twice", path)
             if reference is not None:
                 used.add(reference)
-            resolved.append(item if reference is None else known[reference])
+            resolved.append(item if reference is None else stored_items[reference])
         return resolved[::-1]
 
-    async def _ended(self, response: str, principal: Principal, param: str) -> ResponseRecord:
+    async def _load_finished_response(self, response_id: str, principal: Principal, param: str) -> ResponseRecord:
         """Return a response that the field `param` names."""
         try:
-            record = await self.responses.find_history(response, principal)
+            record = await self.responses.find_history(response_id, principal)
         except ClientError as error:
             if error.status == 404:
                 message = f"{param}: {error.message}; send the conversation in input instead"

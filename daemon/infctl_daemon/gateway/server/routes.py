@@ -50,7 +50,7 @@ from infctl_daemon.gateway.tools.routes import ToolRoutes
 
 T = TypeVar("T")
 
-PARSE_IN_THREAD = 128 * 1024  # bytes
+PARSE_IN_THREAD_BYTES = 128 * 1024  # bytes
 
 
 @dataclass(eq=False)
@@ -93,8 +93,8 @@ class ClientRoutes:
         app.router.add_get("/health", self.health)
         app.router.add_get("/ready", self.ready)
         app.router.add_get("/health_generate", self.ready)  # every ready group passes its canary
-        for path, why in UNSERVED.items():
-            app.router.add_route("*", path, partial(refuse, why))
+        for path, reason in UNSERVED.items():
+            app.router.add_route("*", path, partial(refuse, reason))
         return app
 
     async def generate(self, name: str, request: web.Request) -> web.StreamResponse:
@@ -194,7 +194,7 @@ class ClientRoutes:
                 time.sleep(YIELD_SECONDS)
             return read(body)
 
-        return await asyncio.to_thread(parse) if len(body) > PARSE_IN_THREAD else parse()
+        return await asyncio.to_thread(parse) if len(body) > PARSE_IN_THREAD_BYTES else parse()
 
     async def health(self, request: web.Request) -> web.Response:
         return json_response({"status": "ok"})

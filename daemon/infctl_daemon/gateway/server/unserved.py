@@ -49,10 +49,10 @@ _ROUTES = {
         /start_profile /stop_profile /start_expert_distribution_record /stop_expert_distribution_record
         /dump_expert_distribution_record /get_weights_by_name /weights_checker /dumper/{method}""",
 }
-UNSERVED = {path: why for why, paths in _ROUTES.items() for path in paths.split()}
+UNSERVED = {path: reason for reason, paths in _ROUTES.items() for path in paths.split()}
 
 
-async def refuse(why: str, request: web.Request) -> web.Response:
+async def refuse(reason: str, request: web.Request) -> web.Response:
     """Raise the ClientError for a path in UNSERVED."""
-    message = f"{request.path[:200]} is not served: {why}"
+    message = f"{request.path[:200]} is not served: {reason}"
     raise ClientError(ErrorType.INVALID_REQUEST, message, code="route_not_served", status=404)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
-MEMORY = 60.0  # seconds after which a request counts for a third
+DECAY_SECONDS = 60.0  # seconds after which a request counts for a third
 MAX_LAUNCHES = 4096
 
 
@@ -31,10 +31,10 @@ class CacheHits:
             del self._launches[next(iter(self._launches))]
 
     def of(self, launch: str, now: float) -> Hits:
-        at, hits = self._launches.get(launch, (now, Hits()))
-        weight = math.exp((at - now) / MEMORY)
+        updated_at, hits = self._launches.get(launch, (now, Hits()))
+        weight = math.exp((updated_at - now) / DECAY_SECONDS)
         return Hits(hits.prompt * weight, hits.predicted * weight, hits.cached * weight)
 
     def recent(self, now: float) -> list[str]:
         """Return the launches that got a request in the last minute."""
-        return [launch for launch, (at, _) in self._launches.items() if now - at < MEMORY]
+        return [launch for launch, (updated_at, _) in self._launches.items() if now - updated_at < DECAY_SECONDS]

@@ -42,7 +42,7 @@ class _Fault:
     tokens: int = 0
     lost: int = 0
     bound: int = 0
-    touched: float = 0.0
+    updated_at: float = 0.0
     dirty: bool = True
     last_ms: float = 0.0  # the last dispatch to the launch, as last written
 
@@ -59,29 +59,29 @@ class FaultImpactTracker:
     def noticed(self, launch: str, cause: str, at_ms: float, fault_id: str) -> None:
         """Record the end of a launch from the routing table, with or without streams."""
         # a broken connection may turn out to be a planned stop
-        if (fault := self._faults.get(launch) or self._of(launch, cause)) is not None:
+        if (fault := self._faults.get(launch) or self._touch_fault(launch, cause)) is not None:
             fault.cause, fault.fault_id, fault.at_ms, fault.dirty = cause, fault_id, at_ms or fault.at_ms, True
             self._changed.set()
 
     def resumed(self, launch: str, cause: str, gap: float, tokens: int) -> None:
         """Count a stream that resumed after `gap` seconds, with `tokens` committed before."""
-        if (fault := self._of(launch, cause)) is not None:
+        if (fault := self._touch_fault(launch, cause)) is not None:
             fault.gaps[step_of(gap)] += 1
             fault.tokens += tokens
 
     def ended(self, launch: str, cause: str, tokens: int) -> None:
         """Count a stream that failed because no worker continued it."""
-        if (fault := self._of(launch, cause)) is not None:
+        if (fault := self._touch_fault(launch, cause)) is not None:
             fault.ended += 1
             fault.tokens += tokens
             fault.lost += tokens
 
     def bound(self, launch: str, cause: str) -> None:
         """Count a stream that no worker could have continued."""
-        if (fault := self._of(launch, cause)) is not None:
+        if (fault := self._touch_fault(launch, cause)) is not None:
             fault.bound += 1
 
-    def _of(self, launch: str, cause: str) -> _Fault | None:
+    def _touch_fault(self, launch: str, cause: str) -> _Fault | None:
         if traits(cause).planned or cause == Cause.OVERLOADED:
             return None
         if (fault := self._faults.get(launch)) is None:
@@ -89,7 +89,7 @@ class FaultImpactTracker:
             fault.fault_id = "" if launch else stamp.fault_id()
             if len(self._faults) > MAX_FAULTS:
                 del self._faults[next(iter(self._faults))]
-        fault.touched = self._context.now()
+        fault.updated_at = self._context.now()
         fault.dirty = True
         self._changed.set()
         return fault
@@ -108,21 +108,21 @@ class FaultImpactTracker:
     def events(self) -> Iterator[tuple[str, EventRecord]]:
         """Yield the events that changed since the last call, with their ids."""
         for launch, fault in list(self._faults.items()):
-            if fault.dirty or self._last(fault) > fault.last_ms:
+            if fault.dirty or self._last_dispatch_ms(fault) > fault.last_ms:
                 fault.dirty = False
-                yield fault.event, self._event(fault)
-            elif self._context.now() - fault.touched > QUIET + self._table.longest_launch_wait():
+                yield fault.event, self._build_event(fault)
+            elif self._context.now() - fault.updated_at > QUIET + self._table.longest_launch_wait():
                 del self._faults[launch]
 
-    def _last(self, fault: _Fault) -> float:
+    def _last_dispatch_ms(self, fault: _Fault) -> float:
         return self._table.dispatched.get(fault.launch, (0, 0.0))[1]
 
-    def _event(self, fault: _Fault) -> EventRecord:
+    def _build_event(self, fault: _Fault) -> EventRecord:
         table = self._table
         record = table.record(fault.launch)
-        last = fault.last_ms = self._last(fault)
+        last_dispatch_ms = fault.last_ms = self._last_dispatch_ms(fault)
         # without a notice, it is unknown when or whether the launch ended
-        late = max(0.0, last - fault.at_ms) / 1000.0 if fault.launch and fault.fault_id else None
+        late = max(0.0, last_dispatch_ms - fault.at_ms) / 1000.0 if fault.launch and fault.fault_id else None
         impact = FaultImpact(
             fault=fault.fault_id or fault.launch,
             at_ms=fault.at_ms,

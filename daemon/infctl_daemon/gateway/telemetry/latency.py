@@ -13,7 +13,7 @@ from itertools import islice
 
 WINDOW = 60.0  # seconds
 SAMPLES = 128  # per launch
-RATE_OVER = 2.0  # minimum seconds over which throughput is measured
+RATE_SECONDS = 2.0  # minimum seconds over which throughput is measured
 
 
 def quantile(values: list[float], share: float) -> float | None:
@@ -23,11 +23,11 @@ def quantile(values: list[float], share: float) -> float | None:
 
 
 @dataclass(slots=True)
-class _Launch:
-    """`first` (TTFT) and `between` (ITL) hold (timestamp, seconds); `ended` counts the tokens of ended attempts."""
+class _LaunchSamples:
+    """`ttfts` and `itls` hold (timestamp, seconds); `ended` counts the tokens of ended attempts."""
 
-    first: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=SAMPLES))
-    between: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=SAMPLES))
+    ttfts: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=SAMPLES))
+    itls: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=SAMPLES))
     totals: deque[tuple[float, int]] = field(default_factory=deque)
     ended: int = 0
 
@@ -46,62 +46,62 @@ class LatencyTracker:
     """Times are monotonic seconds."""
 
     def __init__(self) -> None:
-        self._launches: dict[str, _Launch] = {}
+        self._launches: dict[str, _LaunchSamples] = {}
         self._first_token_at: dict[Hashable, float] = {}
 
     def first_token(self, attempt: Hashable, launch: str, waited: float, now: float) -> None:
         """Record an attempt's first token, `waited` seconds after it was sent."""
         self._first_token_at[attempt] = now
-        self._of(launch).first.append((now, waited))
+        self._get_samples(launch).ttfts.append((now, waited))
 
     def ended(self, attempt: Hashable, launch: str, tokens: int, now: float) -> None:
         """Record the end of an attempt that produced `tokens`."""
-        since = self._first_token_at.pop(attempt, None)
-        if since is None:
+        first_token_at = self._first_token_at.pop(attempt, None)
+        if first_token_at is None:
             return
-        known = self._of(launch)
-        known.ended += tokens
+        samples = self._get_samples(launch)
+        samples.ended += tokens
         if tokens > 1:
-            known.between.append((now, (now - since) / (tokens - 1)))
+            samples.itls.append((now, (now - first_token_at) / (tokens - 1)))
 
     def step(self, launch: str) -> float | None:
         """Return the median inter-token latency in seconds, or None if no stream has ended yet."""
-        known = self._launches.get(launch)
-        return quantile([seconds for _, seconds in known.between], 0.5) if known else None
+        samples = self._launches.get(launch)
+        return quantile([seconds for _, seconds in samples.itls], 0.5) if samples else None
 
-    def _of(self, launch: str) -> _Launch:
-        return self._launches.get(launch) or self._launches.setdefault(launch, _Launch())
+    def _get_samples(self, launch: str) -> _LaunchSamples:
+        return self._launches.get(launch) or self._launches.setdefault(launch, _LaunchSamples())
 
     def latencies(self, running: Mapping[str, Mapping[Hashable, int]], now: float) -> dict[str, LatencyStats]:
         """Return the statistics of recently active launches. `running`: the tokens of each live attempt, by launch."""
-        found = {}
+        stats = {}
         for launch in {*self._launches, *running}:
-            known = self._of(launch)
-            first = [waited for at, waited in known.first if now - at <= WINDOW]
-            between = [seconds for at, seconds in known.between if now - at <= WINDOW]
+            samples = self._get_samples(launch)
+            ttfts = [waited for sampled_at, waited in samples.ttfts if now - sampled_at <= WINDOW]
+            itls = [seconds for sampled_at, seconds in samples.itls if now - sampled_at <= WINDOW]
             attempts = running.get(launch, {})
             # a slow group's streams may not end for a long time
             for attempt, tokens in islice(attempts.items(), SAMPLES):
                 if tokens > 1 and attempt in self._first_token_at:
-                    between.append((now - self._first_token_at[attempt]) / (tokens - 1))
+                    itls.append((now - self._first_token_at[attempt]) / (tokens - 1))
             received = sum(attempts.values())
-            rate = _rate(known.totals, known.ended + received, now)
-            if not first and not between and not received:
+            rate = _update_rate(samples.totals, samples.ended + received, now)
+            if not ttfts and not itls and not received:
                 del self._launches[launch]
                 continue
-            found[launch] = LatencyStats(
-                round(rate, 1), _ms(quantile(first, 0.5)), _ms(quantile(first, 0.95)), _ms(quantile(between, 0.5))
+            stats[launch] = LatencyStats(
+                round(rate, 1), _ms(quantile(ttfts, 0.5)), _ms(quantile(ttfts, 0.95)), _ms(quantile(itls, 0.5))
             )
-        return found
+        return stats
 
 
-def _rate(totals: deque[tuple[float, int]], total: int, now: float) -> float:
-    """Return tokens per second over at least `RATE_OVER`, or since the first sample."""
+def _update_rate(totals: deque[tuple[float, int]], total: int, now: float) -> float:
+    """Return tokens per second over at least `RATE_SECONDS`, or since the first sample."""
     totals.append((now, total))
-    while len(totals) > 2 and now - totals[1][0] >= RATE_OVER:
+    while len(totals) > 2 and now - totals[1][0] >= RATE_SECONDS:
         totals.popleft()
-    at, before = totals[0]
-    return max(0, total - before) / (now - at) if now > at else 0.0
+    sampled_at, earlier_total = totals[0]
+    return max(0, total - earlier_total) / (now - sampled_at) if now > sampled_at else 0.0
 
 
 def _ms(seconds: float | None) -> float | None:

@@ -20,7 +20,7 @@ from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.telemetry.cache_hits import CacheHits
 from infctl_daemon.gateway.telemetry.latency import LatencyStats, LatencyTracker
 
-JUST_SENT = 1.0  # seconds for which a request without a token is not yet taken to be queued
+JUST_SENT_SECONDS = 1.0  # seconds for which a request without a token is not yet taken to be queued
 _WORKER_ERRORS = (ErrorType.UNAVAILABLE, ErrorType.NOT_RECOVERABLE, ErrorType.POISON)
 
 
@@ -72,7 +72,7 @@ class LoadReport(StreamObserver):
         running = self.registry.received()
         now = self.context.now()
         latencies = self.latency.latencies(running, now)
-        found: dict[str, LaunchLoad] = {}
+        loads: dict[str, LaunchLoad] = {}
         attempts = self.attempts.totals(now)
         failures = self.failures.totals(now)
         served = self.served.totals(now)
@@ -84,39 +84,39 @@ class LoadReport(StreamObserver):
             streams = [attempt.stream for attempt in self.registry.attempts_on(launch)]
             waits = [attempt.stream.waited() for attempt in self.registry.attempts_on(launch) if attempt.silent]
             latency = latencies.get(launch, LatencyStats())
-            rate, cache = self.prefills.stats(launch)
+            rate, kv_tokens = self.prefills.stats(launch)
             hits = self.hits.of(launch, now)
-            found[launch] = LaunchLoad(
+            loads[launch] = LaunchLoad(
                 streams=len(streams),
-                tokens=sum(len(s.tokens) for s in streams),
-                oldest_at_ms=min((s.started_ms for s in streams), default=0.0),
+                tokens=sum(len(stream.tokens) for stream in streams),
+                oldest_at_ms=min((stream.started_ms for stream in streams), default=0.0),
                 tokens_per_s=latency.tokens_per_s,
                 ttft_ms=latency.ttft_ms,
                 ttft_p95_ms=latency.ttft_p95_ms,
                 itl_ms=latency.itl_ms,
                 prefill_tokens_per_s=round(rate, 1) if rate else None,
-                kv_tokens=cache,
+                kv_tokens=kv_tokens,
                 prompt_tokens=round(hits.prompt),
                 predicted_tokens=round(hits.predicted),
                 cached_tokens=round(hits.cached),
                 attempts=attempts[launch],
                 failures=min(failures[launch], attempts[launch]),
                 waiting=len(waits),
-                just_sent=sum(seconds < JUST_SENT for seconds in waits),
+                just_sent=sum(seconds < JUST_SENT_SECONDS for seconds in waits),
                 served=served[launch],
                 probes=probes[launch],
                 kv_usage=self.prefills.kv_usage.get(launch),
                 unpaired=int(launch in unpaired),
                 slowdown=stragglers.get(launch),
             )
-        return found
+        return loads
 
     def usage(self) -> Iterator[GroupUsage]:
         """Yield the load of all gateways on each ready group, assuming that their streams are as long as ours."""
         for endpoint in self.table.endpoints():
             if endpoint.state is EndpointState.READY and endpoint.role is not Role.PREFILL:
                 launch = endpoint.launch
-                ours = len(self.registry.attempts_on(launch))
-                streams = max(ours, self.table.cluster_load.load.get(launch, 0))
-                tokens = self.registry.context_tokens(launch) * streams // ours if ours else 0
+                own_streams = len(self.registry.attempts_on(launch))
+                streams = max(own_streams, self.table.cluster_load.load.get(launch, 0))
+                tokens = self.registry.context_tokens(launch) * streams // own_streams if own_streams else 0
                 yield GroupUsage(endpoint.model, streams, tokens, endpoint.max_running, self.prefills.stats(launch)[0])

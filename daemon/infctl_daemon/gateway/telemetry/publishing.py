@@ -18,7 +18,7 @@ from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.telemetry.tracer import Tracer
 from infctl_engine.publish_times import KEPT
 
-POLL = 0.25  # seconds between two polls of a daemon, for all requests of a launch together
+POLL_SECONDS = 0.25  # seconds between two polls of a daemon, for all requests of a launch together
 TIMEOUT = 10.0  # a prompt without new blocks is never reported
 
 
@@ -48,17 +48,17 @@ class PublishWatcher(StreamObserver):
     async def _poll(self, launch: str) -> None:
         waiting = self._waiting[launch]
         while waiting and (record := self.table.record(launch)) is not None:
-            asked = self.context.now()
+            polled_at = self.context.now()
             times = await self.daemons.published(record, self.table.api_key(launch), TIMEOUT)
             for rid, (stream, attempt, deadline) in list(waiting.items()):
                 if rid in times:
-                    self._published(stream, attempt, times[rid])
-                if rid in times or asked > deadline:
+                    self._on_published(stream, attempt, times[rid])
+                if rid in times or polled_at > deadline:
                     del waiting[rid]
-            await asyncio.sleep(POLL)
+            await asyncio.sleep(POLL_SECONDS)
         del self._waiting[launch]
 
-    def _published(self, stream: Stream, attempt: AttemptRecord, seconds: float) -> None:
+    def _on_published(self, stream: Stream, attempt: AttemptRecord, seconds: float) -> None:
         assert attempt.transfer is not None
         attempt.transfer.publish_seconds = seconds
         if self.registry.streams.get(stream.id) is stream:

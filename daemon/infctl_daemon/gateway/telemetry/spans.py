@@ -81,14 +81,18 @@ def trace_context_of(stream: Stream, epoch: Epoch, *, sampled: bool) -> TracePar
 def spans_of(stream: Stream, table: RoutingTable) -> list[Span]:
     """Return the spans of a stream that has just ended or moved to another gateway."""
     state = stream.state
-    tried = list(stream.history.tried)
+    attempts = list(stream.history.tried)
     now = time.time() * 1000.0
-    ago = now - stream.context.now() * 1000.0  # offset from the loop's clock to Unix time
+    clock_offset = now - stream.context.now() * 1000.0  # offset from the loop's clock to Unix time
     # after a takeover, the earlier spans belong to the previous gateway
-    term = tried[0].epoch.term if tried else state.epoch.term
-    ours = not stream.chain
-    arrived = (state.deadline - stream.allowed) * 1000.0 + ago if ours else (tried[0].began_ms if tried else now)
-    top = stream_span(stream, term)
+    term = attempts[0].epoch.term if attempts else state.epoch.term
+    is_first_owner = not stream.chain
+    arrived = (
+        (state.deadline - stream.allowed) * 1000.0 + clock_offset
+        if is_first_owner
+        else (attempts[0].began_ms if attempts else now)
+    )
+    root_id = stream_span(stream, term)
     parent = stream.caller.trace.span if stream.caller.trace is not None else ""
     failed = str(stream.error[0]) if stream.error is not None else ""
     attributes: SpanAttributes = {
@@ -102,63 +106,75 @@ def spans_of(stream: Stream, table: RoutingTable) -> list[Span]:
         "gen_ai.usage.input_tokens": stream.job.prompt_tokens,
         "gen_ai.usage.output_tokens": len(stream.tokens),
     }
-    before = tuple(span_of(stream.id, one) for one, _ in stream.chain[-1:])
-    spans = [Span("stream", top, parent, arrived, now, attributes, before, failed, entry=True)]
-    if ours:
+    links = tuple(span_of(stream.id, earlier_term) for earlier_term, _ in stream.chain[-1:])
+    spans = [Span("stream", root_id, parent, arrived, now, attributes, links, failed, entry=True)]
+    if is_first_owner:
         admitted = max(arrived, stream.started_ms)
-        spans.append(Span("queue", span_of(top, "queue"), top, arrived, admitted))
-        sent = tried[0].began_ms if tried else now
-        spans.append(Span("route", span_of(top, "route"), top, admitted, sent, failed="" if tried else failed))
-        if first := next((one.first_token_ms for one in tried if one.first_token_ms), 0.0):
-            spans.append(Span("first token", span_of(top, "first token"), top, arrived, first))
-    last_token = stream.last_token_at * 1000.0 + ago if stream.last_token_at else 0.0
-    for number, one in enumerate(tried):
-        later = tried[number + 1] if number + 1 < len(tried) else None
-        spans += _attempt(stream, table, top, one, last_token, now, failed)
-        if one.left_ms and (later is not None or state.phase is not Phase.COMPLETED):
-            spans += _migration(stream, top, one, later, now, failed)
+        spans.append(Span("queue", span_of(root_id, "queue"), root_id, arrived, admitted))
+        sent = attempts[0].began_ms if attempts else now
+        spans.append(
+            Span("route", span_of(root_id, "route"), root_id, admitted, sent, failed="" if attempts else failed)
+        )
+        if first_token_ms := next((attempt.first_token_ms for attempt in attempts if attempt.first_token_ms), 0.0):
+            spans.append(Span("first token", span_of(root_id, "first token"), root_id, arrived, first_token_ms))
+    last_token = stream.last_token_at * 1000.0 + clock_offset if stream.last_token_at else 0.0
+    for number, attempt in enumerate(attempts):
+        later = attempts[number + 1] if number + 1 < len(attempts) else None
+        spans += _attempt_spans(stream, table, root_id, attempt, last_token, now, failed)
+        if attempt.left_ms and (later is not None or state.phase is not Phase.COMPLETED):
+            spans += _migration_spans(stream, root_id, attempt, later, now, failed)
     return spans
 
 
-def _attempt(
-    stream: Stream, table: RoutingTable, top: str, one: AttemptRecord, last_token: float, now: float, failed: str
+def _attempt_spans(
+    stream: Stream,
+    table: RoutingTable,
+    root_id: str,
+    attempt: AttemptRecord,
+    last_token: float,
+    now: float,
+    failed: str,
 ) -> list[Span]:
     """Return an attempt's spans. `last_token` and `now` apply only to the last attempt."""
-    named = attempt_span(stream, one.epoch)
-    why = _kind_of(one.left)
-    end = one.left_ms or now
+    span_id = attempt_span(stream, attempt.epoch)
+    cause = _kind_of(attempt.left)
+    end = attempt.left_ms or now
     attributes: SpanAttributes = {
-        "infctl.attempt": one.epoch.attempt,
-        "infctl.group": one.group,
-        "infctl.launch": one.launch,
-        "infctl.node": one.node,
-        "infctl.position": one.start,
+        "infctl.attempt": attempt.epoch.attempt,
+        "infctl.group": attempt.group,
+        "infctl.launch": attempt.launch,
+        "infctl.node": attempt.node,
+        "infctl.position": attempt.start,
     }
-    notice = table.faulted(one.launch) if one.left_ms else None
+    notice = table.faulted(attempt.launch) if attempt.left_ms else None
     if notice is not None:
         attributes["infctl.fault_id"] = notice.fault_id
-    spans = [Span("attempt", named, top, one.began_ms, end, attributes, failed=why if one.left_ms else failed)]
-    first_token = one.first_token_ms or end
-    if one.transfer is None:
-        spans.append(Span("prefill", span_of(named, "prefill"), named, one.began_ms, first_token))
+    spans = [
+        Span(
+            "attempt", span_id, root_id, attempt.began_ms, end, attributes, failed=cause if attempt.left_ms else failed
+        )
+    ]
+    first_token = attempt.first_token_ms or end
+    if attempt.transfer is None:
+        spans.append(Span("prefill", span_of(span_id, "prefill"), span_id, attempt.began_ms, first_token))
     else:
-        spans += _on_pair(one.transfer, named, one.began_ms, first_token, why)
-    if one.first_token_ms:
-        last = one.last_token_ms if one.left_ms else last_token
-        spans.append(Span("decode", span_of(named, "decode"), named, first_token, max(first_token, last)))
+        spans += _pair_spans(attempt.transfer, span_id, attempt.began_ms, first_token, cause)
+    if attempt.first_token_ms:
+        last = attempt.last_token_ms if attempt.left_ms else last_token
+        spans.append(Span("decode", span_of(span_id, "decode"), span_id, first_token, max(first_token, last)))
     return spans
 
 
-def _on_pair(transfer: TransferRecord, attempt: str, began: float, end: float, why: str) -> list[Span]:
+def _pair_spans(transfer: TransferRecord, attempt: str, began: float, end: float, cause: str) -> list[Span]:
     """Return the spans before a pair's first token. Sending counts as prefill unless the engine reports its time."""
     computed = max(began, min(end, (transfer.done_ms or end) - (transfer.seconds or 0.0) * 1000.0))
     source: SpanAttributes = {"infctl.group": transfer.group, "infctl.launch": transfer.source}
-    moved: SpanAttributes = {"infctl.room": str(transfer.room), "infctl.tokens": transfer.tokens}
-    moved["infctl.timed_by_engine"] = transfer.seconds is not None
-    failed = why if transfer.failed else ""
+    attributes: SpanAttributes = {"infctl.room": str(transfer.room), "infctl.tokens": transfer.tokens}
+    attributes["infctl.timed_by_engine"] = transfer.seconds is not None
+    failed = cause if transfer.failed else ""
     spans = [
         Span("prefill", span_of(attempt, "prefill"), attempt, began, computed, source),
-        Span("transfer", span_of(attempt, "transfer"), attempt, computed, end, moved, failed=failed),
+        Span("transfer", span_of(attempt, "transfer"), attempt, computed, end, attributes, failed=failed),
     ]
     if transfer.publish_seconds is not None:
         published = computed + transfer.publish_seconds * 1000.0
@@ -166,15 +182,15 @@ def _on_pair(transfer: TransferRecord, attempt: str, began: float, end: float, w
     return spans
 
 
-def _migration(
-    stream: Stream, top: str, lost: AttemptRecord, later: AttemptRecord | None, now: float, failed: str
+def _migration_spans(
+    stream: Stream, root_id: str, lost: AttemptRecord, later: AttemptRecord | None, now: float, failed: str
 ) -> list[Span]:
     """Return the spans from `lost` to the next attempt; `later` is None if no worker was found."""
-    left = attempt_span(stream, lost.epoch)
-    named = span_of(left, "migration")
+    lost_span_id = attempt_span(stream, lost.epoch)
+    span_id = span_of(lost_span_id, "migration")
     sent = later.began_ms if later is not None else now
-    over = (later.first_token_ms or later.left_ms or now) if later is not None else now
-    ended = (
+    end = (later.first_token_ms or later.left_ms or now) if later is not None else now
+    failure = (
         ""
         if later is not None and later.first_token_ms
         else (_kind_of(later.left) if later is not None else "") or failed
@@ -183,11 +199,11 @@ def _migration(
     if later is not None:
         attributes |= {"infctl.to": later.group, "infctl.position": later.start}
     return [
-        Span("migration", named, top, lost.left_ms, over, attributes, (left,), ended),
-        Span("route", span_of(named, "route"), named, lost.left_ms, sent),
+        Span("migration", span_id, root_id, lost.left_ms, end, attributes, (lost_span_id,), failure),
+        Span("route", span_of(span_id, "route"), span_id, lost.left_ms, sent),
     ]
 
 
-def _kind_of(left: str) -> str:
+def _kind_of(reason: str) -> str:
     """Strip the engine's message, which may quote the request."""
-    return left.partition(":")[0]
+    return reason.partition(":")[0]

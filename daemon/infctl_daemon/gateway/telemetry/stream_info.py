@@ -30,11 +30,11 @@ class StreamInfoCache(StreamObserver):
     def describe(self, stream: Stream) -> dict[str, Any]:
         return _describe(stream, self._token_log.upto(stream))
 
-    def find(self, named: str) -> list[dict[str, Any]]:
+    def find(self, target_id: str) -> list[dict[str, Any]]:
         """Return the details of one stream, or of all streams of a request."""
-        if (one := self._ended.get(named)) is not None:
-            return [one]
-        return [info for sid, info in sorted(self._ended.items()) if sid[:-2] == named]
+        if (details := self._ended.get(target_id)) is not None:
+            return [details]
+        return [info for stream_id, info in sorted(self._ended.items()) if stream_id[:-2] == target_id]
 
 
 def _describe(stream: Stream, journalled: int | None) -> dict[str, Any]:
@@ -47,7 +47,7 @@ def _describe(stream: Stream, journalled: int | None) -> dict[str, Any]:
     job = stream.job
     attempt = stream.attempt
     now = stream.context.now()
-    over = state.phase in TERMINAL
+    has_ended = state.phase in TERMINAL
     return {
         "stream": stream.id,
         "state": state.phase.value,
@@ -68,33 +68,33 @@ def _describe(stream: Stream, journalled: int | None) -> dict[str, Any]:
         "lost": state.lost,
         "finish_reason": stream.finish_reason,
         "error": stream.why_failed,
-        "deadline_left_ms": None if over or state.no_progress else _ms(state.deadline - now),
-        "grace_left_ms": _ms(state.grace_until - now) if state.detached and not over else None,
-        "attempts": _attempts(stream),
+        "deadline_left_ms": None if has_ended or state.no_progress else _ms(state.deadline - now),
+        "grace_left_ms": _ms(state.grace_until - now) if state.detached and not has_ended else None,
+        "attempts": _describe_attempts(stream),
         "attempts_forgotten": stream.history.forgotten,
     }
 
 
-def _attempts(stream: Stream) -> list[dict[str, Any]]:
-    tried = list(stream.history.tried)
-    if not tried:
+def _describe_attempts(stream: Stream) -> list[dict[str, Any]]:
+    attempts = list(stream.history.tried)
+    if not attempts:
         return []
-    ends = [one.start for one in tried[1:]] + [stream.state.committed]
-    return [_attempt(one, end) for one, end in zip(tried, ends, strict=True)]
+    ends = [attempt.start for attempt in attempts[1:]] + [stream.state.committed]
+    return [_describe_attempt(attempt, end) for attempt, end in zip(attempts, ends, strict=True)]
 
 
-def _attempt(one: AttemptRecord, end: int) -> dict[str, Any]:
+def _describe_attempt(attempt: AttemptRecord, end: int) -> dict[str, Any]:
     return {
-        "term": one.epoch.term,
-        "attempt": one.epoch.attempt,
-        "group": one.group,
-        "launch": one.launch,
-        "node": one.node,
-        "began_at": text_of(one.began_ms),
-        "start": one.start,
-        "tokens": end - one.start,
-        "silence_ms": None if one.silence is None else _ms(one.silence),
-        "left": one.left,
+        "term": attempt.epoch.term,
+        "attempt": attempt.epoch.attempt,
+        "group": attempt.group,
+        "launch": attempt.launch,
+        "node": attempt.node,
+        "began_at": text_of(attempt.began_ms),
+        "start": attempt.start,
+        "tokens": end - attempt.start,
+        "silence_ms": None if attempt.silence is None else _ms(attempt.silence),
+        "left": attempt.left,
     }
 
 

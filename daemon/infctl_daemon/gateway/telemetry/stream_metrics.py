@@ -36,23 +36,25 @@ LINES_PER_ITERATION = 32
 MAX_QUEUED_LINES = 10_000  # the oldest are dropped first
 _ACTIONS = {"stream.migrating": "replay", "stream.moving": "move", "stream.taken-over": "take-over"}
 # logged at debug level: these are frequent under overload, or the client's fault
-_QUIET = frozenset({Break.OVERLOADED, ErrorType.OVERLOADED, ErrorType.INVALID_REQUEST, ErrorType.MODEL_NOT_FOUND})
+_DEBUG_CAUSES = frozenset(
+    {Break.OVERLOADED, ErrorType.OVERLOADED, ErrorType.INVALID_REQUEST, ErrorType.MODEL_NOT_FOUND}
+)
 # the messages of other failures come from the engine, and may quote the request
 _SAFE_TO_LOG = frozenset({Break.FAULT, Break.FROZEN, Break.GAP})
 
 
-def _is_bound(stream: Stream) -> bool:
+def _is_unrecoverable(stream: Stream) -> bool:
     """Return whether it could not have been continued: it is not recoverable, or it crashes engines."""
     return stream.error is not None and stream.error[0] in (ErrorType.NOT_RECOVERABLE, ErrorType.POISON)
 
 
 @dataclass(frozen=True, slots=True)
-class _Move:
+class _Migration:
     """A migration in progress away from `launch`; `since` is by the loop's clock."""
 
     action: str
     launch: str
-    seen: Break | None
+    break_kind: Break | None
     since: float
 
 
@@ -65,7 +67,7 @@ class StreamMetrics(StreamObserver):
         self._metrics = context.metrics
         self.impacts = FaultImpactTracker(context, table)
         self.tokens = 0
-        self._moves: dict[str, _Move] = {}
+        self._moves: dict[str, _Migration] = {}
         self._lines: deque[tuple[str, str, dict[str, Any]]] = deque(maxlen=MAX_QUEUED_LINES)
 
     def first_token(self, stream: Stream) -> None:
@@ -81,34 +83,36 @@ class StreamMetrics(StreamObserver):
             if event.cause == Break.GAP:
                 self._metrics.count(of.SEQUENCE_GAPS)
                 self._metrics.count(of.BROKEN, Break.GAP)
-            seen = Break(event.cause) if event.cause else None
-            self._moves.setdefault(stream.id, _Move(action, event.launch, seen, self._context.now()))
-            self._log("debug" if event.cause in _QUIET else "info", stream, event, recovery_action=action)
+            break_kind = Break(event.cause) if event.cause else None
+            self._moves.setdefault(stream.id, _Migration(action, event.launch, break_kind, self._context.now()))
+            self._log("debug" if event.cause in _DEBUG_CAUSES else "info", stream, event, recovery_action=action)
         elif event.kind == "stream.resumed":
-            self._resumed(stream, event)
+            self._on_resumed(stream, event)
         elif event.kind == "stream.failed":
-            self._log("debug" if event.cause in _QUIET else "warning", stream, event, recovery_action="end")
+            self._log("debug" if event.cause in _DEBUG_CAUSES else "warning", stream, event, recovery_action="end")
         else:
             self._log("debug", stream, event)
 
-    def _resumed(self, stream: Stream, event: ev.Announce) -> None:
+    def _on_resumed(self, stream: Stream, event: ev.Announce) -> None:
         attempt = stream.attempt
-        tried = stream.history.tried
+        attempts = stream.history.tried
         self._metrics.count(of.REPLAYED, by=stream.job.prompt_tokens + (attempt.base if attempt else 0))
         if (move := self._moves.pop(stream.id, None)) is None:
             return
-        (kind, fault), took = self._fault(move), self._context.now() - move.since
+        (kind, fault), seconds = self._classify_fault(move), self._context.now() - move.since
         self._metrics.count(of.MIGRATIONS, kind, "resumed")
-        self._metrics.add(of.MIGRATION, took, kind)
-        silence = tried[-1].silence if tried else None
+        self._metrics.add(of.MIGRATION, seconds, kind)
+        silence = attempts[-1].silence if attempts else None
         if silence is not None:
             self._metrics.add(of.GAP, silence, kind)
-        self.impacts.resumed(move.launch, fault, took if silence is None else silence, attempt.base if attempt else 0)
+        self.impacts.resumed(
+            move.launch, fault, seconds if silence is None else silence, attempt.base if attempt else 0
+        )
         extra: dict[str, Any] = {} if silence is None else {"gap_ms": round(silence * 1000.0, 1)}
         if (notice := self._table.faulted(move.launch)) is not None:
             extra["fault_id"] = notice.fault_id
         self._log(
-            "info", stream, event, fault=fault, recovery_action=move.action, took_ms=round(took * 1000.0, 1), **extra
+            "info", stream, event, fault=fault, recovery_action=move.action, took_ms=round(seconds * 1000.0, 1), **extra
         )
 
     def closed(self, stream: Stream) -> None:
@@ -121,25 +125,25 @@ class StreamMetrics(StreamObserver):
             outcome = str(state.phase).lower()
         self._metrics.count(of.ENDED, outcome)
         if (move := self._moves.pop(stream.id, None)) is not None:
-            kind, fault = self._fault(move)
+            kind, fault = self._classify_fault(move)
             outcome = "failed" if state.phase is Phase.FAILED and state.owned else outcome
             # a stream that completed while migrating had nothing left to generate
             self._metrics.count(of.MIGRATIONS, kind, "resumed" if outcome == "completed" else outcome)
             if outcome == "completed":
                 self.impacts.resumed(move.launch, fault, self._context.now() - move.since, state.committed)
-            elif outcome == "failed" and not _is_bound(stream):
+            elif outcome == "failed" and not _is_unrecoverable(stream):
                 self.impacts.ended(move.launch, fault, state.committed)
-        if state.owned and _is_bound(stream):
+        if state.owned and _is_unrecoverable(stream):
             launch = move.launch if move is not None else stream.placement.launch
             notice = self._table.faulted(launch)
             self.impacts.bound(launch, notice.reason if notice else Cause.OTHER)
 
-    def _fault(self, move: _Move) -> tuple[str, str]:
+    def _classify_fault(self, move: _Migration) -> tuple[str, str]:
         """Return the kind and cause of the fault behind a migration."""
         if move.action == "take-over":
             return of.GATEWAY_LOST, "gateway-lost"
         notice = self._table.faulted(move.launch)
-        cause = Cause.MOVED if move.action == "move" else cause_of(move.seen, notice.reason if notice else "")
+        cause = Cause.MOVED if move.action == "move" else cause_of(move.break_kind, notice.reason if notice else "")
         return str(traits(cause).kind), str(cause)
 
     # faults
@@ -149,11 +153,11 @@ class StreamMetrics(StreamObserver):
         self.impacts.noticed(notice.launch, notice.reason, notice.at_ms, notice.fault_id)
         if notice.at_ms:
             self._metrics.add(of.NOTICE, max(0.0, stamp.now_ms() - notice.at_ms) / 1000.0)
-            _, last = self._table.dispatched.get(notice.launch, (0, 0.0))
-            self._metrics.add(of.LAST_REQUEST, max(0.0, last - notice.at_ms) / 1000.0)
+            _, last_dispatch_ms = self._table.dispatched.get(notice.launch, (0, 0.0))
+            self._metrics.add(of.LAST_REQUEST, max(0.0, last_dispatch_ms - notice.at_ms) / 1000.0)
 
     # logging
-    def _log(self, level: str, stream: Stream, event: ev.Announce, **more: Any) -> None:
+    def _log(self, level: str, stream: Stream, event: ev.Announce, **extra: Any) -> None:
         """Queue a log line with the request, its position and the worker."""
         if not is_enabled(level):
             return
@@ -174,7 +178,7 @@ class StreamMetrics(StreamObserver):
             "position": state.committed,
             "failure_reason": str(event.cause) or state.lost.partition(":")[0],
             "why": event.message if event.cause in _SAFE_TO_LOG else "",
-            **more,
+            **extra,
         }
         if not self._lines:
             asyncio.get_running_loop().call_soon(self._write)

@@ -43,17 +43,17 @@ class Tracer(StreamObserver):
         self._exporter = exporter
         self._ratio = ratio
 
-    def keeps(self, stream: Stream) -> bool:
+    def is_traced(self, stream: Stream) -> bool:
         parent = stream.caller.trace
-        chosen = parent.sampled if parent is not None else in_share(trace_id(stream), self._ratio)
-        return chosen or met_fault(stream)
+        is_sampled = parent.sampled if parent is not None else in_share(trace_id(stream), self._ratio)
+        return is_sampled or met_fault(stream)
 
     def context_for(self, stream: Stream, epoch: Epoch) -> TraceParent:
         """Return the trace context to send to the engine for an attempt."""
-        return trace_context_of(stream, epoch, sampled=self.keeps(stream))
+        return trace_context_of(stream, epoch, sampled=self.is_traced(stream))
 
     def closed(self, stream: Stream) -> None:
-        if not self.keeps(stream):
+        if not self.is_traced(stream):
             return
         try:
             self._exporter.take(trace_id(stream), spans_of(stream, self._table))
@@ -62,16 +62,18 @@ class Tracer(StreamObserver):
 
     def published(self, stream: Stream, epoch: Epoch) -> None:
         """Export an attempt's `publish` span, which became known only after the stream had ended."""
-        if self.keeps(stream):
-            wanted = span_of(attempt_span(stream, epoch), "publish")
-            self._exporter.take(trace_id(stream), [span for span in spans_of(stream, self._table) if span.id == wanted])
+        if self.is_traced(stream):
+            span_id = span_of(attempt_span(stream, epoch), "publish")
+            self._exporter.take(
+                trace_id(stream), [span for span in spans_of(stream, self._table) if span.id == span_id]
+            )
 
     def written(self, stream: Stream, began: float, *, whole: bool) -> None:
         """Export the span of a response that began at `began` (Unix ms); `stream` is the request's first."""
-        if not self.keeps(stream):
+        if not self.is_traced(stream):
             return
-        tried = stream.history.tried
-        top = stream_span(stream, tried[0].epoch.term if tried else stream.state.epoch.term)
-        span = Span("client write", span_of(top, "client write", began), top, began, time.time() * 1000.0,
+        attempts = stream.history.tried
+        root_id = stream_span(stream, attempts[0].epoch.term if attempts else stream.state.epoch.term)
+        span = Span("client write", span_of(root_id, "client write", began), root_id, began, time.time() * 1000.0,
                     failed="" if whole else "cut")  # fmt: skip
         self._exporter.take(trace_id(stream), [span])

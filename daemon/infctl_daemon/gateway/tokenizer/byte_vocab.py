@@ -19,7 +19,7 @@ _BYTE_OF: Final = {
     chr(0x100 + _UNPRINTABLE.index(byte) if byte in _UNPRINTABLE else byte): byte for byte in range(0x100)
 }
 _FALLBACK: Final = re.compile(r"<0x([0-9A-F]{2})>")
-SPLIT: Final = 4  # maximum ids per character
+MAX_CHARACTER_IDS: Final = 4  # maximum ids per character
 
 
 class TokenBytes(dict[int, bytes]):
@@ -33,11 +33,11 @@ class TokenBytes(dict[int, bytes]):
         text = str(self._tokenizer.decode([token], skip_special_tokens=self._skip))
         raw = text.encode()
         if "\ufffd" in text:
-            spelt = self._tokenizer.id_to_token(token) or ""
-            if fallback := _FALLBACK.fullmatch(spelt):
+            spelling = self._tokenizer.id_to_token(token) or ""
+            if fallback := _FALLBACK.fullmatch(spelling):
                 raw = bytes.fromhex(fallback[1])
-            elif all(letter in _BYTE_OF for letter in spelt):  # otherwise it is an added token, which is literal
-                raw = bytes(_BYTE_OF[letter] for letter in spelt)
+            elif all(letter in _BYTE_OF for letter in spelling):  # otherwise it is an added token, which is literal
+                raw = bytes(_BYTE_OF[letter] for letter in spelling)
         self[token] = raw
         return raw
 
@@ -67,7 +67,7 @@ def last_ids(tokenizer: Tokenizer, ids: Sequence[int], count: int) -> list[int]:
     """
     raw = bytes_of(tokenizer)
     start = max(0, len(ids) - count)
-    limit = max(0, start - SPLIT + 1)
+    limit = max(0, start - MAX_CHARACTER_IDS + 1)
     while start > limit and b"\x80" <= raw[ids[start]] < b"\xc0":
         start -= 1
     return list(ids[start:])

@@ -35,8 +35,8 @@ class TokenizerCache:
 
     async def load(self, path: str, digest: str) -> Tokenizer:
         """Return the tokenizer. Raises ConfigError if the file is missing, invalid, or has another digest."""
-        if (ready := self._loaded.get(digest)) is not None:
-            return ready
+        if (loaded := self._loaded.get(digest)) is not None:
+            return loaded
         task = self._loading.get(digest)
         if task is None:
             task = self._loading[digest] = asyncio.create_task(asyncio.to_thread(self._read, path, digest))
@@ -80,10 +80,10 @@ def _read(path: str, digest: str) -> Tokenizer:
 
 
 def _parse(data: bytes, path: str, digest: str) -> Tokenizer:
-    found = hashlib.sha256(data).hexdigest()
-    if found != digest:
+    actual_digest = hashlib.sha256(data).hexdigest()
+    if actual_digest != digest:
         raise ConfigError(
-            f"tokenizer {path} has digest {found[:12]}…, but the endpoint expects {digest[:12]}…",
+            f"tokenizer {path} has digest {actual_digest[:12]}…, but the endpoint expects {digest[:12]}…",
             reason="TokenizerMismatch",
         )
     try:

@@ -19,9 +19,11 @@ CERTAINTY = 1e12
 PIECE_TOKENS = 128  # in a piece of a text that is exactly at the limit
 SHORTEST_PIECE, LONGEST_PIECE = 1024, 8192  # characters
 LEAD_IN = 128  # characters before a piece that are encoded with it, so that a token cut in two counts once
-SLACK = 4  # tokens that a cut may still add
-BATCH = 8
-ORDINARY = 6  # characters per token of the limit; up to this, encoding it all costs no more than a full context
+SLACK_TOKENS = 4  # tokens that a cut may still add
+BATCH_PIECES = 8
+ORDINARY_TOKEN_LENGTH = (
+    6  # characters per token of the limit; up to this, encoding it all costs no more than a full context
+)
 
 
 async def exceeds(tokenizer: Tokenizer, text: str, limit: int) -> bool:
@@ -34,31 +36,37 @@ async def exceeds(tokenizer: Tokenizer, text: str, limit: int) -> bool:
     size -= size % LEAD_IN  # long runs of one character merge in powers of two
     starts = list(range(0, len(text), size))
     random.shuffle(starts)
-    known: dict[int, int] = {}
-    counted = done = 0
+    cache: dict[int, int] = {}
+    counted = pieces_done = 0
     evidence = 1.0
-    while done < len(starts):
-        batch = starts[done : done + BATCH]
+    while pieces_done < len(starts):
+        batch = starts[pieces_done : pieces_done + BATCH_PIECES]
         if len(text) > LONG:
-            counts = await asyncio.to_thread(_count, tokenizer, text, batch, size, known)
+            counts = await asyncio.to_thread(_count_pieces, tokenizer, text, batch, size, cache)
         else:
-            counts = _count(tokenizer, text, batch, size, known)
+            counts = _count_pieces(tokenizer, text, batch, size, cache)
         for tokens in counts:
             # If the text fits, the remaining pieces have at most this mean, and `evidence` does not grow on average.
-            mean = (limit + 1 - counted) / (len(starts) - done)
+            mean = (limit + 1 - counted) / (len(starts) - pieces_done)
             counted = counted + tokens
-            done = done + 1
+            pieces_done = pieces_done + 1
             if counted > limit or (evidence := evidence * (1 + tokens / mean) / 2) >= CERTAINTY:
                 return True
-        estimate = counted * len(starts) / done
-        if len(text) <= ORDINARY * limit and estimate * (1 + 2 / done**0.5) <= limit:
+        estimate = counted * len(starts) / pieces_done
+        if len(text) <= ORDINARY_TOKEN_LENGTH * limit and estimate * (1 + 2 / pieces_done**0.5) <= limit:
             break
     return False
 
 
-def _count(tokenizer: Tokenizer, text: str, starts: list[int], size: int, known: dict[int, int]) -> list[int]:
-    """Return the tokens that each piece adds to the text before it. `known` caches counts by the hash of a text."""
-    pairs = [(text[max(0, at - LEAD_IN) : at], text[max(0, at - LEAD_IN) : at + size]) for at in starts]
-    new = list({part for pair in pairs for part in pair if hash(part) not in known})
-    known.update(zip(map(hash, new), map(len, tokenizer.encode_batch_fast(new, add_special_tokens=False)), strict=True))
-    return [max(0, known[hash(whole)] - known[hash(before)] - SLACK) for before, whole in pairs]
+def _count_pieces(tokenizer: Tokenizer, text: str, starts: list[int], size: int, cache: dict[int, int]) -> list[int]:
+    """Return the tokens that each piece adds to the text before it. `cache` caches counts by the hash of a text."""
+    pairs = [(text[max(0, start - LEAD_IN) : start], text[max(0, start - LEAD_IN) : start + size]) for start in starts]
+    uncounted = list({part for pair in pairs for part in pair if hash(part) not in cache})
+    cache.update(
+        zip(
+            map(hash, uncounted),
+            map(len, tokenizer.encode_batch_fast(uncounted, add_special_tokens=False)),
+            strict=True,
+        )
+    )
+    return [max(0, cache[hash(whole)] - cache[hash(before)] - SLACK_TOKENS) for before, whole in pairs]

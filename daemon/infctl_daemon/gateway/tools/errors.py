@@ -13,8 +13,8 @@ from infctl_daemon.gateway.errors import ClientError
 FULL_RETRY_AFTER = 60
 
 
-def ledger_full(why: str) -> ClientError:
-    message = f"the tool ledger is full: {why}"
+def ledger_full(reason: str) -> ClientError:
+    message = f"the tool ledger is full: {reason}"
     return ClientError(ErrorType.OVERLOADED, message, code="tool_ledger_full", retry_after=FULL_RETRY_AFTER)
 
 

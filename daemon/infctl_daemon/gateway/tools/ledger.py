@@ -28,7 +28,7 @@ from infctl_daemon.gateway.journal.wait import wait_for_change
 from infctl_daemon.gateway.tools.errors import ledger_full
 from infctl_daemon.gateway.tools.space import LedgerSpace
 
-TRIES = 5  # of a write that loses a race
+MAX_TRIES = 5  # of a write that loses a race
 RECORD_BYTES = 400 + 2 * KEY_BYTES  # of a call, without its data
 
 
@@ -56,73 +56,75 @@ class ToolLedger:
         self, key: ToolKey, principal: str, claim: Claim, arguments: str, lease_seconds: float
     ) -> tuple[ToolEntry, ToolData]:
         """Return the call after the claim. The claim was granted if the execution is `held_by` it."""
-        for _ in range(TRIES):
-            read = await self._read(key, principal)
-            known = read.entry
-            execution = grant(known.record.execution if known else None, claim, leased=bool(known and known.lease))
+        for _ in range(MAX_TRIES):
+            reading = await self._read(key, principal)
+            current = reading.entry
+            execution = grant(
+                current.record.execution if current else None, claim, leased=bool(current and current.lease)
+            )
             if isinstance(execution, Refusal):
                 message = f"{key} was claimed for another tool or with other arguments"
                 raise ClientError(ErrorType.CONFLICT, message, code="tool_call_mismatch")
-            if known and not execution.held_by(claim.id):
-                return known, read.data
-            compares, ops = ([], []) if known else await self._admit(key, principal, read)
-            if not self.space.budget.has_room(principal, RECORD_BYTES + len(arguments), started=bool(known)):
+            if current and not execution.held_by(claim.id):
+                return current, reading.data
+            compares, ops = ([], []) if current else await self._admit(key, principal, reading)
+            if not self.space.budget.has_room(principal, RECORD_BYTES + len(arguments), started=bool(current)):
                 raise ledger_full(BudgetExceeded(principal).message)
             now = now_text()
             data = ToolData(arguments=arguments)
             record = ToolRecord(
                 execution=execution,
                 lease_seconds=lease_seconds,
-                created_at=known.record.created_at if known else now,
+                created_at=current.record.created_at if current else now,
                 updated_at=now,
             )
-            if written := await self._write(key, principal, known, record, data, compares, ops):
+            if written := await self._write(key, principal, current, record, data, compares, ops):
                 return written, data
-        raise _contended()
+        raise _contention_error()
 
     async def renew(self, key: ToolKey, principal: str, claim: str) -> tuple[ToolEntry, ToolData]:
         """Extend a claim's lease, or replace an expired one if the call was not granted to another claim since."""
-        for _ in range(TRIES):
-            known, read = await self._existing(key, principal)
-            if not known.record.execution.held_by(claim):
-                raise _claim_lost(known)
-            if known.lease:
+        for _ in range(MAX_TRIES):
+            current, reading = await self._read_existing(key, principal)
+            if not current.record.execution.held_by(claim):
+                raise _claim_lost_error(current)
+            if current.lease:
                 with contextlib.suppress(LeaseLost):
-                    await self.store.keep_alive(known.lease, timeout=5.0)
-                    return known, read.data
-            if written := await self._write(key, principal, known, known.record, read.data):
-                return written, read.data
-        raise _contended()
+                    await self.store.keep_alive(current.lease, timeout=5.0)
+                    return current, reading.data
+            if written := await self._write(key, principal, current, current.record, reading.data):
+                return written, reading.data
+        raise _contention_error()
 
     async def record(
         self, key: ToolKey, principal: str, claim: str, outcome: State, data: ToolData
     ) -> tuple[ToolEntry, ToolData]:
         """Record the outcome of a claim."""
-        for _ in range(TRIES):
-            known, read = await self._existing(key, principal)
-            execution = finish(known.record.execution, claim, outcome)
+        for _ in range(MAX_TRIES):
+            current, reading = await self._read_existing(key, principal)
+            execution = finish(current.record.execution, claim, outcome)
             if isinstance(execution, Refusal):
-                raise _claim_lost(known)
-            if execution == known.record.execution:
-                return known, read.data
-            record = replace(known.record, execution=execution, updated_at=now_text())
-            data = replace(data, arguments=read.data.arguments)
+                raise _claim_lost_error(current)
+            if execution == current.record.execution:
+                return current, reading.data
+            record = replace(current.record, execution=execution, updated_at=now_text())
+            data = replace(data, arguments=reading.data.arguments)
             if data.result is not None and not self.space.budget.has_room(principal, len(encode(data)), started=True):
                 message = f"{BudgetExceeded(principal).message}; record the outcome with result_omitted"
                 raise ClientError(ErrorType.INVALID_REQUEST, message, code="tool_ledger_full", param="result")
-            if written := await self._write(key, principal, known, record, data):
+            if written := await self._write(key, principal, current, record, data):
                 return written, data
-        raise _contended()
+        raise _contention_error()
 
     async def get(self, key: ToolKey, principal: str, wait: float) -> tuple[ToolEntry, ToolData]:
         """Return a call once it is not running, or after `wait` seconds."""
         now = asyncio.get_running_loop().time
-        until = now() + wait
+        deadline = now() + wait
         while True:
-            known, read = await self._existing(key, principal)
-            if known.state is not State.RUNNING or now() >= until:
-                return known, read.data
-            await wait_for_change(self.store, [self.keys.tool_call(key, principal)], read.revision, until - now())
+            current, reading = await self._read_existing(key, principal)
+            if current.state is not State.RUNNING or now() >= deadline:
+                return current, reading.data
+            await wait_for_change(self.store, [self.keys.tool_call(key, principal)], reading.revision, deadline - now())
 
     async def _read(self, key: ToolKey, principal: str) -> Reading:
         reads = [
@@ -131,21 +133,21 @@ class ToolLedger:
             Get(self.keys.tool_restart(key.request, principal)),
             Get(self.keys.tool_counts(principal), prefix=True),
         ]
-        done = await self.store.txn([], reads)
-        found, data, restarted, counts = done.gets
-        entry = next((decode_entry(*call) for call in calls_in(self.keys, found)), None)
+        reply = await self.store.txn([], reads)
+        call_kvs, data, restarted, counts = reply.gets
+        entry = next((decode_entry(*call) for call in calls_in(self.keys, call_kvs)), None)
         return Reading(
-            entry, decode(ToolData, data[0].value) if data else ToolData(), bool(restarted), counts, done.revision
+            entry, decode(ToolData, data[0].value) if data else ToolData(), bool(restarted), counts, reply.revision
         )
 
-    async def _existing(self, key: ToolKey, principal: str) -> tuple[ToolEntry, Reading]:
-        read = await self._read(key, principal)
-        if read.entry is None:
+    async def _read_existing(self, key: ToolKey, principal: str) -> tuple[ToolEntry, Reading]:
+        reading = await self._read(key, principal)
+        if reading.entry is None:
             message = f"{key} was never claimed by {principal}, or its record has expired"
             raise ClientError(ErrorType.INVALID_REQUEST, message, code="not_found", status=404)
-        return read.entry, read
+        return reading.entry, reading
 
-    async def _admit(self, key: ToolKey, principal: str, read: Reading) -> tuple[list[Compare], list[Op]]:
+    async def _admit(self, key: ToolKey, principal: str, reading: Reading) -> tuple[list[Compare], list[Op]]:
         """Return the further conditions and writes of a call's first claim."""
         if not self.space.covers(key.request):
             message = (
@@ -153,10 +155,10 @@ class ToolLedger:
                 "so the ledger cannot tell whether it has run"
             )
             raise ClientError(ErrorType.INVALID_REQUEST, message, code="tool_key_expired", status=410)
-        if read.restarted:
+        if reading.restarted:
             message = f"the request of {key} was restarted; run the calls of the new response instead"
             raise ClientError(ErrorType.CONFLICT, message, code="tool_call_superseded")
-        if isinstance(room := await self.space.reserve(principal, read.counts), str):
+        if isinstance(room := await self.space.reserve(principal, reading.counts), str):
             raise ledger_full(room)
         compares = [room[0], Compare.absent(self.keys.tool_restart(key.request, principal))]
         ops: list[Op] = [room[1]]
@@ -176,41 +178,41 @@ class ToolLedger:
         self,
         key: ToolKey,
         principal: str,
-        known: ToolEntry | None,
+        current: ToolEntry | None,
         record: ToolRecord,
         data: ToolData,
         compares: Sequence[Compare] = (),
         ops: Sequence[Op] = (),
     ) -> ToolEntry | None:
-        """Replace `known`, with a new lease for the executor if the call is running. Return None after a lost race."""
+        """Replace `current`, with a new lease for the executor of a running call. Return None after a lost race."""
         value = encode(data)
         self.space.charge(principal, RECORD_BYTES + len(value))  # before any wait, so that concurrent calls see it
-        place = self.keys.tool_call(key, principal)
-        retention = await self.space.lease()
-        stored = known.stored if known else Stored(record, {})
+        call_key = self.keys.tool_call(key, principal)
+        retention_lease = await self.space.lease()
+        stored = current.stored if current else Stored(record, {})
         lease = (await self.store.grant(record.lease_seconds)).id if record.execution.state is State.RUNNING else 0
         writes = [
-            Put(place + RECORD, stored.encode(record), retention),
-            Put(self.keys.tool_data(key, principal), value, retention),
-            Put(place + LEASE, encode(Record()), lease) if lease else Delete(place + LEASE),
+            Put(call_key + RECORD, stored.encode(record), retention_lease),
+            Put(self.keys.tool_data(key, principal), value, retention_lease),
+            Put(call_key + LEASE, encode(Record()), lease) if lease else Delete(call_key + LEASE),
         ]
         try:
-            unchanged = Compare.unchanged(place + RECORD, stored.mod_revision)
-            done = await self.store.txn([unchanged, *compares], [*writes, *ops])
+            unchanged = Compare.unchanged(call_key + RECORD, stored.mod_revision)
+            reply = await self.store.txn([unchanged, *compares], [*writes, *ops])
         except LeaseLost:
             self.space.lease_lost()
             return None
-        if unused := ((known.lease if known else 0) if done.succeeded else lease):
+        if unused_lease := ((current.lease if current else 0) if reply.succeeded else lease):
             with contextlib.suppress(StoreError):  # it also expires
-                await self.store.revoke(unused, timeout=1.0)
-        written = ToolEntry(key, principal, Stored(record, stored.unknown, done.revision), lease)
-        return written if done.succeeded else None
+                await self.store.revoke(unused_lease, timeout=1.0)
+        written = ToolEntry(key, principal, Stored(record, stored.unknown, reply.revision), lease)
+        return written if reply.succeeded else None
 
 
-def _claim_lost(known: ToolEntry) -> ClientError:
-    message = f"this claim does not hold {known.key}, which is {known.state}"
+def _claim_lost_error(current: ToolEntry) -> ClientError:
+    message = f"this claim does not hold {current.key}, which is {current.state}"
     return ClientError(ErrorType.CONFLICT, message, code="tool_claim_lost", param="claim_id")
 
 
-def _contended() -> ClientError:
+def _contention_error() -> ClientError:
     return ClientError(ErrorType.UNAVAILABLE, "the call's record keeps changing; try again")

@@ -39,14 +39,14 @@ class RewindGuard:
 
     async def check_rewind(self, request: ClientRequest) -> None:
         """Refuse to replace output that a client has received."""
-        if _tools_of(request.batch) and (claimed := await self._claimed(request.id, request.principal.name)):
+        if _tools_of(request.batch) and (claimed := await self._list_claimed(request.id, request.principal.name)):
             raise _refusal(claimed[0], "rewound")
 
     async def check_takeover(self, request: ClientRequest) -> None:
         """Refuse to continue a restored request whose journal ends before a claimed call does."""
         if not (parsing := _tools_of(request.batch)):
             return
-        claimed = await self._claimed(request.id, request.principal.name)
+        claimed = await self._list_claimed(request.id, request.principal.name)
         for stream in request.streams:
             numbers = [key.number for key in claimed if key.stream == stream.id]
             if numbers and stream.state.phase not in TERMINAL:
@@ -80,13 +80,13 @@ class RewindGuard:
                 except LeaseLost:
                     self.space.lease_lost()
                     raise
-        if claimed := await self._claimed(earlier, principal):
+        if claimed := await self._list_claimed(earlier, principal):
             raise _refusal(claimed[0], "restarted")
 
-    async def _claimed(self, request: str, principal: str) -> list[ToolKey]:
+    async def _list_claimed(self, request: str, principal: str) -> list[ToolKey]:
         with ledger_errors(), contextlib.suppress(StoreDenied):  # with the roles of 0.1.0, nothing can be claimed
-            found = await self.store.range(self.keys.tool_calls_of(request, principal), keys_only=True, timeout=5.0)
-            return [key for key, *_ in calls_in(self.keys, found.kvs)]
+            calls = await self.store.range(self.keys.tool_calls_of(request, principal), keys_only=True, timeout=5.0)
+            return [key for key, *_ in calls_in(self.keys, calls.kvs)]
         return []
 
 
@@ -94,9 +94,9 @@ def _tools_of(batch: RequestBatch) -> ParserOptions | None:
     return batch.parsing if batch.parsing is not None and batch.parsing.tools else None
 
 
-def _refusal(key: ToolKey, what: str) -> ClientError:
+def _refusal(key: ToolKey, action: str) -> ClientError:
     message = (
-        f"the tool call {key} was claimed, so request {key.request} cannot be {what}; "
+        f"the tool call {key} was claimed, so request {key.request} cannot be {action}; "
         "send a new request with that call and its result"
     )
     error = ClientError(ErrorType.CONFLICT, message, code="tool_call_claimed")

@@ -26,7 +26,7 @@ from infctl_daemon.gateway.tools.ledger import ToolLedger
 
 PATH = "/v1/tool-executions/{key}"
 MAX_WAIT = 60.0
-STORED_ARGUMENTS, STORED_ERROR = 2048, 1024  # characters
+MAX_ARGUMENTS_LENGTH, MAX_ERROR_LENGTH = 2048, 1024  # characters
 
 BodyParser = Callable[[web.Request, Callable[[bytes], Any]], Awaitable[Any]]
 ClaimId = Annotated[str, Meta(min_length=16, max_length=128)]
@@ -53,7 +53,9 @@ class ToolResultBody(Struct, forbid_unknown_fields=True):
     error: str = ""
 
 
-_claim, _renew, _result = (msgspec.json.Decoder(body) for body in (ToolClaimBody, ToolRenewBody, ToolResultBody))
+_claim_decoder, _renew_decoder, _result_decoder = (
+    msgspec.json.Decoder(body) for body in (ToolClaimBody, ToolRenewBody, ToolResultBody)
+)
 
 
 @dataclass(eq=False)
@@ -69,11 +71,11 @@ class ToolRoutes:
 
     async def get(self, request: web.Request) -> web.Response:
         with ledger_errors():
-            found = await self.ledger.get(_key(request), principal_of(request).name, _wait(request))
-        return json_response(_document(*found))
+            call = await self.ledger.get(_read_key(request), principal_of(request).name, _read_wait(request))
+        return json_response(_document(*call))
 
     async def claim(self, parse: BodyParser, request: web.Request) -> web.Response:
-        key = _key(request)
+        key = _read_key(request)
         claim, arguments, lease_seconds = await parse(request, _read_claim)
         with ledger_errors():
             entry, data = await self.ledger.claim(key, principal_of(request).name, claim, arguments, lease_seconds)
@@ -83,25 +85,25 @@ class ToolRoutes:
         return json_response(_document(entry, data) | (granted if execution.held_by(claim.id) else refused))
 
     async def renew(self, parse: BodyParser, request: web.Request) -> web.Response:
-        key = _key(request)
-        body = await parse(request, partial(decode, _renew))
+        key = _read_key(request)
+        body = await parse(request, partial(decode, _renew_decoder))
         with ledger_errors():
             return json_response(_document(*await self.ledger.renew(key, principal_of(request).name, body.claim_id)))
 
     async def record(self, parse: BodyParser, request: web.Request) -> web.Response:
-        key = _key(request)
-        body = await parse(request, partial(decode, _result))
+        key = _read_key(request)
+        body = await parse(request, partial(decode, _result_decoder))
         limit = self.ledger.space.settings.max_result_bytes
         check_at_most(len(msgspec.json.encode(body.result)), limit, "bytes", "result")
-        data = ToolData(result=body.result, result_omitted=body.result_omitted, error=body.error[:STORED_ERROR])
+        data = ToolData(result=body.result, result_omitted=body.result_omitted, error=body.error[:MAX_ERROR_LENGTH])
         with ledger_errors():
-            found = await self.ledger.record(key, principal_of(request).name, body.claim_id, State(body.state), data)
-        return json_response(_document(*found))
+            call = await self.ledger.record(key, principal_of(request).name, body.claim_id, State(body.state), data)
+        return json_response(_document(*call))
 
 
 def _read_claim(raw: bytes) -> tuple[Claim, str, int]:
     """Return the claim, the start of its arguments, and its lease. Spacing and key order do not count."""
-    body: ToolClaimBody = decode(_claim, raw)
+    body: ToolClaimBody = decode(_claim_decoder, raw)
     arguments: Any = body.arguments
     canonical = msgspec.json.encode(arguments, order="sorted")
     if isinstance(arguments, str):
@@ -110,10 +112,10 @@ def _read_claim(raw: bytes) -> tuple[Claim, str, int]:
     digest = hashlib.sha256(canonical).hexdigest()
     claim = Claim(body.claim_id or os.urandom(16).hex(), body.name, digest, body.idempotent, body.compensate)
     text = canonical.decode()
-    return claim, text if len(text) <= STORED_ARGUMENTS else f"{text[:STORED_ARGUMENTS]}…", body.lease_seconds
+    return claim, text if len(text) <= MAX_ARGUMENTS_LENGTH else f"{text[:MAX_ARGUMENTS_LENGTH]}…", body.lease_seconds
 
 
-def _key(request: web.Request) -> ToolKey:
+def _read_key(request: web.Request) -> ToolKey:
     text = request.match_info["key"]
     if (key := parse_key(text)) is None:
         raise invalid(
@@ -122,7 +124,7 @@ def _key(request: web.Request) -> ToolKey:
     return key
 
 
-def _wait(request: web.Request) -> float:
+def _read_wait(request: web.Request) -> float:
     text = request.query.get("wait", "0")
     with contextlib.suppress(ValueError):
         if 0 <= (seconds := float(text)) <= MAX_WAIT:

@@ -37,8 +37,8 @@ class LedgerSpace:
         self._keys = keys
         self._period = settings.retention / PERIODS
         self._lease = 0
-        self._uses = 0
-        self._until = 0.0
+        self._lease_uses = 0
+        self._rotate_at = 0.0
 
     def covers(self, request: str) -> bool:
         """Return whether every record of this request must still exist. Clocks may differ by a period."""
@@ -46,11 +46,11 @@ class LedgerSpace:
 
     async def lease(self) -> int:
         """Return a lease that outlasts `covers` for any request that it accepts now. Raises StoreError."""
-        if self._uses >= KEYS_PER_LEASE // 2 or time.time() >= self._until:
+        if self._lease_uses >= KEYS_PER_LEASE // 2 or time.time() >= self._rotate_at:
             now = time.time()
             self._lease = (await self._store.grant(self.settings.retention + 3 * self._period)).id
-            self._uses, self._until = 0, now + self._period
-        self._uses += 1
+            self._lease_uses, self._rotate_at = 0, now + self._period
+        self._lease_uses += 1
         return self._lease
 
     def charge(self, principal: str, size: int) -> None:
@@ -58,7 +58,7 @@ class LedgerSpace:
         self.budget.charge(principal, size, (time.time() // self._period + PERIODS + 4) * self._period)
 
     def lease_lost(self) -> None:
-        self._until = 0.0
+        self._rotate_at = 0.0
 
     async def reserve(self, principal: str, counts: Sequence[KeyValue]) -> tuple[Compare, Put] | str:
         """Return the condition and the write that count a new record, or why there is no room. Raises StoreError.

@@ -68,9 +68,9 @@ class MergedAdmin:
         """As `_ask_all`, but raises ClientError if no worker answers."""
         if answers := await self._ask_all(request, path):
             return answers
-        raise self._unavailable()
+        raise self._unavailable_error()
 
-    def _unavailable(self) -> ClientError:
+    def _unavailable_error(self) -> ClientError:
         return ClientError(ErrorType.UNAVAILABLE, f"the workers of gateway/{self.name} did not respond; try again")
 
     async def _merge_launches(self, request: web.Request) -> web.Response:
@@ -111,7 +111,7 @@ class MergedAdmin:
                 async for chunk in answer.content.iter_any():
                     await response.write(chunk)
         if not response.prepared:
-            raise self._unavailable()
+            raise self._unavailable_error()
         return response
 
 

@@ -33,7 +33,7 @@ _NOT_SUMMED: dict[Metric, Callable[[float, float], float]] = {
 class MergedMetrics:
     def __init__(self) -> None:
         self._readings: dict[int, Reading] = {}  # the latest, by pid
-        self._of_dead: dict[Metric, Totals] = {}
+        self._dead_totals: dict[Metric, Totals] = {}
 
     def update(self, readings: Mapping[int, Reading], live: Container[int]) -> None:
         self._readings.update(readings)
@@ -42,7 +42,7 @@ class MergedMetrics:
             for metric in (CPU, *metrics.GATEWAY):
                 # a group's attempts start again with each launch, and end with the group
                 if metric.kind is not MetricKind.GAUGE and metric is not metrics.GROUP_ATTEMPTS:
-                    _add(self._of_dead.setdefault(metric, {}), metric, reading)
+                    _add(self._dead_totals.setdefault(metric, {}), metric, reading)
 
     def read(self, name: str, workers: int, restarts: int) -> Iterator[Family]:
         for metric, rows in process_metrics("gateway", name):
@@ -52,12 +52,15 @@ class MergedMetrics:
                 yield metric, totals
             else:
                 yield metric, rows
-        own: dict[Metric, Totals] = {metrics.WORKERS: {(): workers}, metrics.WORKER_RESTARTS: {(): restarts}}
+        supervisor_totals: dict[Metric, Totals] = {
+            metrics.WORKERS: {(): workers},
+            metrics.WORKER_RESTARTS: {(): restarts},
+        }
         for metric in metrics.GATEWAY:
-            yield metric, own.get(metric) or self._total(metric)
+            yield metric, supervisor_totals.get(metric) or self._total(metric)
 
     def _total(self, metric: Metric) -> Totals:
-        totals = dict(self._of_dead.get(metric, {}))
+        totals = dict(self._dead_totals.get(metric, {}))
         for reading in self._readings.values():
             _add(totals, metric, reading)
         return totals

@@ -67,7 +67,9 @@ class Supervisor:
             "--listen": Address(*settings.listen, settings.share_port),
         }
         if settings.peer[1]:
-            self._addresses |= {_peer_flag(n): Address(*self._settings_of(n).peer) for n in self._numbers}
+            self._addresses |= {
+                _peer_flag(number): Address(*self._settings_of(number).peer) for number in self._numbers
+            }
         access = settings.access
         logger = logging.get("gateway", gateway=settings.name)
         tls = ServerTls(access.admin_tls, logger, "the admin port") if access.admin_tls else None
@@ -121,8 +123,8 @@ class Supervisor:
             await worker.close()
             del self._workers[number]
             self._on_workers_changed()
-        why = f"{worker.name} exited with status {worker.process.returncode}"
-        return worker.error or InfctlError(why, reason="WorkerFailed", hint="see the log above")
+        reason = f"{worker.name} exited with status {worker.process.returncode}"
+        return worker.error or InfctlError(reason, reason="WorkerFailed", hint="see the log above")
 
     def _on_workers_changed(self) -> None:
         self._usage.set_live([worker.process.pid for worker in self._workers.values()])

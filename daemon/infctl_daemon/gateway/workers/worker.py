@@ -45,14 +45,14 @@ class Worker:
                 message, sockets = await messages.receive(self._channel)
                 if isinstance(message, messages.StopNow):
                     return
-                await self._obey(message, sockets)
+                await self._handle_message(message, sockets)
         log.error("gateway.supervisor_lost", hint="this worker stops; start the gateway again")
         if self._stage is Stage.OPEN:
             await gateway.release(gateway.settings.name)  # the next start needs our name and peer port
         self.stop.set()
         await asyncio.Event().wait()  # returning would forfeit the grace period
 
-    async def _obey(self, message: messages.Message, sockets: list[socket.socket]) -> None:
+    async def _handle_message(self, message: messages.Message, sockets: list[socket.socket]) -> None:
         gateway = self._gateway
         match message:
             case messages.Configure(settings, log_level):

@@ -131,7 +131,7 @@ class Road:
         stream = self.stream
         counts = self.attempt.received, stream.state.committed, self.answer.usage()
         output = stream.tokens, stream.job.deltas, stream.crc, stream.text
-        return self.got, self.answer._last, output, counts, self.attempt.why
+        return self.got, self.answer._queued_frames, output, counts, self.attempt.why
 
 
 @asynccontextmanager

@@ -101,9 +101,9 @@ class Reader:
         self.end = ""
 
     def read(self) -> None:
-        self.answer._collect()
-        sent = b"".join(self.answer._last)
-        self.answer._last = []
+        self.answer._encode_pending()
+        sent = b"".join(self.answer._queued_frames)
+        self.answer._queued_frames = []
         for line in sent.decode().split("\n"):
             if line.startswith("id: "):
                 self.marks.append(line[4:])

@@ -218,7 +218,7 @@ async def test_a_client_of_the_old_protocol_is_streamed_to_until_its_connection_
         answer.choices[0].tokens([5], "hello", 1, crc_of([5]), "")
         answer.choices[0].finish("stop", None, "")
         call = SimpleNamespace(id="r1")
-        return await Responder(context(), None, Poller(), None, 15.0)._stream_out(
+        return await Responder(context(), None, Poller(), None, 15.0)._stream_response(
             request, cast("ClientRequest", call), answer, {}
         )
 

@@ -114,7 +114,7 @@ async def test_failed_remote_parse_is_an_error(ask: Any, stream: bool, monkeypat
     answer = answered(ParserOptions("gpt-oss", "pythonic", TOOLS), "[look(a=1)]", stream=stream, ask=ask)
     await asyncio.wait_for(answer.done.wait(), 15)
     assert answer.error[0] is ErrorType.UNAVAILABLE
-    assert b"look" not in b"".join(answer._last)
+    assert b"look" not in b"".join(answer._queued_frames)
 
 
 async def test_text_that_would_stall_a_worker_is_not_sent() -> None:

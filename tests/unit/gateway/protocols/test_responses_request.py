@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from infctl_daemon.gateway.errors import ClientError
-from infctl_daemon.gateway.protocols.responses.items import packed
+from infctl_daemon.gateway.protocols.responses.items import pack_reasoning
 from infctl_daemon.gateway.protocols.responses.request import (
     ResponsesBody,
     read_responses,
@@ -65,7 +65,10 @@ def part(kind, text):
             ],
         ),
         ([{"type": "reasoning", "summary": [part("summary_text", "S")]}], [turn(reasoning_content="S")]),
-        ([{"type": "reasoning", "content": None, "encrypted_content": packed("é")}], [turn(reasoning_content="é")]),
+        (
+            [{"type": "reasoning", "content": None, "encrypted_content": pack_reasoning("é")}],
+            [turn(reasoning_content="é")],
+        ),
         ([{"type": "reasoning", "summary": [], "encrypted_content": "gAAAAAB"}], []),
         ([{"role": "assistant", "content": [{"type": "refusal", "refusal": "No."}]}], [turn("No.")]),
         (

@@ -43,7 +43,7 @@ def test_what_is_kept_is_bounded() -> None:
         tracker.ended(n, f"a-{n % 4}", 5, now=n + 0.5)
         tracker.latencies({}, now=n + 0.5)
     assert not tracker._first_token_at
-    assert all(len(one.first) <= SAMPLES and len(one.totals) < 10 for one in tracker._launches.values())
+    assert all(len(one.ttfts) <= SAMPLES and len(one.totals) < 10 for one in tracker._launches.values())
 
 
 @pytest.mark.parametrize(("share", "found"), [(0.0, 1.0), (0.5, 3.0), (0.95, 4.0), (1.0, 4.0)])

@@ -77,7 +77,7 @@ async def test_an_engine_is_told_the_clients_trace(on: bool, monkeypatch: pytest
     told: list[Span] = []
     if on:
         exporter = SimpleNamespace(take=lambda trace, spans: told.extend(spans))
-        monkeypatch.setattr(Gateway, "_tracer", lambda gateway: Tracer(exporter, 0.0, gateway.table))
+        monkeypatch.setattr(Gateway, "_make_tracer", lambda gateway: Tracer(exporter, 0.0, gateway.table))
     async with with_engine(app, endpoint("a"), TOKENIZER) as gateway:
         caller = RequestContext(trace=TraceParent(PARENT.trace, PARENT.span, True, "congo=t61"))
         job = GenerationJob(ASKED, PROMPT, Sampling(99), ())

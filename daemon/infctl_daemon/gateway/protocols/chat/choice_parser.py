@@ -31,8 +31,8 @@ class ChoiceParser:
     def __init__(
         self, options: ParserOptions, tokenizer: Tokenizer, call_worker: WorkerCall, stream: str, job: GenerationJob
     ) -> None:
-        form = FORMATS.get(options.reasoning or options.inline)
-        closing = form.closing if form else options.reasoning_end
+        reasoning_format = FORMATS.get(options.reasoning or options.inline)
+        closing = reasoning_format.closing if reasoning_format else options.reasoning_end
         self._counter = ReasoningTokenCounter(tokenizer.encode(closing, add_special_tokens=False).ids)
         self._has_reasoning = options.opened
         self._output = OutputParser(options)
@@ -46,7 +46,7 @@ class ChoiceParser:
 
     @property
     def reasoning_tokens(self) -> int:
-        return self._counter.count if self._has_reasoning or self._counter.over else 0
+        return self._counter.count if self._has_reasoning or self._counter.has_ended else 0
 
     @property
     def in_call(self) -> bool:
@@ -64,7 +64,7 @@ class ChoiceParser:
         else:
             deltas = self._output.take(self._job.deltas_between(self._position, end))
         self._position += len(ids)
-        if not self._counter.over:
+        if not self._counter.has_ended:
             self._counter.take(ids)
             self._has_reasoning = self._has_reasoning or any(kind == "reasoning" for kind, _ in deltas)
         return deltas

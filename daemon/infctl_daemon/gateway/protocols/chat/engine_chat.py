@@ -14,17 +14,17 @@ from infctl_daemon.gateway.request.validation import strings_of
 from infctl_engine.protocol import Rendered, RenderRequest
 
 # The sampling parameters that the chat layer reads or changes.
-_SENT = ("stop", "stop_token_ids", "regex", "ebnf", "skip_special_tokens", "no_stop_trim")
+_SENT_PARAMS = ("stop", "stop_token_ids", "regex", "ebnf", "skip_special_tokens", "no_stop_trim")
 # It only copies these from a request, so its values are defaults. All others replace the client's.
-_COPIED = frozenset({"n", "max_new_tokens", "min_new_tokens", "ignore_eos", "temperature", "top_p", "top_k", "min_p",
-                     "presence_penalty", "frequency_penalty", "repetition_penalty"})  # fmt: skip
+_COPIED_PARAMS = frozenset({"n", "max_new_tokens", "min_new_tokens", "ignore_eos", "temperature", "top_p", "top_k",
+                            "min_p", "presence_penalty", "frequency_penalty", "repetition_penalty"})  # fmt: skip
 
 
 def render_request(chat: ChatRequest, record: EndpointRecord) -> RenderRequest:
     sampling = chat.generation.sampling
     body = {
         **chat.rendering,
-        **{name: sampling[name] for name in _SENT if name in sampling},
+        **{name: sampling[name] for name in _SENT_PARAMS if name in sampling},
         "input_ids": chat.input_ids,
         "parallel_tool_calls": not chat.parsing.single,
         "separate_reasoning": chat.separate_reasoning,
@@ -40,25 +40,25 @@ def _engine_parses_calls(record: EndpointRecord) -> bool:
 def engine_batch(chat: ChatRequest, rendered: Rendered, record: EndpointRecord) -> RequestBatch:
     """Build the batch for a chat that the plugin has rendered. Raises ClientError."""
     generation = chat.generation_for(rendered.input_ids, record)
-    decided = {name: value for name, value in rendered.sampling_params.items() if name not in _COPIED}
+    engine_sampling = {name: value for name, value in rendered.sampling_params.items() if name not in _COPIED_PARAMS}
     has_own_grammar = has_grammar(generation.sampling)
     if "response_format" in chat.rendering:
         generation.sampling.pop("json_schema", None)  # the chat layer may have put it into another grammar
     elif has_own_grammar:  # as in SGLang, it wins over that of the tools
-        decided = {name: value for name, value in decided.items() if not name.startswith(GRAMMARS)}
+        engine_sampling = {name: value for name, value in engine_sampling.items() if not name.startswith(GRAMMARS)}
     for name in GRAMMARS:
-        check_at_most(len(decided.get(name, "").encode()), MIB, "bytes", name)
+        check_at_most(len(engine_sampling.get(name, "").encode()), MIB, "bytes", name)
     if chat.n > 1:  # each choice sends its own copy
-        size = len(rendered.parser_state) + sum(len(decided.get(name, "")) for name in GRAMMARS)
+        size = len(rendered.parser_state) + sum(len(engine_sampling.get(name, "")) for name in GRAMMARS)
         check_at_most(chat.n * size, MAX_SETTINGS_BYTES, "bytes of tools and grammars across all choices", "n")
-    generation.sampling |= decided
+    generation.sampling |= engine_sampling
     generation.parser_state = rendered.parser_state
     if rendered.require_reasoning:
         generation.extra = {**generation.extra, "require_reasoning": True}
-    enforces_tools = has_grammar(decided) and not has_own_grammar
+    enforces_tools = has_grammar(engine_sampling) and not has_own_grammar
     batch = chat.batch(generation, _parser_options(chat, rendered, record), enforces_tools=enforces_tools)
     client_stops = strings_of(chat.generation.sampling.get("stop"))
-    batch.model_stops = [stop for stop in strings_of(decided.get("stop")) if stop not in client_stops]
+    batch.model_stops = [stop for stop in strings_of(engine_sampling.get("stop")) if stop not in client_stops]
     return batch
 
 

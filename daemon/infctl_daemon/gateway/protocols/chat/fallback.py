@@ -21,7 +21,7 @@ from infctl_daemon.gateway.request.generation import GenerationRequest, RequestB
 from infctl_daemon.gateway.request.prepared import ServedVariant
 from infctl_daemon.gateway.request.size_limits import check_settings
 
-PROMPT_END = 32  # trailing prompt tokens that show whether the template opened a reasoning block
+PROMPT_END_TOKENS = 32  # trailing prompt tokens that show whether the template opened a reasoning block
 
 
 def fallback_batch(chat: ChatRequest, ids: list[int], served: ServedVariant) -> RequestBatch:
@@ -60,25 +60,27 @@ def _parser_options(
     reasoning = served.record.reasoning_parser
     calls = served.record.tool_call_parser if options.tools else ""
     opened = False
-    form = FORMATS.get(reasoning)
+    known_format = FORMATS.get(reasoning)
     if reasoning:
-        prompt = str(served.tokenizer.decode(ids[-PROMPT_END:], skip_special_tokens=False))
-        continued = _continued(chat.rendering)
+        prompt = str(served.tokenizer.decode(ids[-PROMPT_END_TOKENS:], skip_special_tokens=False))
+        continued = _assistant_prefix(chat.rendering)
         opened = opened_by(reasoning_format(reasoning), prompt, continued)
-        if has_grammar(generation.sampling) and reasons_first(reasoning, prompt, continued, _switches(chat.rendering)):
+        if has_grammar(generation.sampling) and reasons_first(
+            reasoning, prompt, continued, _template_arguments(chat.rendering)
+        ):
             generation.extra = {**generation.extra, "require_reasoning": True}
-    if options.tools or (reasoning and (form is None or form.special)):
+    if options.tools or (reasoning and (known_format is None or known_format.special)):
         generation.sampling["skip_special_tokens"] = False
     inline = ""
     if not chat.separate_reasoning:
-        inline = reasoning if form else ""
+        inline = reasoning if known_format else ""
         reasoning = ""
     if not (reasoning or inline or calls or options.forced):
         return None
     return replace(options, reasoning=reasoning, calls=calls, opened=opened, inline=inline)
 
 
-def _switches(rendering: dict[str, Any]) -> dict[str, Any]:
+def _template_arguments(rendering: dict[str, Any]) -> dict[str, Any]:
     """Return the chat template's arguments, with the two that SGLang derives from the request's reasoning fields."""
     thinking = rendering.get("thinking")
     reasoning = rendering.get("reasoning")
@@ -89,15 +91,19 @@ def _switches(rendering: dict[str, Any]) -> dict[str, Any]:
         reasoning.get("reasoning_effort"),
         rendering.get("reasoning_effort"),
     )
-    wanted = True if reasoning.get("enabled") or reasoning.get("enable") else None
-    if (effort := next((one for one in efforts if one is not None), None)) is not None:
-        wanted = effort not in ("none", "off", "no_think")
-    if isinstance(thinking, dict) and (thinking.get("type") or wanted is None):
-        wanted = thinking.get("type") != "disabled"
-    return {"thinking": wanted, "enable_thinking": wanted, **(rendering.get("chat_template_kwargs") or {})}
+    wants_thinking = True if reasoning.get("enabled") or reasoning.get("enable") else None
+    if (effort := next((effort_field for effort_field in efforts if effort_field is not None), None)) is not None:
+        wants_thinking = effort not in ("none", "off", "no_think")
+    if isinstance(thinking, dict) and (thinking.get("type") or wants_thinking is None):
+        wants_thinking = thinking.get("type") != "disabled"
+    return {
+        "thinking": wants_thinking,
+        "enable_thinking": wants_thinking,
+        **(rendering.get("chat_template_kwargs") or {}),
+    }
 
 
-def _continued(rendering: dict[str, Any]) -> str:
+def _assistant_prefix(rendering: dict[str, Any]) -> str:
     """Return the client's prefix of the assistant message (`continue_final_message`), or ""."""
     content = rendering["messages"][-1].get("content") if rendering.get("continue_final_message") else ""
     return content if isinstance(content, str) else ""

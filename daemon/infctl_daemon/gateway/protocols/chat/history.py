@@ -11,9 +11,9 @@ from infctl_daemon.gateway.errors import invalid
 from infctl_daemon.gateway.protocols.chat.image_parts import ImagePart, url_of
 
 ROLES = ("system", "developer", "user", "assistant", "tool", "function", "latest_reminder", "root")
-_WITH_TOOLS = ("system", "developer", "root")
+_ROLES_WITH_TOOLS = ("system", "developer", "root")
 # For each type of content part, the keys that can hold its text. Other keys, such as URLs, are dropped.
-_PARTS = {
+_TEXT_KEYS = {
     "text": ("text",),
     "thinking": ("thinking", "text"),
     "reasoning": ("thinking", "text"),
@@ -26,35 +26,35 @@ def check_messages(messages: list[dict[str, Any]]) -> None:
     if not messages:
         raise invalid("messages must not be empty", "messages")
     for number, message in enumerate(messages):
-        where = f"messages[{number}]"
+        path = f"messages[{number}]"
         role = message.get("role")
         if not isinstance(role, str) or role.lower() not in ROLES:
-            raise invalid(f"{where}: role must be one of {', '.join(ROLES)}, not {str(role)[:40]!r}", f"{where}.role")
+            raise invalid(f"{path}: role must be one of {', '.join(ROLES)}, not {str(role)[:40]!r}", f"{path}.role")
         message["role"] = role = role.lower()
         content = message.get("content")
         if isinstance(content, list):
-            message["content"] = [_part(part, where) for part in content]
+            message["content"] = [_normalise_part(part, path) for part in content]
         elif content is None and role == "user":
-            raise invalid(f"{where}: content is missing", f"{where}.content")
+            raise invalid(f"{path}: content is missing", f"{path}.content")
         elif not isinstance(content, str | None):
-            raise invalid(f"{where}: content must be a string or a list of parts", f"{where}.content")
+            raise invalid(f"{path}: content must be a string or a list of parts", f"{path}.content")
 
 
-def _part(part: Any, where: str) -> dict[str, Any]:
+def _normalise_part(part: Any, path: str) -> dict[str, Any]:
     if isinstance(part, ImagePart):
         return part
     kind = str(part.get("type")) if isinstance(part, dict) else type(part).__name__
     if kind in ("image_url", "input_image"):
         if (url := url_of(part)) is None:
-            raise invalid(f"{where}: an image part needs image_url.url", f"{where}.content")
+            raise invalid(f"{path}: an image part needs image_url.url", f"{path}.content")
         return ImagePart(url)
-    texts = {key: part[key] for key in _PARTS.get(kind, ()) if isinstance(part.get(key), str)}
+    texts = {key: part[key] for key in _TEXT_KEYS.get(kind, ()) if isinstance(part.get(key), str)}
     if not texts:
-        raise invalid(f"{where}: only parts with text or an image are supported, not {kind[:40]!r}", f"{where}.content")
+        raise invalid(f"{path}: only parts with text or an image are supported, not {kind[:40]!r}", f"{path}.content")
     return {"type": kind, **texts}
 
 
 def tools_in(messages: list[dict[str, Any]]) -> list[Any]:
     """Return the tools that system messages declare, which the model may call like the request's own."""
-    found = (message.get("tools") for message in messages if message["role"] in _WITH_TOOLS)
-    return [tool for tools in found if isinstance(tools, list) for tool in tools]
+    tool_lists = (message.get("tools") for message in messages if message["role"] in _ROLES_WITH_TOOLS)
+    return [tool for tools in tool_lists if isinstance(tools, list) for tool in tools]

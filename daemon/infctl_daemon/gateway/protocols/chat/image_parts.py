@@ -16,7 +16,7 @@ BLANK = (  # 64 x 64 pixels
     "iVBORw0KGgoAAAANSUhEUgAAAEAAAABAAQAAAACCEkxzAAAAD0lEQVR42mNgGAWjgHwAAAJAAAHgTR1EAAAAAElFTkSuQmCC"
 )
 OMITTED = "[omitted: this model accepts only text]"
-_RESULTS = ("tool", "function")
+_RESULT_ROLES = ("tool", "function")
 
 
 class ImagePart(dict[str, Any]):
@@ -29,8 +29,8 @@ class ImagePart(dict[str, Any]):
 
 def url_of(part: dict[str, Any]) -> str | None:
     """Return the `image_url` of a part, which clients send as a string or as an object."""
-    given = part.get("image_url")
-    url = given.get("url") if isinstance(given, dict) else given
+    image_url = part.get("image_url")
+    url = image_url.get("url") if isinstance(image_url, dict) else image_url
     return url if isinstance(url, str) and url else None
 
 
@@ -41,17 +41,17 @@ def content_of(parts: Sequence[str | dict[str, Any]]) -> str | list[dict[str, An
     return [{"type": "text", "text": part} if isinstance(part, str) else part for part in parts]
 
 
-def _images(message: Message) -> list[Any]:
+def _find_images(message: Message) -> list[Any]:
     content = message.get("content")
     return [part for part in content if part["type"] == "image_url"] if isinstance(content, list) else []
 
 
 def sources_in(messages: list[Message]) -> list[str]:
-    return [part.source for message in messages for part in _images(message)]
+    return [part.source for message in messages for part in _find_images(message)]
 
 
 def _with_note(message: Message, note: str) -> Message:
-    if not _images(message):
+    if not _find_images(message):
         return message
     texts = (note if part["type"] == "image_url" else part.get("text", "") for part in message["content"])
     return {**message, "content": "\n".join(filter(None, texts))}
@@ -62,26 +62,26 @@ def without_images(messages: list[Message], model: str) -> list[Message]:
 
     An agent cannot take a result out of its history, so an image in one becomes a note instead of an error.
     """
-    if any(_images(message) for message in messages if message["role"] not in _RESULTS):
-        why = f"the model {model} accepts only text; remove the images or choose a vision model"
-        raise invalid(why, "messages", code="images_not_supported")
+    if any(_find_images(message) for message in messages if message["role"] not in _RESULT_ROLES):
+        reason = f"the model {model} accepts only text; remove the images or choose a vision model"
+        raise invalid(reason, "messages", code="images_not_supported")
     return [_with_note(message, OMITTED) for message in messages]
 
 
 def has_result_images(messages: list[Message]) -> bool:
-    return any(_images(message) for message in messages if message["role"] in _RESULTS)
+    return any(_find_images(message) for message in messages if message["role"] in _RESULT_ROLES)
 
 
 def with_images_after_results(messages: list[Message]) -> list[Message]:
     """Move the images of each run of tool results into a user message after it."""
-    moved: list[Message] = []
-    for results, group in groupby(messages, lambda message: message["role"] in _RESULTS):
+    chat: list[Message] = []
+    for is_result, group in groupby(messages, lambda message: message["role"] in _RESULT_ROLES):
         run = list(group)
-        if results and (images := [part for message in run for part in _images(message)]):
+        if is_result and (images := [part for message in run for part in _find_images(message)]):
             run = [_with_note(message, "[image: see the next user message]") for message in run]
             run.append({"role": "user", "content": images})
-        moved += run
-    return moved
+        chat += run
+    return chat
 
 
 def escaped(rendering: dict[str, Any], markers: Iterable[str]) -> dict[str, Any]:

@@ -72,7 +72,7 @@ class ParsedChatChoiceEncoder(ChatChoiceEncoder):
         return self._parser.reasoning_tokens
 
     def tokens(self, ids: Sequence[int], text: str, event_id: bytes, comment: str) -> bytes:
-        delta = encode(self._fields(self._parser.feed(ids, text)))
+        delta = encode(self._build_fields(self._parser.feed(ids, text)))
         frame = b"".join((self._opening, delta, self._after_delta(ids), tail(event_id, comment)))
         return frame if self._begun else self._begin() + frame
 
@@ -81,25 +81,25 @@ class ParsedChatChoiceEncoder(ChatChoiceEncoder):
 
     def finish(self, reason: str, matched: str | int | None, text: str) -> bytes:
         begin = b"" if self._begun else self._begin()
-        choice = {"index": self._number, "delta": self._fields(self._parser.last), "logprobs": None}
-        choice |= {"finish_reason": self._reason(reason), "matched_stop": matched}
+        choice = {"index": self._number, "delta": self._build_fields(self._parser.last), "logprobs": None}
+        choice |= {"finish_reason": self._finish_reason(reason), "matched_stop": matched}
         return begin + data({**self._chunk, "choices": [choice]})
 
     def choice(self, ids: Sequence[int], text: str, reason: str, matched: str | int | None) -> dict[str, Any]:
-        fields = self._fields(self._parser.last)
+        fields = self._build_fields(self._parser.last)
         if self._parser.in_call:  # as in SGLang, which also refuses a cut call in a chat's history
             fields["tool_calls"].pop()
             if not fields["tool_calls"]:
                 del fields["tool_calls"]
-        whole = super().choice(ids, "", self._reason(reason), matched)
+        choice = super().choice(ids, "", self._finish_reason(reason), matched)
         if fields != NO_TEXT:
-            whole["message"] = {"role": "assistant", "content": None, **fields}
-        return whole
+            choice["message"] = {"role": "assistant", "content": None, **fields}
+        return choice
 
-    def _reason(self, reason: str) -> str:
+    def _finish_reason(self, reason: str) -> str:
         return "tool_calls" if reason == "stop" and self._calls and not self._parser.in_call else reason
 
-    def _fields(self, deltas: list[Delta]) -> dict[str, Any]:
+    def _build_fields(self, deltas: list[Delta]) -> dict[str, Any]:
         fields: dict[str, Any] = {"reasoning_content": None}
         for kind, text in deltas:
             if kind == "call":

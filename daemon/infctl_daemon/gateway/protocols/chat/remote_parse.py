@@ -34,7 +34,7 @@ WorkerCall = Callable[[str, dict[str, Any]], Awaitable[WorkerResponse]]
 """POSTs a body to a path on any worker of the request's model."""
 
 
-class _Separated(msgspec.Struct):
+class _ReasoningReply(msgspec.Struct):
     reasoning_text: str | None = None
     text: str | None = None
 
@@ -44,13 +44,13 @@ class _Call(msgspec.Struct):
     parameters: str = ""
 
 
-class _Parsed(msgspec.Struct):
+class _CallsReply(msgspec.Struct):
     normal_text: str | None = None
     calls: list[_Call] = []
 
 
-_separated = msgspec.json.Decoder(_Separated)
-_parsed = msgspec.json.Decoder(_Parsed)
+_reasoning_decoder = msgspec.json.Decoder(_ReasoningReply)
+_calls_decoder = msgspec.json.Decoder(_CallsReply)
 
 
 async def parse_remotely(
@@ -59,14 +59,14 @@ async def parse_remotely(
     """Parse the text that `output` has buffered. Raises ClientError."""
     deltas: list[Delta] = []
     if text := output.unsplit:
-        form = reasoning_format(options.reasoning)
-        needs_opening = options.opened and not form.always
+        delimiters = reasoning_format(options.reasoning)
+        needs_opening = options.opened and not delimiters.always
         if needs_opening:
-            text = form.opening + text
+            text = delimiters.opening + text
         body = {"text": text, "reasoning_parser": options.reasoning}
-        parts = await _call(call_worker, "/separate_reasoning", body, _separated)
+        parts = await _call(call_worker, "/separate_reasoning", body, _reasoning_decoder)
         if needs_opening and parts.text == text:  # this parser finds reasoning only if the request announced it
-            parts.reasoning_text, _, parts.text = output.unsplit.partition(form.closing)
+            parts.reasoning_text, _, parts.text = output.unsplit.partition(delimiters.closing)
         deltas += output.take([("reasoning", parts.reasoning_text or ""), ("text", parts.text or "")])
     if text := output.unread:
         deltas += output.track(await _parse_calls(text, options, call_worker, is_cut=is_cut))
@@ -74,10 +74,10 @@ async def parse_remotely(
 
 
 async def _parse_calls(text: str, options: ParserOptions, call_worker: WorkerCall, *, is_cut: bool) -> list[Delta]:
-    if not _safe_to_parse(text, options.calls):
+    if not _is_safe_to_parse(text, options.calls):
         raise ClientError(ErrorType.INTERNAL, "these tool calls need the engine plugin; run infctl doctor")
     body = {"text": text, "tool_call_parser": remote_name(options.calls), "tools": options.tools}
-    parsed = await _call(call_worker, "/parse_function_call", body, _parsed)
+    parsed = await _call(call_worker, "/parse_function_call", body, _calls_decoder)
     if options.calls in GLM_PARSERS:
         _restore_glm_strings(parsed.calls, text)
     if is_cut and parsed.calls:
@@ -96,12 +96,12 @@ def _restore_glm_strings(calls: list[_Call], text: str) -> None:
         block = next((block for block in blocks if block.partition("<")[0].strip() == call.name), "")
         arguments = json.loads(call.parameters)
         for piece in block.split("</arg_value>"):
-            if (found := _GLM_ARGUMENT.search(piece)) and isinstance(arguments.get(found[1]), str):
-                arguments[found[1]] = found[2]
+            if (match := _GLM_ARGUMENT.search(piece)) and isinstance(arguments.get(match[1]), str):
+                arguments[match[1]] = match[2]
         call.parameters = json.dumps(arguments, ensure_ascii=False)
 
 
-def _safe_to_parse(text: str, parser: str) -> bool:
+def _is_safe_to_parse(text: str, parser: str) -> bool:
     """Return whether a worker can parse `text` without stalling."""
     if parser == "pythonic":
         return len(_ARGUMENT.findall(text)) <= MAX_ARGUMENTS

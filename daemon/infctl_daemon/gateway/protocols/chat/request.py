@@ -132,8 +132,8 @@ def has_grammar(sampling: dict[str, Any]) -> bool:
 
 
 _decoder = LaxDecoder(ChatBody, no_booleans=("max_tokens", "max_completion_tokens"))
-_RENDERING = ("tools", "reasoning_effort", "reasoning", "thinking", "task", "chat_template_kwargs")
-_REFUSED = ("functions", "function_call", "return_flat_raw_output_top_logprobs", "return_flat_raw_sampling_mask")
+_TEMPLATE_FIELDS = ("tools", "reasoning_effort", "reasoning", "thinking", "task", "chat_template_kwargs")
+_REFUSED_FIELDS = ("functions", "function_call", "return_flat_raw_output_top_logprobs", "return_flat_raw_sampling_mask")
 
 
 def read_chat(body: bytes) -> ChatRequest:
@@ -148,15 +148,15 @@ def chat_request(parsed: ChatBody) -> ChatRequest:
     check_messages(parsed.messages)
     n = check_count(parsed.n)
     check_total(1, n)
-    top = check_alternatives(parsed.top_logprobs or 0, "top_logprobs") if parsed.logprobs else None
+    top_logprobs = check_alternatives(parsed.top_logprobs or 0, "top_logprobs") if parsed.logprobs else None
     extra = extra_of(parsed)
     sampling = sampling_of(parsed)
-    tools = _callable(parsed)
+    tools = _select_tools(parsed)
     forced = parsed.tool_choice not in (None, "auto", "none")
     if forced:
         _check_no_grammar(parsed)
-    if top is not None:
-        extra |= {"return_logprob": True, "top_logprobs_num": top}
+    if top_logprobs is not None:
+        extra |= {"return_logprob": True, "top_logprobs_num": top_logprobs}
     if parsed.return_meta_info:
         extra |= {"return_text_in_logprobs": True}
     if parsed.return_sampling_mask:
@@ -165,10 +165,10 @@ def chat_request(parsed: ChatBody) -> ChatRequest:
     generation = GenerationRequest(parsed.model, [], sampling, limit, extra, may_be_empty=True)
     check_settings([generation], n)
     return ChatRequest(
-        rendering=_rendering(parsed, tools, forced=forced),
+        rendering=_template_fields(parsed, tools, forced=forced),
         generation=generation,
         n=n,
-        top_logprobs=top,
+        top_logprobs=top_logprobs,
         stream=parsed.stream,
         include_usage=parsed.include_usage,
         token_ids=parsed.return_token_ids,
@@ -177,31 +177,33 @@ def chat_request(parsed: ChatBody) -> ChatRequest:
             tools=tools,
             forced=forced,
             stream_reasoning=parsed.stream_reasoning,
-            earlier=_calls_in(parsed.messages),
+            earlier=_count_calls(parsed.messages),
             single=parsed.parallel_tool_calls is False,
         ),
         separate_reasoning=parsed.separate_reasoning,
         input_ids=parsed.input_ids,
         rids=checked_rids(parsed.rid, 1),
-        returns=_returns(parsed),
+        returns=_requested_returns(parsed),
     )
 
 
-def _rendering(parsed: ChatBody, tools: list[dict[str, Any]], *, forced: bool) -> dict[str, Any]:
+def _template_fields(parsed: ChatBody, tools: list[dict[str, Any]], *, forced: bool) -> dict[str, Any]:
     """Return the fields that can change the prompt. `tools` are those that the model may call."""
-    rendering = {name: value for name in ("messages", *_RENDERING) if (value := getattr(parsed, name)) is not None}
+    rendering = {
+        name: value for name in ("messages", *_TEMPLATE_FIELDS) if (value := getattr(parsed, name)) is not None
+    }
     if parsed.continue_final_message:
         rendering["continue_final_message"] = True
     if isinstance(parsed.tool_choice, dict):
         rendering["tool_choice"] = {"type": "function", "function": {"name": tools[0]["function"]["name"]}}
     elif forced or parsed.tool_choice == "none":
         rendering["tool_choice"] = parsed.tool_choice
-    if parsed.response_format and (shown := for_template(parsed.response_format)):
-        rendering["response_format"] = shown
+    if parsed.response_format and (response_format := for_template(parsed.response_format)):
+        rendering["response_format"] = response_format
     return rendering
 
 
-def _returns(parsed: ChatBody) -> list[str]:
+def _requested_returns(parsed: ChatBody) -> list[str]:
     """Return the optional parts of the response that the client wants. Raises ClientError."""
     for name in ("return_prompt_token_ids", "return_meta_info"):
         if parsed.stream and getattr(parsed, name):
@@ -216,10 +218,10 @@ def _returns(parsed: ChatBody) -> list[str]:
         "input_ids": parsed.return_input_ids_in_sglext,
         "output_ids": parsed.return_output_ids_in_sglext,
     }
-    return returns_of(parsed) + [name for name, on in wanted.items() if on]
+    return returns_of(parsed) + [name for name, is_wanted in wanted.items() if is_wanted]
 
 
-def _callable(parsed: ChatBody) -> list[dict[str, Any]]:
+def _select_tools(parsed: ChatBody) -> list[dict[str, Any]]:
     """Return the tools that the model may call. Raises ClientError."""
     tools = [*(parsed.tools or ()), *tools_in(parsed.messages)]
     choice = parsed.tool_choice
@@ -243,24 +245,24 @@ def _callable(parsed: ChatBody) -> list[dict[str, Any]]:
 
 def _check_no_grammar(parsed: ChatBody) -> None:
     for name in ("response_format", *GRAMMARS):
-        if (given := getattr(parsed, name)) and given != {"type": "text"}:
+        if (grammar := getattr(parsed, name)) and grammar != {"type": "text"}:
             raise invalid(f"{name} cannot be combined with a tool_choice that forces a call", name)
 
 
-def _calls_in(messages: list[dict[str, Any]]) -> int:
-    found = (message.get("tool_calls") for message in messages)
-    return sum(len(calls) for calls in found if isinstance(calls, list))
+def _count_calls(messages: list[dict[str, Any]]) -> int:
+    call_lists = (message.get("tool_calls") for message in messages)
+    return sum(len(calls) for calls in call_lists if isinstance(calls, list))
 
 
 def _check_sizes(parsed: ChatBody) -> None:
     check_at_most(len(parsed.messages), MAX_MESSAGES, "entries", "messages")
-    for name in _RENDERING:
+    for name in _TEMPLATE_FIELDS:
         if value := getattr(parsed, name):
-            large = name in ("tools", "chat_template_kwargs")
-            check_bytes(value, MAX_TOOL_BYTES if large else MAX_FIELD_BYTES, name)
+            is_large = name in ("tools", "chat_template_kwargs")
+            check_bytes(value, MAX_TOOL_BYTES if is_large else MAX_FIELD_BYTES, name)
 
 
 def _check_supported(parsed: ChatBody) -> None:
-    check_refused({name: getattr(parsed, name) for name in _REFUSED})
+    check_refused({name: getattr(parsed, name) for name in _REFUSED_FIELDS})
     if parsed.modalities and parsed.modalities != ["text"]:
         raise invalid("only the text modality is supported", "modalities")

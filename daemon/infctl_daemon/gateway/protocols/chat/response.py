@@ -90,21 +90,21 @@ class ChatChoiceEncoder:
 class ChatLogprobsEncoder:
     """Builds OpenAI's chat `logprobs` object for the new tokens of each frame."""
 
-    def __init__(self, tokenizer: Tokenizer, known: Logprobs, top: int) -> None:
+    def __init__(self, tokenizer: Tokenizer, logprobs: Logprobs, top: int) -> None:
         self._tokenizer = tokenizer
-        self._known = known
+        self._stream_logprobs = logprobs
         self._top = top
         self._count = 0
 
     def next(self, ids: Sequence[int]) -> dict[str, Any]:
         content = []
         for number, token in enumerate(ids, self._count):
-            value, others = self._known.at(number)
-            top = [self._entry(one[1], one[0]) for one in others[: self._top]]
-            content.append({**self._entry(token, value), "top_logprobs": top})
+            logprob, alternatives = self._stream_logprobs.at(number)
+            top = [self._describe_token(alternative[1], alternative[0]) for alternative in alternatives[: self._top]]
+            content.append({**self._describe_token(token, logprob), "top_logprobs": top})
         self._count += len(ids)
         return {"content": content, "refusal": None}
 
-    def _entry(self, token: int, value: float | None) -> dict[str, Any]:
+    def _describe_token(self, token: int, logprob: float | None) -> dict[str, Any]:
         raw = bytes_of(self._tokenizer)[token]
-        return {"token": raw.decode(errors="replace"), "logprob": value, "bytes": list(raw)}
+        return {"token": raw.decode(errors="replace"), "logprob": logprob, "bytes": list(raw)}

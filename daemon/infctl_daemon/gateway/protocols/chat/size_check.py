@@ -22,22 +22,22 @@ async def check_chat(chat: ChatRequest, body_size: int, tokenizer: Tokenizer, co
     rendering = chat.rendering
     generation = chat.generation
     # A short chat gets an error with exact counts.
-    new = max(0, generation.max_new or 0) if body_size > LONG and generation.limit_given else 0
-    if body_size <= context_length - new:
+    max_new = max(0, generation.max_new or 0) if body_size > LONG and generation.limit_given else 0
+    if body_size <= context_length - max_new:
         return
-    room = context_length - new - len(rendering["messages"])  # every template adds a token or more to a message
+    room = context_length - max_new - len(rendering["messages"])  # every template adds a token or more to a message
     if room <= 0:
-        raise too_long(context_length, new)
-    certain, optional = await asyncio.to_thread(_texts, rendering) if body_size > LONG else _texts(rendering)
+        raise too_long(context_length, max_new)
+    certain, optional = await asyncio.to_thread(_split_text, rendering) if body_size > LONG else _split_text(rendering)
     if await exceeds(tokenizer, certain, room):
-        raise too_long(context_length, new)
+        raise too_long(context_length, max_new)
     limit = max(OPTIONAL_TOKENS, OPTIONAL_CONTEXTS * context_length)
     if await exceeds(tokenizer, optional, limit):
         detail = f"Reasoning, tool calls and other fields outside the message content exceed {limit} tokens."
         raise context_exceeded(context_length, detail, "messages")
 
 
-def _texts(rendering: dict[str, Any]) -> tuple[str, str]:
+def _split_text(rendering: dict[str, Any]) -> tuple[str, str]:
     """Split a chat into the text that templates put into the prompt and the text that they may leave out."""
     certain: list[str] = []
     optional: list[str] = []
@@ -45,30 +45,32 @@ def _texts(rendering: dict[str, Any]) -> tuple[str, str]:
         for name, value in message.items():
             if name == "content":
                 parts = [{"type": "text", "text": value}] if isinstance(value, str) else value or ()
-                _collect([part for part in parts if part["type"] != "text"], optional, optional)
+                _collect_strings([part for part in parts if part["type"] != "text"], optional, optional)
                 for text in [part["text"] for part in parts if part["type"] == "text"]:
                     cut = max(0, text.rfind("</think>")) if message["role"] == "assistant" else 0
                     optional += [text[:cut]] if cut else []
                     certain.append(text[cut:])
             elif name != "role":
-                _collect({name: value}, optional, optional)
+                _collect_strings({name: value}, optional, optional)
     for name, value in rendering.items():
         if name != "messages":
-            unused = name == "response_format" or (name == "tools" and rendering.get("tool_choice") not in _ALL_TOOLS)
-            _collect(value, optional if unused else certain, optional)
+            may_be_omitted = name == "response_format" or (
+                name == "tools" and rendering.get("tool_choice") not in _ALL_TOOLS
+            )
+            _collect_strings(value, optional if may_be_omitted else certain, optional)
     return " ".join(certain), " ".join(optional)
 
 
-def _collect(value: Any, strings: list[str], rest: list[str]) -> None:
+def _collect_strings(value: Any, strings: list[str], rest: list[str]) -> None:
     """Append the strings in a JSON value to `strings`, and its keys and other values to `rest`."""
     if isinstance(value, str):
         strings.append(value)
     elif isinstance(value, list):
         for item in value:
-            _collect(item, strings, rest)
+            _collect_strings(item, strings, rest)
     elif isinstance(value, dict):
         rest += value
         for item in value.values():
-            _collect(item, strings, rest)
+            _collect_strings(item, strings, rest)
     else:
         rest.append(str(value))

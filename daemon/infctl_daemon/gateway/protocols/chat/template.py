@@ -29,13 +29,13 @@ from infctl_daemon.gateway.routing.worker_rpc import NoWorkerResponse, WorkerRpc
 from infctl_engine.protocol import RENDER_PATH, Rendered
 
 
-class _Tokenized(msgspec.Struct):
+class _TokenizeReply(msgspec.Struct):
     tokens: list[int]
 
 
 Reply = TypeVar("Reply")
 _ONLY_TOKENIZE = frozenset({"add_special_tokens", "add_generation_prompt"})  # fields that the chat route ignores
-_PROBE = "xylophone"
+_PROBE_WORD = "xylophone"
 
 
 async def render_batch(chat: ChatRequest, size: int, served: ServedVariant, rpc: WorkerRpc, pin: str) -> RequestBatch:
@@ -71,10 +71,10 @@ async def _build_batch(
 async def shows_later_system(served: ServedVariant, rpc: WorkerRpc, pin: str) -> bool:
     """Return whether the template shows later system messages; some reject or drop them. Raises ClientError."""
     if served.later_system is None:
-        turns = (("system", "a"), ("user", "a"), ("system", _PROBE), ("user", "a"))
+        turns = (("system", "a"), ("user", "a"), ("system", _PROBE_WORD), ("user", "a"))
         probe = {"messages": [{"role": role, "content": text} for role, text in turns]}
         try:
-            served.later_system = _PROBE in served.tokenizer.decode(await render(rpc, served.record, probe, pin))
+            served.later_system = _PROBE_WORD in served.tokenizer.decode(await render(rpc, served.record, probe, pin))
         except ClientError as error:
             if error.code != "template_refused":
                 raise
@@ -84,7 +84,7 @@ async def shows_later_system(served: ServedVariant, rpc: WorkerRpc, pin: str) ->
 
 async def render(rpc: WorkerRpc, like: EndpointRecord, rendering: dict[str, Any], pin: str = "") -> list[int]:
     """Return the ids of a chat's prompt, from a worker of the same variant as `like`. Raises ClientError."""
-    return (await _post(rpc, like, "/tokenize", rendering, pin, _Tokenized)).tokens
+    return (await _post(rpc, like, "/tokenize", rendering, pin, _TokenizeReply)).tokens
 
 
 async def _post(

@@ -30,15 +30,15 @@ from infctl_daemon.gateway.routing.worker_rpc import NoWorkerResponse, WorkerRes
 
 log = structlog.get_logger()
 Render = Callable[[dict[str, Any]], Awaitable[list[int]]]
-MAX_SIZES = 4096  # whose token counts are cached
-BANNED = -100.0  # a logit bias
-_TOO_MANY = 2**30  # new tokens
-_COUNT = re.compile(r"(\d+) tokens from the input|[Ii]nput(?: length)? \((\d+) tokens\)")
+MAX_CACHED_SIZES = 4096  # whose token counts are cached
+BANNED_BIAS = -100.0  # a logit bias
+_TOO_MANY_TOKENS = 2**30  # new tokens
+_TOKEN_COUNT = re.compile(r"(\d+) tokens from the input|[Ii]nput(?: length)? \((\d+) tokens\)")
 # Tokens that a processor inserts, or that stand for other media, do not show in a rendered chat.
-_MEDIA = re.compile(r"[<\[](?:.*[^a-z])?(?:image|img|vision|video|audio|media)(?:[^a-z].*)?[>\]]", re.IGNORECASE)
+_MEDIA_TOKEN = re.compile(r"[<\[](?:.*[^a-z])?(?:image|img|vision|video|audio|media)(?:[^a-z].*)?[>\]]", re.IGNORECASE)
 
 
-class _Refused(Exception):
+class _ImageRefused(Exception):
     """The engine cannot process an image; the message is its own."""
 
 
@@ -64,51 +64,51 @@ class ImageRenderer:
             return replace(batch, ignored=[*batch.ignored, "images"])
         assert chat.images is not None
         images = await chat.images.load(sources)
-        data = [image.url for image in images]
-        check_at_most(chat.n * sum(map(len, data)), MAX_MEDIA_BYTES, "bytes of images across all choices", "n")
-        ids, rendering = await self._prompt(chat, vision, len(images))
-        starts = [at for at, token in enumerate(ids) if token == vision.first_id]
+        data_urls = [image.url for image in images]
+        check_at_most(chat.n * sum(map(len, data_urls)), MAX_MEDIA_BYTES, "bytes of images across all choices", "n")
+        ids, rendering = await self._render_prompt(chat, vision, len(images))
+        starts = [position for position, token in enumerate(ids) if token == vision.first_id]
         starts = starts if len(starts) == len(images) else [0] * len(images)
-        placed = [
-            PromptImage(at, await self._tokens(vision, image, number), image.key)
-            for number, (at, image) in enumerate(zip(starts, images, strict=True), 1)
+        prompt_images = [
+            PromptImage(position, await self._count_image_tokens(vision, image, number), image.key)
+            for number, (position, image) in enumerate(zip(starts, images, strict=True), 1)
         ]
         # A placeholder in the output would be a placeholder without an image in a replay's prompt.
         sampling = chat.generation.sampling
-        banned = dict.fromkeys(map(str, vision.media_ids), BANNED)
+        banned = dict.fromkeys(map(str, vision.media_ids), BANNED_BIAS)
         generation = replace(
             chat.generation,
             sampling={**sampling, "logit_bias": {**(sampling.get("logit_bias") or {}), **banned}},
-            extra={**chat.generation.extra, "image_data": data},
-            images=placed,
+            extra={**chat.generation.extra, "image_data": data_urls},
+            images=prompt_images,
         )
         return await self.build(dataclasses.replace(chat, generation=generation, rendering=rendering), ids)
 
-    async def _prompt(self, chat: ChatRequest, vision: Vision, images: int) -> tuple[list[int], dict[str, Any]]:
+    async def _render_prompt(self, chat: ChatRequest, vision: Vision, images: int) -> tuple[list[int], dict[str, Any]]:
         """Return a prompt with exactly one placeholder for each image, and the chat that gave it.
 
         SGLang 0.5.23 may never answer any other prompt.
         """
 
-        async def complete(ids: list[int]) -> bool:
+        async def has_all_placeholders(ids: list[int]) -> bool:
             (text,) = await asyncio.to_thread(self.served.tokenizer.decode_batch, [ids], skip_special_tokens=False)
-            return all(text.count(marker) == each * images for marker, each in vision.markers.items())
+            return all(text.count(marker) == per_image * images for marker, per_image in vision.markers.items())
 
         if (ids := chat.input_ids) is not None:
-            if max(ids, default=0) < self.served.record.vocab_size and await complete(ids):
+            if max(ids, default=0) < self.served.record.vocab_size and await has_all_placeholders(ids):
                 return ids, chat.rendering
             raise invalid("input_ids must be in the vocabulary and have one placeholder for each image", "input_ids")
         rendering = await asyncio.to_thread(parts.escaped, chat.rendering, vision.markers)
         if parts.has_result_images(messages := rendering["messages"]):
-            if (ids := await self._accepted(rendering)) and await complete(ids):
+            if (ids := await self._try_render(rendering)) and await has_all_placeholders(ids):
                 return ids, rendering
             rendering["messages"] = parts.with_images_after_results(messages)  # many templates show only a user's
-        if await complete(ids := await self.render(rendering)):
+        if await has_all_placeholders(ids := await self.render(rendering)):
             return ids, rendering
         message = "the model's chat template does not show each image once; send images in user messages"
         raise invalid(message, "messages", code="template_refused")
 
-    async def _accepted(self, rendering: dict[str, Any]) -> list[int] | None:
+    async def _try_render(self, rendering: dict[str, Any]) -> list[int] | None:
         """Render a chat, or return None if the template rejects it."""
         try:
             return await self.render(rendering)
@@ -117,14 +117,14 @@ class ImageRenderer:
                 raise
             return None
 
-    async def _tokens(self, vision: Vision, image: Image, number: int) -> int:
+    async def _count_image_tokens(self, vision: Vision, image: Image, number: int) -> int:
         """Return how many tokens an image adds to a prompt. Raises ClientError."""
         if (tokens := vision.tokens.get(image.size)) is None:
             try:
-                tokens = max(0, await self._count(vision.prompt, image.url) - vision.length)
-            except _Refused as error:
+                tokens = max(0, await self._count_prompt_tokens(vision.prompt, image.url) - vision.length)
+            except _ImageRefused as error:
                 raise invalid_image(number, f"was rejected by the model: {error}") from None
-            if len(vision.tokens) >= MAX_SIZES:
+            if len(vision.tokens) >= MAX_CACHED_SIZES:
                 vision.tokens.clear()
             vision.tokens[image.size] = tokens
         return tokens
@@ -134,40 +134,40 @@ class ImageRenderer:
         record = self.served.record
         tokenizer = self.served.tokenizer
         text = {"type": "text", "text": "a"}
-        plain = await self._accepted({"messages": [{"role": "user", "content": [text]}]})
-        ids = await self._accepted({"messages": [{"role": "user", "content": [parts.ImagePart(parts.BLANK), text]}]})
-        if not plain or not ids or not (added := _added(plain, ids)):
+        plain = await self._try_render({"messages": [{"role": "user", "content": [text]}]})
+        ids = await self._try_render({"messages": [{"role": "user", "content": [parts.ImagePart(parts.BLANK), text]}]})
+        if not plain or not ids or not (added := _find_inserted(plain, ids)):
             return None
         try:
-            length = await self._count(ids)
-            if await self._count(ids, parts.BLANK) <= length and not await self._claims_vision():
+            length = await self._count_prompt_tokens(ids)
+            if await self._count_prompt_tokens(ids, parts.BLANK) <= length and not await self._claims_vision():
                 return None  # it shares its template with a vision model, and would ignore the image
-        except _Refused as error:
+        except _ImageRefused as error:
             log.warning("images.unsupported", model=record.model, why=str(error))
             return None
         media = {
-            token: entry.content
-            for token, entry in tokenizer.get_added_tokens_decoder().items()
+            token: added_token.content
+            for token, added_token in tokenizer.get_added_tokens_decoder().items()
             if token < record.vocab_size and token not in plain and token not in record.eos_ids
-            if _MEDIA.fullmatch(entry.content) or (entry.special and token in added)
+            if _MEDIA_TOKEN.fullmatch(added_token.content) or (added_token.special and token in added)
         }
-        first = next((token for token in added if token in media), None)
+        first_id = next((token for token in added if token in media), None)
         markers = {name: added.count(token) for token, name in media.items()}
-        if first is None and (found := re.search(r"<\S+>", tokenizer.decode(added, skip_special_tokens=False))):
-            markers[found[0]] = 1  # a placeholder of ordinary tokens
-        return Vision(ids, length, markers, list(media), first)
+        if first_id is None and (match := re.search(r"<\S+>", tokenizer.decode(added, skip_special_tokens=False))):
+            markers[match[0]] = 1  # a placeholder of ordinary tokens
+        return Vision(ids, length, markers, list(media), first_id)
 
     async def _claims_vision(self) -> bool:
         info = msgspec.json.decode((await self._post("/model_info", None)).body, type=dict[str, Any])
         return bool(info.get("has_image_understanding"))
 
-    async def _count(self, ids: list[int], image: str = "") -> int:
-        """Return the engine's length of a prompt. Raises _Refused and ClientError."""
-        body = {"input_ids": ids, "sampling_params": {"max_new_tokens": _TOO_MANY}}
+    async def _count_prompt_tokens(self, ids: list[int], image: str = "") -> int:
+        """Return the engine's length of a prompt. Raises _ImageRefused and ClientError."""
+        body = {"input_ids": ids, "sampling_params": {"max_new_tokens": _TOO_MANY_TOKENS}}
         reply = await self._post("/generate", {**body, "image_data": [image]} if image else body)
-        if (found := _COUNT.search(message := engine_message(reply.body))) is None:
-            raise _Refused(message)
-        return int(found[1] or found[2])
+        if (match := _TOKEN_COUNT.search(message := engine_message(reply.body))) is None:
+            raise _ImageRefused(message)
+        return int(match[1] or match[2])
 
     async def _post(self, path: str, body: dict[str, Any] | None) -> WorkerResponse:
         record = self.served.record
@@ -178,11 +178,11 @@ class ImageRenderer:
             raise ClientError(ErrorType.UNAVAILABLE, message) from None
 
 
-def _added(before: list[int], after: list[int]) -> list[int]:
+def _find_inserted(before: list[int], after: list[int]) -> list[int]:
     """Return what is left of `after` without the beginning and the end that it shares with `before`."""
 
-    def shared(one: list[int], other: list[int]) -> int:
-        return sum(takewhile(bool, map(int.__eq__, one, other)))
+    def count_shared(left: list[int], right: list[int]) -> int:
+        return sum(takewhile(bool, map(int.__eq__, left, right)))
 
-    start = shared(before, after)
-    return after[start : len(after) - shared(before[start:][::-1], after[start:][::-1])]
+    start = count_shared(before, after)
+    return after[start : len(after) - count_shared(before[start:][::-1], after[start:][::-1])]

@@ -35,30 +35,30 @@ def read_completion(body: bytes) -> RequestBatch:
     parsed: CompletionBody = _decoder.decode(body)
     check_refused({"suffix": parsed.suffix})
     keep = check_count(parsed.n)
-    each = check_count(max(keep, parsed.best_of or 0), "best_of")
-    if each > keep and parsed.stream:
+    per_prompt = check_count(max(keep, parsed.best_of or 0), "best_of")
+    if per_prompt > keep and parsed.stream:
         raise invalid("best_of cannot be streamed: choices are ranked when all have finished", "best_of")
     if parsed.logprobs is not None:
         check_alternatives(parsed.logprobs, "logprobs")
-    prompts = _prompts(parsed.prompt if ids is None else [ids])
-    check_total(len(prompts), each)
+    prompts = _list_prompts(parsed.prompt if ids is None else [ids])
+    check_total(len(prompts), per_prompt)
     sampling = sampling_of(parsed)
-    singles = [
+    requests = [
         GenerationRequest(
             model=parsed.model,
             prompt=prompt,
             sampling=sampling,
             max_new=parsed.max_tokens,
-            extra=extra_of(parsed, number, len(prompts)) | _logprobs(parsed, compare=each > keep),
+            extra=extra_of(parsed, number, len(prompts)) | _logprob_fields(parsed, compare=per_prompt > keep),
             may_be_empty=parsed.echo,
         )
         for number, prompt in enumerate(prompts)
     ]
-    check_settings(singles, each)
+    check_settings(requests, per_prompt)
     return RequestBatch(
-        [one for single in singles for one in multiply(single, each)],
+        [choice for request in requests for choice in multiply(request, per_prompt)],
         stream=parsed.stream,
-        per_prompt=each,
+        per_prompt=per_prompt,
         keep=keep,
         token_ids=parsed.return_token_ids,
         include_usage=parsed.include_usage,
@@ -70,7 +70,7 @@ def read_completion(body: bytes) -> RequestBatch:
     )
 
 
-def _logprobs(parsed: CompletionBody, *, compare: bool) -> dict[str, Any]:
+def _logprob_fields(parsed: CompletionBody, *, compare: bool) -> dict[str, Any]:
     extra: dict[str, Any] = {}
     if parsed.logprobs is not None or compare:
         extra["return_logprob"] = True
@@ -80,13 +80,13 @@ def _logprobs(parsed: CompletionBody, *, compare: bool) -> dict[str, Any]:
     return extra
 
 
-def _prompts(prompt: str | list[int | str | list[int]]) -> list[str | list[int]]:
+def _list_prompts(prompt: str | list[int | str | list[int]]) -> list[str | list[int]]:
     """Normalise `prompt` (text, token ids, or a list of either) to a list of prompts."""
     if isinstance(prompt, str):
         return [prompt]
     if {*map(type, prompt)} <= {int}:
         return [cast("list[int]", prompt)]
-    several = [one for one in prompt if not isinstance(one, int)]
-    if len(several) != len(prompt) or len({isinstance(one, str) for one in several}) != 1:
+    prompts = [element for element in prompt if not isinstance(element, int)]
+    if len(prompts) != len(prompt) or len({isinstance(element, str) for element in prompts}) != 1:
         raise invalid("prompt must be a string, a list of token ids, or a list of either", "prompt")
-    return several
+    return prompts

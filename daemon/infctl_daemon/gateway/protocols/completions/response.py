@@ -25,7 +25,7 @@ class CompletionResponseEncoder(OpenAiResponseEncoder):
             self._chunk,
             number,
             prompt_ids=job.prompt_ids if batch.token_ids else None,
-            lead=job.text if batch.echo else "",
+            echo_text=job.text if batch.echo else "",
             logprobs=_Logprobs(self._tokenizer, job, batch) if batch.top_logprobs is not None else None,
         )
 
@@ -34,7 +34,7 @@ class CompletionResponseEncoder(OpenAiResponseEncoder):
 
 
 class CompletionChoiceEncoder:
-    """Encodes one choice. `lead` is the prompt's text if `echo` is set, `prompt_ids` its ids if ids are wanted."""
+    """Encodes one choice. `echo_text` is the prompt's text if `echo` is set, `prompt_ids` its ids if ids are wanted."""
 
     def __init__(
         self,
@@ -42,14 +42,14 @@ class CompletionChoiceEncoder:
         number: int,
         *,
         prompt_ids: list[int] | None,
-        lead: str = "",
+        echo_text: str = "",
         logprobs: _Logprobs | None = None,
     ) -> None:
         self._base = base
         self._number = number
         self._token_ids = prompt_ids is not None
         self._prompt_ids = prompt_ids  # until the first frame
-        self._lead = lead
+        self._echo_text = echo_text
         self._logprobs = logprobs
         self._head = b"data: " + encode(base)[:-1] + b',"choices":[{"index":%d,"text":' % number
         self._tail = b',"logprobs":null,"finish_reason":null,"matched_stop":null}]}\n'
@@ -58,24 +58,24 @@ class CompletionChoiceEncoder:
         ending = self._tail
         if self._logprobs is not None:
             ending = b',"logprobs":%s,"finish_reason":null,"matched_stop":null}]}\n' % encode(self._logprobs.next(ids))
-        if self._lead:
-            text = self._lead + text
-            self._lead = ""
-        listed = b',"token_ids":[' + ",".join(map(str, ids)).encode() + b"]" if self._token_ids else b""
+        if self._echo_text:
+            text = self._echo_text + text
+            self._echo_text = ""
+        id_fields = b',"token_ids":[' + ",".join(map(str, ids)).encode() + b"]" if self._token_ids else b""
         if self._prompt_ids:
-            listed = listed + b',"prompt_token_ids":' + encode(self._prompt_ids)
+            id_fields = id_fields + b',"prompt_token_ids":' + encode(self._prompt_ids)
             self._prompt_ids = None
-        return b"".join((self._head, encode(text), listed, ending, tail(event_id, comment)))
+        return b"".join((self._head, encode(text), id_fields, ending, tail(event_id, comment)))
 
     def finish(self, reason: str, matched: str | int | None, text: str) -> bytes:
-        logprobs = self._logprobs.next(()) if self._logprobs is not None and self._lead else None
-        choice = {"index": self._number, "text": self._lead + text, "logprobs": logprobs}
+        logprobs = self._logprobs.next(()) if self._logprobs is not None and self._echo_text else None
+        choice = {"index": self._number, "text": self._echo_text + text, "logprobs": logprobs}
         return data({**self._base, "choices": [{**choice, "finish_reason": reason, "matched_stop": matched}]})
 
     def choice(self, ids: Sequence[int], text: str, reason: str, matched: str | int | None) -> dict[str, Any]:
         choice: dict[str, Any] = {
             "index": self._number,
-            "text": self._lead + text,
+            "text": self._echo_text + text,
             "logprobs": self._logprobs.next(ids) if self._logprobs is not None else None,
             "finish_reason": reason,
             "matched_stop": matched,
@@ -94,36 +94,45 @@ class _Logprobs:
     def __init__(self, tokenizer: Tokenizer, job: GenerationJob, batch: RequestBatch) -> None:
         assert job.logprobs is not None
         self._tokenizer = tokenizer
-        self._known: Logprobs = job.logprobs
+        self._stream_logprobs: Logprobs = job.logprobs
         self._top = batch.top_logprobs or 0
         self._prompt: Sequence[int] = job.prompt_ids if batch.echo else ()
-        self._before = len(job.text) if batch.echo else 0
+        self._echo_length = len(job.text) if batch.echo else 0
         self._count = 0
 
     def next(self, ids: Sequence[int]) -> dict[str, list[Any]]:
-        out: dict[str, list[Any]] = {"tokens": [], "token_logprobs": [], "top_logprobs": [], "text_offset": []}
+        lists: dict[str, list[Any]] = {"tokens": [], "token_logprobs": [], "top_logprobs": [], "text_offset": []}
         if self._prompt:
             prompt = self._prompt
             self._prompt = ()
-            for number, (token, at) in enumerate(zip(prompt, offsets_of(self._tokenizer, prompt), strict=True)):
-                self._add(out, token, at, *self._known.at_prompt(number))
+            for number, (token, offset) in enumerate(zip(prompt, offsets_of(self._tokenizer, prompt), strict=True)):
+                self._add(lists, token, offset, *self._stream_logprobs.at_prompt(number))
         for number, token in enumerate(ids, self._count):
-            self._add(out, token, self._before + self._known.offsets[number], *self._known.at(number))
+            self._add(
+                lists,
+                token,
+                self._echo_length + self._stream_logprobs.offsets[number],
+                *self._stream_logprobs.at(number),
+            )
         self._count += len(ids)
-        return out
+        return lists
 
-    def _add(self, out: dict[str, list[Any]], token: int, at: int, value: float | None, others: list[Any]) -> None:
-        word = self._token_text(token)
-        out["tokens"].append(word)
-        out["token_logprobs"].append(value)
-        out["text_offset"].append(at)
+    def _add(
+        self, lists: dict[str, list[Any]], token: int, offset: int, logprob: float | None, alternatives: list[Any]
+    ) -> None:
+        text = self._token_text(token)
+        lists["tokens"].append(text)
+        lists["token_logprobs"].append(logprob)
+        lists["text_offset"].append(offset)
         top: dict[str, Any] | None = None
-        if self._top and value is not None:
+        if self._top and logprob is not None:
             top = {}
-            for one in others:
-                top.setdefault(self._token_text(one[1]), one[0])  # keep the likelier of two with equal text
-            top.setdefault(word, value)
-        out["top_logprobs"].append(top)
+            for alternative in alternatives:
+                top.setdefault(
+                    self._token_text(alternative[1]), alternative[0]
+                )  # keep the likelier of two with equal text
+            top.setdefault(text, logprob)
+        lists["top_logprobs"].append(top)
 
     def _token_text(self, token: int) -> str:
         """Return a token's text. As in SGLang, part of a character is shown as Latin-1, so that no byte is lost."""

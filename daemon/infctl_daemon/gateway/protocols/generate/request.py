@@ -64,57 +64,57 @@ _NOT_COPIED = IGNORED | REFUSED.keys() | set(GenerateBody.__struct_fields__)
 def read_generate(body: bytes, media_hosts: AllowedHosts = ()) -> RequestBatch:
     """Parse a body; the model name may be empty. Raises ClientError naming the invalid field."""
     fields = decode(raw_fields, body)
-    extra = _forwarded(fields, media_hosts)
+    extra = _read_forwarded_fields(fields, media_hosts)
     ids, body = split_ids(body, fields, "input_ids")
     parsed: GenerateBody = _decoder.decode(body)
     extra |= {name: value for name in _LOGPROBS if (value := getattr(parsed, name)) is not None}
     if parsed.text is None and parsed.input_ids is None:
         raise invalid("text or input_ids is required", "text")
-    prompts, batch = _prompts(parsed, ids)
+    prompts, is_batch = _list_prompts(parsed, ids)
     check_total(len(prompts), 1)
-    given = parsed.sampling_params
-    if isinstance(given, list) and (not batch or len(given) != len(prompts)):
-        raise invalid(f"sampling_params has {len(given)} entries for {len(prompts)} prompts", "sampling_params")
-    singles = [
-        _one(
+    sampling = parsed.sampling_params
+    if isinstance(sampling, list) and (not is_batch or len(sampling) != len(prompts)):
+        raise invalid(f"sampling_params has {len(sampling)} entries for {len(prompts)} prompts", "sampling_params")
+    requests = [
+        _build_request(
             parsed.model or "",
             prompt,
-            (given[i] if isinstance(given, list) else given) or {},
-            _fields_for(extra, i, len(prompts)) if batch else extra,
+            (sampling[number] if isinstance(sampling, list) else sampling) or {},
+            _fields_for(extra, number, len(prompts)) if is_batch else extra,
         )
-        for i, prompt in enumerate(prompts)
+        for number, prompt in enumerate(prompts)
     ]
-    counts = {n for _, n in singles}
+    counts = {n for _, n in requests}
     if len(counts) != 1:
         raise invalid("n must be the same for every prompt of a batch", "n")
     (n,) = counts
     check_total(len(prompts), n)
-    check_settings([single for single, _ in singles], n)
-    answers = [one for single, _ in singles for one in multiply(single, n)]
+    check_settings([request for request, _ in requests], n)
+    answers = [choice for request, _ in requests for choice in multiply(request, n)]
     return RequestBatch(
         answers,
         stream=parsed.stream,
         per_prompt=n,
         keep=n,
-        listed=batch or n > 1,
+        listed=is_batch or n > 1,
         recovery=parsed.recovery,
         rids=checked_rids(parsed.rid, len(prompts)),
         returns=["prompt_token_ids"] if parsed.return_prompt_token_ids else [],
     )
 
 
-def _forwarded(fields: dict[str, msgspec.Raw], media_hosts: AllowedHosts) -> dict[str, Any]:
+def _read_forwarded_fields(fields: dict[str, msgspec.Raw], media_hosts: AllowedHosts) -> dict[str, Any]:
     """Return the fields that only the engine reads. Raises ClientError."""
     check_at_most(len(fields), MAX_FIELDS, "fields", "body")
     check_refused(fields)
-    given = ((name, decode(any_value, raw)) for name, raw in fields.items() if name not in _NOT_COPIED)
-    extra = {name: value for name, value in given if value is not None}
+    decoded = ((name, decode(any_value, raw)) for name, raw in fields.items() if name not in _NOT_COPIED)
+    extra = {name: value for name, value in decoded if value is not None}
     for name in MEDIA_FIELDS.keys() & extra.keys():
         extra[name] = checked_media(name, extra[name], media_hosts)
     return extra
 
 
-def _prompts(parsed: GenerateBody, ids: list[int] | None) -> tuple[list[str | list[int]], bool]:
+def _list_prompts(parsed: GenerateBody, ids: list[int] | None) -> tuple[list[str | list[int]], bool]:
     """Return the prompts and whether they form a batch, whose response is a list even for one prompt."""
     if ids is not None:
         return [ids], False
@@ -124,11 +124,11 @@ def _prompts(parsed: GenerateBody, ids: list[int] | None) -> tuple[list[str | li
         if not parsed.text:
             raise invalid("text must not be an empty list", "text")
         return list(parsed.text), True
-    given = parsed.input_ids
-    if {*map(type, given)} <= {int}:
-        return [cast("list[int]", given)], False
-    lists = [one for one in given if isinstance(one, list)]
-    if len(lists) != len(given):
+    input_ids = parsed.input_ids
+    if {*map(type, input_ids)} <= {int}:
+        return [cast("list[int]", input_ids)], False
+    lists = [prompt for prompt in input_ids if isinstance(prompt, list)]
+    if len(lists) != len(input_ids):
         raise invalid("input_ids must be a list of ids, or a list of such lists", "input_ids")
     return list(lists), True
 
@@ -138,13 +138,15 @@ def _fields_for(extra: dict[str, Any], number: int, total: int) -> dict[str, Any
     fields = dict(extra)
     for name in _PER_PROMPT:
         value = extra.get(name)
-        if not isinstance(value, list) or (name == "token_ids_logprob" and not any(isinstance(v, list) for v in value)):
+        if not isinstance(value, list) or (
+            name == "token_ids_logprob" and not any(isinstance(ids, list) for ids in value)
+        ):
             continue
         fields[name] = for_prompt(value, name, number, total)
     return fields
 
 
-def _one(
+def _build_request(
     model: str, prompt: str | list[int], sampling: dict[str, Any], extra: dict[str, Any]
 ) -> tuple[GenerationRequest, int]:
     check_at_most(len(sampling), MAX_FIELDS, "fields", "sampling_params")
@@ -157,8 +159,10 @@ def _one(
             sampling[name] = _convert(sampling[name], int, name)
     if stop_ids := sampling.pop("stop_token_ids", None):
         sampling["stop_token_ids"] = _convert(stop_ids, list[int], "stop_token_ids")
-    beams = _convert(sampling.get("beam_width", 1), int, "beam_width") > 1
-    n = 1 if beams else check_count(sampling.pop("n", None))  # a beam search returns its best `n` in one response
+    is_beam_search = _convert(sampling.get("beam_width", 1), int, "beam_width") > 1
+    n = (
+        1 if is_beam_search else check_count(sampling.pop("n", None))
+    )  # a beam search returns its best `n` in one response
     max_new = sampling.pop("max_new_tokens", None if limit_given else DEFAULT_NEW_TOKENS)
     return GenerationRequest(model, prompt, sampling, max_new, extra, limit_given, may_be_empty=True), n
 

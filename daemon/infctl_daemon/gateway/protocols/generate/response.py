@@ -31,8 +31,8 @@ class GenerateResponseEncoder(ResponseEncoder):
         outer: dict[str, Any] = {"index": number} if batch.listed else {}
         if "prompt_token_ids" in batch.returns:
             outer["prompt_token_ids"] = job.prompt_ids
-        kind = IncrementalChoiceEncoder if batch.incremental else GenerateChoiceEncoder
-        return kind(name, job, self._revision, outer)
+        encoder_type = IncrementalChoiceEncoder if batch.incremental else GenerateChoiceEncoder
+        return encoder_type(name, job, self._revision, outer)
 
     def final_frames(self, usage: Usage) -> bytes:
         return DONE
@@ -48,7 +48,17 @@ class GenerateChoiceEncoder:
     a token costs the same at any length.
     """
 
-    __slots__ = ("_count", "_engine_meta", "_head", "_job", "_listed", "_name", "_outer", "_revision", "_text")
+    __slots__ = (
+        "_count",
+        "_encoded_ids",
+        "_encoded_text",
+        "_engine_meta",
+        "_head",
+        "_job",
+        "_name",
+        "_outer",
+        "_revision",
+    )
 
     def __init__(self, name: str, job: GenerationJob, revision: str, outer: dict[str, Any]) -> None:
         self._name = name
@@ -57,14 +67,14 @@ class GenerateChoiceEncoder:
         self._outer = outer
         self._count = 0
         self._engine_meta: dict[str, Any] = {}
-        self._text = bytearray()  # the text so far, JSON-escaped
-        self._listed = bytearray()
+        self._encoded_text = bytearray()  # the text so far, JSON-escaped
+        self._encoded_ids = bytearray()
         self._head = b""  # `meta_info` up to the token count, if that is constant
 
     def tokens(self, ids: Sequence[int], text: str, event_id: bytes, comment: str) -> bytes:
-        self._text += encode(text)[1:-1]
+        self._encoded_text += encode(text)[1:-1]
         for token in ids:
-            self._listed += b",%d" % token if self._count else b"%d" % token
+            self._encoded_ids += b",%d" % token if self._count else b"%d" % token
             self._count += 1
         if not self._head:
             if self._outer or self._engine_meta or self._job.logprobs is not None:
@@ -72,13 +82,13 @@ class GenerateChoiceEncoder:
                 return b"data: %b\n%b" % (encode(body), tail(event_id, comment))
             meta = meta_info(self._job, {}, self._name, self._revision, 0, None)  # now it has the cached tokens
             self._head = encode(meta).removesuffix(b"0}")
-        return _FRAME % (self._text, self._listed, self._head, self._count, tail(event_id, comment))
+        return _FRAME % (self._encoded_text, self._encoded_ids, self._head, self._count, tail(event_id, comment))
 
     def _all_ids(self) -> list[int]:
-        return read_ids(b"[%s]" % self._listed)
+        return read_ids(b"[%s]" % self._encoded_ids)
 
     def _all_text(self) -> str:
-        return read_text(b'"%s"' % self._text)
+        return read_text(b'"%s"' % self._encoded_text)
 
     def finish(self, reason: str, matched: str | int | None, text: str) -> bytes:
         return data(self.choice(self._all_ids(), self._all_text() + text, reason, matched))

@@ -90,52 +90,54 @@ def chat_messages(system: str | list[Text] | None, messages: list[Message]) -> l
 
     Many templates allow a system message only at the start, so a later one joins the turn before it.
     """
-    prompt = [block.text for block in _blocks(system) if isinstance(block, Text)]
+    prompt = [block.text for block in _as_blocks(system) if isinstance(block, Text)]
     prompt = [text.partition("\n")[2] if text.startswith(BILLING_HEADER) else text for text in prompt]
     last_user = max((number for number, message in enumerate(messages) if message.role == "user"), default=-1)
     chat: list[dict[str, Any]] = []
     for number, message in enumerate(messages):
-        blocks = _blocks(message.content)
-        where = f"messages[{number}].content"
+        blocks = _as_blocks(message.content)
+        path = f"messages[{number}].content"
         if message.role == "user":
-            chat += _user_turn(blocks, where)
+            chat += _user_turn(blocks, path)
         elif message.role == "assistant":
-            chat.append(_assistant_turn(blocks, where))
+            chat.append(_assistant_turn(blocks, path))
         elif message.clear_at != "next_user_message" or number > last_user:
-            text = "\n".join(_text(block, where).strip() for block in blocks)
+            text = "\n".join(_read_text(block, path).strip() for block in blocks)
             if not chat:
                 prompt.append(text)
             elif text:
                 _append_note(chat, f"<system>{text}</system>")
-    joined = "\n".join(filter(None, prompt))
-    return [{"role": "system", "content": joined}, *chat] if joined.strip() else chat
+    system_text = "\n".join(filter(None, prompt))
+    return [{"role": "system", "content": system_text}, *chat] if system_text.strip() else chat
 
 
-def _blocks(content: str | Sequence[Block] | None) -> Sequence[Block]:
+def _as_blocks(content: str | Sequence[Block] | None) -> Sequence[Block]:
     return [Text(content)] if isinstance(content, str) else content or ()
 
 
-def _user_turn(blocks: Sequence[Block], where: str) -> list[dict[str, Any]]:
+def _user_turn(blocks: Sequence[Block], path: str) -> list[dict[str, Any]]:
     """Return a message for each tool result, and one for each run of other blocks."""
     runs: list[ToolResult | list[str | ImagePart]] = []
     for block in blocks:
         if isinstance(block, ToolResult):
             runs.append(block)
         elif runs and isinstance(runs[-1], list):
-            runs[-1].append(_image(block) or _text(block, where))
+            runs[-1].append(_read_image(block) or _read_text(block, path))
         else:
-            runs.append([_image(block) or _text(block, where)])
-    return [{"role": "user", "content": content_of(run)} if isinstance(run, list) else _result(run) for run in runs]
+            runs.append([_read_image(block) or _read_text(block, path)])
+    return [
+        {"role": "user", "content": content_of(run)} if isinstance(run, list) else _tool_message(run) for run in runs
+    ]
 
 
-def _result(result: ToolResult) -> dict[str, Any]:
+def _tool_message(result: ToolResult) -> dict[str, Any]:
     """An agent cannot take a result out of its history, so a PDF in it becomes a note instead of an error."""
-    parts = [_image(block) or _readable(block) for block in _blocks(result.content)]
-    shown = ["[omitted: unsupported content]" if part is None else part for part in parts if part != ""]
-    return {"role": "tool", "tool_call_id": result.tool_use_id or result.id or "", "content": content_of(shown)}
+    parts = [_read_image(block) or _try_read_text(block) for block in _as_blocks(result.content)]
+    content = ["[omitted: unsupported content]" if part is None else part for part in parts if part != ""]
+    return {"role": "tool", "tool_call_id": result.tool_use_id or result.id or "", "content": content_of(content)}
 
 
-def _assistant_turn(blocks: Sequence[Block], where: str) -> dict[str, Any]:
+def _assistant_turn(blocks: Sequence[Block], path: str) -> dict[str, Any]:
     texts = []
     thoughts = []
     calls = []
@@ -146,7 +148,7 @@ def _assistant_turn(blocks: Sequence[Block], where: str) -> dict[str, Any]:
         elif isinstance(block, Thinking):
             thoughts.append(block.thinking)
         elif not isinstance(block, RedactedThinking):
-            texts.append(_text(block, where))
+            texts.append(_read_text(block, path))
     message = {"role": "assistant", "content": content_of(texts) if texts or not calls else None}
     if any(thoughts):
         message["reasoning_content"] = "\n".join(filter(None, thoughts))
@@ -163,24 +165,24 @@ def _append_note(chat: list[dict[str, Any]], note: str) -> None:
         last["content"] = f"{last['content']}\n\n{note}" if last["content"] else note
 
 
-def _image(block: Block) -> ImagePart | None:
+def _read_image(block: Block) -> ImagePart | None:
     source = block.source if isinstance(block, Image) else None
-    return ImagePart(given) if source and (given := source.data or source.url) else None
+    return ImagePart(data_or_url) if source and (data_or_url := source.data or source.url) else None
 
 
-def _text(block: Block, where: str) -> str:
+def _read_text(block: Block, path: str) -> str:
     """Return the text of a block. Raises ClientError if it has none."""
-    if (text := _readable(block)) is not None:
+    if (text := _try_read_text(block)) is not None:
         return text
     kind = block.__struct_config__.tag
     if isinstance(block, Document):
-        raise invalid(f"{where}: only documents of text are supported", where)
+        raise invalid(f"{path}: only documents of text are supported", path)
     if isinstance(block, Image):
-        raise invalid(f"{where}: an image must be in a user message, and have a base64 or url source", where)
-    raise invalid(f"{where}: a message of this role cannot have a {kind} block", where)
+        raise invalid(f"{path}: an image must be in a user message, and have a base64 or url source", path)
+    raise invalid(f"{path}: a message of this role cannot have a {kind} block", path)
 
 
-def _readable(block: Block) -> str | None:
+def _try_read_text(block: Block) -> str | None:
     match block:
         case Text(text):
             return text
@@ -188,14 +190,14 @@ def _readable(block: Block) -> str | None:
             return f"Tool available: {tool_name or name}"
         case SearchResult(title, source, content):
             origin = source.get("url") or source.get("text") if isinstance(source, dict) else source
-            return _labelled(Title=title, Source=origin, Content="\n".join(part.text for part in content or ()))
+            return _format_fields(Title=title, Source=origin, Content="\n".join(part.text for part in content or ()))
         case Document(source, title, context) if source.type in ("text", "content"):
-            parts = _blocks(source.data or source.content)
+            parts = _as_blocks(source.data or source.content)
             texts = [part.text for part in parts if isinstance(part, Text)]
             if len(texts) == len(parts):
-                return _labelled(Title=title, Context=context, Content="\n".join(texts))
+                return _format_fields(Title=title, Context=context, Content="\n".join(texts))
     return None
 
 
-def _labelled(**fields: Any) -> str:
+def _format_fields(**fields: Any) -> str:
     return "\n".join(f"{label}: {value}" for label, value in fields.items() if value)

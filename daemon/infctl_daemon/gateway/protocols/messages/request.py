@@ -82,13 +82,13 @@ class MessagesBody(CountTokensBody, kw_only=True):
     recovery: str | None = None
 
 
-_messages = LaxDecoder(MessagesBody)
-_count_tokens = LaxDecoder(CountTokensBody)
+_messages_decoder = LaxDecoder(MessagesBody)
+_count_tokens_decoder = LaxDecoder(CountTokensBody)
 
 
 def read_messages(body: bytes) -> ChatRequest:
     """Parse a body. Raises ClientError."""
-    parsed: MessagesBody = _messages.decode(body)
+    parsed: MessagesBody = _messages_decoder.decode(body)
     chat = replace(
         _chat_body(parsed),
         max_tokens=parsed.max_tokens,
@@ -107,7 +107,7 @@ def read_messages(body: bytes) -> ChatRequest:
 
 def read_count_tokens(body: bytes) -> ChatRequest:
     """Parse a body. Raises ClientError."""
-    return chat_request(_chat_body(_count_tokens.decode(body)))
+    return chat_request(_chat_body(_count_tokens_decoder.decode(body)))
 
 
 async def render_messages(
@@ -124,7 +124,7 @@ async def render_messages(
 
 def _chat_body(parsed: CountTokensBody) -> ChatBody:
     messages = chat_messages(parsed.system, parsed.messages)
-    chat = ChatBody(model=parsed.model or "", messages=messages, tools=_tools(parsed.tools or []))
+    chat = ChatBody(model=parsed.model or "", messages=messages, tools=_translate_tools(parsed.tools or []))
     if messages and (last := messages[-1])["role"] == "assistant" and "tool_calls" not in last:
         if isinstance(last["content"], list):
             last["content"] = "".join(part["text"] for part in last["content"])
@@ -139,8 +139,11 @@ def _chat_body(parsed: CountTokensBody) -> ChatBody:
         chat.chat_template_kwargs = {"thinking": enabled, "enable_thinking": enabled}
     config = parsed.output_config or OutputConfig()
     chat.reasoning_effort = "max" if config.effort == "xhigh" else config.effort
-    if (form := config.format or parsed.output_format) is not None:
-        chat.response_format = {"type": "json_schema", "json_schema": {"name": "response", "schema": form.schema}}
+    if (output_format := config.format or parsed.output_format) is not None:
+        chat.response_format = {
+            "type": "json_schema",
+            "json_schema": {"name": "response", "schema": output_format.schema},
+        }
     return chat
 
 
@@ -152,7 +155,7 @@ def _check_choice(choice: ToolChoice, tools: list[Tool]) -> None:
         raise forced_tool_error(str(tools[0].type))
 
 
-def _tools(tools: list[Tool]) -> list[dict[str, Any]] | None:
+def _translate_tools(tools: list[Tool]) -> list[dict[str, Any]] | None:
     """Return the client's own tools. As in SGLang, the model is not offered Anthropic's. Raises ClientError."""
     functions = []
     for number, tool in enumerate(tools):
@@ -160,8 +163,8 @@ def _tools(tools: list[Tool]) -> list[dict[str, Any]] | None:
             continue
         if not tool.name or tool.input_schema is None:
             raise invalid(f"tools[{number}]: a tool needs a name and an input_schema", f"tools[{number}]")
-        described = {} if tool.description is None else {"description": tool.description}
+        description = {} if tool.description is None else {"description": tool.description}
         schema = {**tool.input_schema, "type": tool.input_schema.get("type", "object")}
-        function = {"name": tool.name, **described, "parameters": schema, "strict": bool(tool.strict)}
+        function = {"name": tool.name, **description, "parameters": schema, "strict": bool(tool.strict)}
         functions.append({"type": "function", "function": function})
     return functions or None

@@ -33,7 +33,7 @@ _ERROR_TYPES = {
     504: "timeout_error",
 }
 
-_object = msgspec.json.Decoder(dict[str, Any])
+_object_decoder = msgspec.json.Decoder(dict[str, Any])
 
 
 def anthropic_error_event(error: ClientError) -> bytes:
@@ -43,8 +43,8 @@ def anthropic_error_event(error: ClientError) -> bytes:
 def anthropic_error(error: ClientError) -> dict[str, Any]:
     """Return an error with Anthropic's `type`. `code`, `param` and `retryable` are as on the other routes."""
     fields = error.body["error"]
-    other = "api_error" if error.status >= 500 or error.error is ErrorType.CANCELLED else "invalid_request_error"
-    fields["type"] = _ERROR_TYPES.get(error.status, other)
+    default_type = "api_error" if error.status >= 500 or error.error is ErrorType.CANCELLED else "invalid_request_error"
+    fields["type"] = _ERROR_TYPES.get(error.status, default_type)
     if error.code == "context_length_exceeded":
         fields["message"] = f"prompt is too long: {error.message}"  # agents compact their history on these words
     return {"type": "error", "error": fields}
@@ -76,7 +76,7 @@ class MessagesResponseEncoder(ResponseEncoder):
         return self._blocks
 
     def final_frames(self, usage: Usage) -> bytes:
-        return event("message_delta", delta=self._stop(), usage=_usage(usage)) + event("message_stop")
+        return event("message_delta", delta=self._stop_fields(), usage=_usage(usage)) + event("message_stop")
 
     def error_frames(self, error: ClientError, usage: Usage) -> bytes:
         return anthropic_error_event(error)
@@ -84,9 +84,9 @@ class MessagesResponseEncoder(ResponseEncoder):
     def body(self, choices: list[dict[str, Any]], usage: Usage) -> dict[str, Any]:
         parts = self._blocks.parts[:-1] if self._blocks.in_call else self._blocks.parts  # `input` cannot show a cut
         content = [_block(part, part.text, SIGNATURE) for part in parts]
-        return {**self._base, "content": content, **self._stop(), "usage": _usage(usage)}
+        return {**self._base, "content": content, **self._stop_fields(), "usage": _usage(usage)}
 
-    def _stop(self) -> dict[str, str | None]:
+    def _stop_fields(self) -> dict[str, str | None]:
         assert self._blocks.finished is not None
         finish, matched = self._blocks.finished
         if finish == "length":
@@ -134,7 +134,7 @@ def _block(part: Part, text: str, signature: str) -> dict[str, Any]:
     if part.kind == "reasoning":
         return {"type": "thinking", "thinking": text, "signature": signature}
     try:
-        arguments = _object.decode(text)
+        arguments = _object_decoder.decode(text)
     except (msgspec.MsgspecError, RecursionError):
         arguments = {}  # the call has just begun, or the model did not write an object
     return {"type": "tool_use", "id": part.call_id, **part.key_field, "name": part.name, "input": arguments}

@@ -45,9 +45,9 @@ def chat_messages(instructions: str | None, items: list[Item], earlier: int) -> 
     """Translate a conversation whose first `earlier` items come from a stored response. Raises ClientError."""
     messages: list[Message] = [{"role": "system", "content": instructions}] if instructions else []
     for number, item in enumerate(items, -earlier):
-        for message in _messages(item, f"input[{number}]"):
+        for message in _translate_item(item, f"input[{number}]"):
             if message["role"] == "assistant" and messages and messages[-1]["role"] == "assistant":
-                _extend(messages[-1], message)
+                _extend_turn(messages[-1], message)
             else:
                 messages.append(message)
     return messages
@@ -59,57 +59,57 @@ def with_one_system(messages: list[Message]) -> list[Message]:
     return [{"role": "system", "content": system}, *(message for message in messages if message["role"] != "system")]
 
 
-def _extend(turn: Message, more: Message) -> None:
-    for field, gap in (("content", "\n\n"), ("reasoning_content", "\n")):
-        if text := more.get(field):
-            turn[field] = turn[field] + gap + text if turn.get(field) else text
-    if calls := more.get("tool_calls"):
+def _extend_turn(turn: Message, message: Message) -> None:
+    for field, separator in (("content", "\n\n"), ("reasoning_content", "\n")):
+        if text := message.get(field):
+            turn[field] = turn[field] + separator + text if turn.get(field) else text
+    if calls := message.get("tool_calls"):
         turn.setdefault("tool_calls", []).extend(calls)
 
 
-def _messages(item: Item, where: str) -> list[Message]:
+def _translate_item(item: Item, path: str) -> list[Message]:
     kind = item.get("type") or "message"
     if kind == "message":
-        return [_message(item, where)]
+        return [_translate_message(item, path)]
     if kind == "reasoning":
-        text = _reasoning(item, where)
+        text = _read_reasoning(item, path)
         return [{"role": "assistant", "content": "", "reasoning_content": text}] if text else []
     if kind == "function_call":
-        return [_call(item, function_name(item, where), item.get("arguments"), where)]
+        return [_call_message(item, function_name(item, path), item.get("arguments"), path)]
     if kind == "custom_tool_call":
-        return [_call(item, function_name(item, where), {"input": item.get("input") or ""}, where)]
+        return [_call_message(item, function_name(item, path), {"input": item.get("input") or ""}, path)]
     if kind in _OUTPUTS:
-        return [_result(item, where)]
+        return [_tool_message(item, path)]
     if kind in _CLIENT_CALLS or kind in _HOSTED_CALLS:
         arguments = item.get("arguments") or {name: item[name] for name in _ARGUMENT_FIELDS if name in item}
-        call = _call(item, str(item.get("name") or kind.removesuffix("_call")), arguments, where)
-        return [call, _result(item, where)] if kind in _HOSTED_CALLS else [call]
+        call = _call_message(item, str(item.get("name") or kind.removesuffix("_call_message")), arguments, path)
+        return [call, _tool_message(item, path)] if kind in _HOSTED_CALLS else [call]
     if kind in ("additional_tools", "mcp_list_tools"):
         return []  # they list tools, and are no part of the conversation
-    raise invalid(f"{where}: items of type {str(kind)[:40]!r} are not supported", f"{where}.type")
+    raise invalid(f"{path}: items of type {str(kind)[:40]!r} are not supported", f"{path}.type")
 
 
-def _message(item: Item, where: str) -> Message:
+def _translate_message(item: Item, path: str) -> Message:
     role = item.get("role")
     content = item.get("content")
     if role not in _ROLES:
-        raise invalid(f"{where}: role must be one of {', '.join(_ROLES)}, not {str(role)[:40]!r}", f"{where}.role")
+        raise invalid(f"{path}: role must be one of {', '.join(_ROLES)}, not {str(role)[:40]!r}", f"{path}.role")
     if content is None and role == "assistant":
         content = ""
-    where += ".content"
+    path += ".content"
     if role == "user" and not isinstance(content, str):
         return {
             "role": role,
-            "content": content_of([_image(one) or _text(one, where) for one in objects(content, where)]),
+            "content": content_of([_read_image(part) or _read_text(part, path) for part in objects(content, path)]),
         }
-    texts = [content] if isinstance(content, str) else [_text(part, where) for part in objects(content, where)]
+    texts = [content] if isinstance(content, str) else [_read_text(part, path) for part in objects(content, path)]
     if role in ("system", "developer"):
         label = "Developer instructions:\n" if role == "developer" else ""  # as in SGLang: few templates know the role
         return {"role": "system", "content": label + "\n\n".join(texts)}
     return {"role": role, "content": "".join(texts)}
 
 
-def _image(part: Any) -> ImagePart | None:
+def _read_image(part: Any) -> ImagePart | None:
     url = url_of(part) if isinstance(part, dict) and part.get("type") in _IMAGES else None
     return ImagePart(url) if url else None
 
@@ -117,46 +117,46 @@ def _image(part: Any) -> ImagePart | None:
 def inline_images(items: list[Item], data: dict[str, str]) -> None:
     """Replace image URLs by their `data` in place, so that a stored conversation does not depend on their hosts."""
     for item in items:
-        for given in map(item.get, ("content", *_RESULT_FIELDS)):
-            for part in given if isinstance(given, list) else [given]:
-                if part and (image := _image(part)) and image.source in data:
+        for content in map(item.get, ("content", *_RESULT_FIELDS)):
+            for part in content if isinstance(content, list) else [content]:
+                if part and (image := _read_image(part)) and image.source in data:
                     part["image_url"] = data[image.source]
 
 
-def _text(part: dict[str, Any], where: str) -> str:
+def _read_text(part: dict[str, Any], path: str) -> str:
     kind = str(part.get("type"))
     if kind in _IMAGES:
-        raise invalid(f"{where}: an image must be in a user message, and have an image_url", where)
+        raise invalid(f"{path}: an image must be in a user message, and have an image_url", path)
     if kind not in _TEXT_FIELDS:
-        raise invalid(f"{where}: only text and image parts are supported, not {kind[:40]!r}", where)
+        raise invalid(f"{path}: only text and image parts are supported, not {kind[:40]!r}", path)
     if not isinstance(text := part.get(_TEXT_FIELDS[kind]), str):
-        raise invalid(f"{where}: {_TEXT_FIELDS[kind]} must be a string", where)
+        raise invalid(f"{path}: {_TEXT_FIELDS[kind]} must be a string", path)
     return text
 
 
-def _call(item: Item, name: str, arguments: Any, where: str) -> Message:
+def _call_message(item: Item, name: str, arguments: Any, path: str) -> Message:
     """Templates parse the arguments, so those that are no object, such as a call that was cut short, become `{}`."""
     text = arguments if isinstance(arguments, str) else msgspec.json.encode(arguments).decode()
     try:
         msgspec.json.decode(text, type=dict)
     except (msgspec.MsgspecError, ValueError, RecursionError):
         text = "{}"
-    call = {"id": _call_id(item, where), "type": "function", "function": {"name": name, "arguments": text}}
+    call = {"id": _call_id(item, path), "type": "function", "function": {"name": name, "arguments": text}}
     return {"role": "assistant", "content": "", "tool_calls": [call]}
 
 
-def _call_id(item: Item, where: str) -> str:
-    if not isinstance(found := item.get("call_id") or item.get("id"), str):
-        raise invalid(f"{where}: call_id must be a string", f"{where}.call_id")
-    return found
+def _call_id(item: Item, path: str) -> str:
+    if not isinstance(call_id := item.get("call_id") or item.get("id"), str):
+        raise invalid(f"{path}: call_id must be a string", f"{path}.call_id")
+    return call_id
 
 
-def _result(item: Item, where: str) -> Message:
+def _tool_message(item: Item, path: str) -> Message:
     output = next((item[name] for name in _RESULT_FIELDS if item.get(name) is not None), "")
-    parts = [_image(part) or _result_text(part) for part in (output if isinstance(output, list) else [output])]
+    parts = [_read_image(part) or _result_text(part) for part in (output if isinstance(output, list) else [output])]
     texts = [part for part in parts if isinstance(part, str)]
     content = "".join(texts) if len(texts) == len(parts) else content_of(parts)
-    return {"role": "tool", "tool_call_id": _call_id(item, where), "content": content}
+    return {"role": "tool", "tool_call_id": _call_id(item, path), "content": content}
 
 
 def _result_text(part: Any) -> str:
@@ -171,24 +171,24 @@ def _result_text(part: Any) -> str:
     return msgspec.json.encode(part).decode()
 
 
-def _reasoning(item: Item, where: str) -> str:
+def _read_reasoning(item: Item, path: str) -> str:
     """Return the fullest form of the reasoning that the client kept."""
     content, summary = (
-        "\n".join(str(part.get("text") or "") for part in objects(item.get(name) or [], f"{where}.{name}"))
+        "\n".join(str(part.get("text") or "") for part in objects(item.get(name) or [], f"{path}.{name}"))
         for name in ("content", "summary")
     )
-    return content or _unpacked(item.get("encrypted_content")) or summary
+    return content or _unpack_reasoning(item.get("encrypted_content")) or summary
 
 
-def packed(reasoning: str) -> str:
+def pack_reasoning(reasoning: str) -> str:
     """Return the `encrypted_content` of a reasoning item. It is only encoded: the item has the same text in clear."""
     return _REASONING_MARK + base64.b64encode(reasoning.encode()).decode()
 
 
-def _unpacked(given: Any) -> str:
-    if not isinstance(given, str) or not given.startswith(_REASONING_MARK):
+def _unpack_reasoning(encoded: Any) -> str:
+    if not isinstance(encoded, str) or not encoded.startswith(_REASONING_MARK):
         return ""  # another provider's
     try:
-        return base64.b64decode(given.removeprefix(_REASONING_MARK)).decode()
+        return base64.b64decode(encoded.removeprefix(_REASONING_MARK)).decode()
     except ValueError:
         return ""

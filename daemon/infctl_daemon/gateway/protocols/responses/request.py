@@ -115,9 +115,9 @@ _decoder = LaxDecoder(ResponsesBody)
 def read_responses(body: bytes) -> ResponsesBody:
     """Parse a body. Raises ClientError naming the invalid field."""
     parsed: ResponsesBody = _decoder.decode(body)
-    for name, instead in (("conversation", "previous_response_id"), ("prompt", "instructions")):
+    for name, alternative in (("conversation", "previous_response_id"), ("prompt", "instructions")):
         if bytes(getattr(parsed, name)) not in (b"", b"null"):
-            raise invalid(f"{name} is not supported; use {instead}", name, code="unsupported_parameter")
+            raise invalid(f"{name} is not supported; use {alternative}", name, code="unsupported_parameter")
     if not parsed.items and not parsed.previous_response_id:
         raise invalid("input is required", "input")
     if parsed.n not in (None, 1):
@@ -148,12 +148,12 @@ def responses_request(body: ResponsesBody, earlier: list[Item], items: list[Item
     choice, tools = chat_choice(body.tool_choice or "auto", tools, hosted)
     if not (messages := chat_messages(body.instructions, history, len(earlier))):
         raise invalid("input has no message", "input")
-    shared = {name: getattr(body, name) for name in SamplingBody.__struct_fields__}
+    sampling_fields = {name: getattr(body, name) for name in SamplingBody.__struct_fields__}
     if body.text is not None and body.text.format is not None:
-        shared["response_format"] = _response_format(body.text.format)
+        sampling_fields["response_format"] = _response_format(body.text.format)
     chat = chat_request(
         ChatBody(
-            **shared,
+            **sampling_fields,
             messages=messages,
             max_tokens=body.max_output_tokens,
             tools=tools or None,
@@ -166,7 +166,7 @@ def responses_request(body: ResponsesBody, earlier: list[Item], items: list[Item
         )
     )
     chat.generation.limit_given = False  # as in SGLang, `max_output_tokens` is cut to what the context leaves
-    echo = {name: default if (given := getattr(body, name)) is None else given for name, default in _ECHOED.items()}
+    echo = {name: default if (value := getattr(body, name)) is None else value for name, default in _ECHOED.items()}
     options = ResponseOptions(
         store=echo["store"],
         background=echo["background"],
@@ -184,13 +184,13 @@ def responses_request(body: ResponsesBody, earlier: list[Item], items: list[Item
     return ResponsesRequest(**inherited, options=options)
 
 
-def _response_format(form: dict[str, Any]) -> dict[str, Any]:
-    kind = form.get("type")
+def _response_format(text_format: dict[str, Any]) -> dict[str, Any]:
+    kind = text_format.get("type")
     if kind in ("text", "json_object"):
         return {"type": kind}
-    if kind != "json_schema" or not isinstance(form.get("schema"), dict):
+    if kind != "json_schema" or not isinstance(text_format.get("schema"), dict):
         raise invalid("text.format must be text, json_object, or json_schema with a schema", "text.format")
-    return {"type": kind, "json_schema": {"name": "response", **form}}
+    return {"type": kind, "json_schema": {"name": "response", **text_format}}
 
 
 async def render_responses(

@@ -16,7 +16,7 @@ from infctl_daemon.gateway.protocols.chat.choice_parser import ChoiceParser
 from infctl_daemon.gateway.protocols.chat.parts import Part, PartsEncoder
 from infctl_daemon.gateway.protocols.chat.response import ChatLogprobsEncoder
 from infctl_daemon.gateway.protocols.responses.ids import item_id, response_id
-from infctl_daemon.gateway.protocols.responses.items import packed
+from infctl_daemon.gateway.protocols.responses.items import pack_reasoning
 from infctl_daemon.gateway.protocols.responses.tools import custom_input
 from infctl_daemon.gateway.protocols.sse import ResponseEncoder, encode, event
 from infctl_daemon.gateway.protocols.usage import Usage
@@ -79,20 +79,20 @@ class ResponsesEncoder(ResponseEncoder):
 
     def choice_encoder(self, number: int, stream: str, job: GenerationJob) -> ItemsEncoder:
         self._job = job
-        given = (self._parser(stream, job), self._options, stream, self.running, self._after)
+        arguments = (self._parser(stream, job), self._options, stream, self.running, self._after)
         self._items = (
-            TokenItemsEncoder(detokenizer_of(job, self._served), *given)
+            TokenItemsEncoder(detokenizer_of(job, self._served), *arguments)
             if self._batch.numbered
-            else ItemsEncoder(*given)
+            else ItemsEncoder(*arguments)
         )
         return self._items
 
     def final_frames(self, usage: Usage) -> bytes:
-        response = self._ended(usage)
+        response = self._final_response(usage)
         return self._items.event(f"response.{response['status']}", response=response)
 
     def body(self, choices: list[dict[str, Any]], usage: Usage) -> dict[str, Any]:
-        response = self._ended(usage)
+        response = self._final_response(usage)
         message = next((item for item in response["output"] if item["type"] == "message"), None)
         if message is not None and self._batch.top_logprobs is not None and self._job.logprobs is not None:
             logprobs = ChatLogprobsEncoder(self._served.tokenizer, self._job.logprobs, self._batch.top_logprobs)
@@ -105,10 +105,10 @@ class ResponsesEncoder(ResponseEncoder):
         fields = _error_fields(error)
         if error.code == "moved":  # it goes on at another gateway, so this event must not use up a number
             return event("error", **fields, sequence_number=max(0, self.last_event))
-        response = self._ended(usage) | failure(error.error, error.message)
+        response = self._final_response(usage) | failure(error.error, error.message)
         return items.start() + items.event("error", **fields) + items.event("response.failed", response=response)
 
-    def _ended(self, usage: Usage) -> dict[str, Any]:
+    def _final_response(self, usage: Usage) -> dict[str, Any]:
         response = {**self.running, "status": "completed", "output": self._items.output(), "usage": _usage(usage)}
         if self._items.cut_short:
             response |= {"status": "incomplete", "incomplete_details": {"reason": "max_output_tokens"}}
@@ -158,7 +158,7 @@ class ItemsEncoder(PartsEncoder):
         self._request = request
         self._running = running
         self._after = after
-        self._delta = b""  # the format of the last part's delta event; empty if it has none
+        self._delta_format = b""  # the format of the last part's delta event; empty if it has none
 
     @property
     def cut_short(self) -> bool:
@@ -170,7 +170,7 @@ class ItemsEncoder(PartsEncoder):
 
     def output(self) -> list[Item]:
         last = self._last_status
-        return [self._item(part, last if part is self.parts[-1] else "completed") for part in self.parts]
+        return [self._build_item(part, last if part is self.parts[-1] else "completed") for part in self.parts]
 
     def event(self, name: str, /, **fields: Any) -> bytes:
         self.sequence_number += 1
@@ -197,43 +197,45 @@ class ItemsEncoder(PartsEncoder):
         return b""
 
     def on_open(self, part: Part) -> bytes:
-        item = self._item(part, "in_progress")
-        place: dict[str, Any] = {"item_id": item["id"], "output_index": part.index}
+        item = self._build_item(part, "in_progress")
+        location: dict[str, Any] = {"item_id": item["id"], "output_index": part.index}
         content = self._content(item)
         empty: Item = {name: [] for name in ("content", "summary") if name in item}
         events = self.event("response.output_item.added", output_index=part.index, item=item | empty)
         name = "response.function_call_arguments"
         if content is not None:
-            of_part, name, index = _PART_EVENTS[content["type"]]
-            place[index] = 0
-            events += self.event(f"{of_part}.added", **place, part=content)
+            part_event, name, index_field = _PART_EVENTS[content["type"]]
+            location[index_field] = 0
+            events += self.event(f"{part_event}.added", **location, part=content)
         if part.kind == "text":
-            place["logprobs"] = []
-        head = event(f"{name}.delta", **place).removesuffix(b"}\n\n")
-        self._delta = b"" if item["type"] == "custom_tool_call" else head + b',"delta":%b,"sequence_number":%d}\n\n'
+            location["logprobs"] = []
+        head = event(f"{name}.delta", **location).removesuffix(b"}\n\n")
+        self._delta_format = (
+            b"" if item["type"] == "custom_tool_call" else head + b',"delta":%b,"sequence_number":%d}\n\n'
+        )
         return events
 
     def on_delta(self, part: Part, text: str) -> bytes:
-        if not self._delta:
+        if not self._delta_format:
             return b""
         number = self.sequence_number = self.sequence_number + 1
-        return self._delta % (encode(text), number) if number > self._after else b""
+        return self._delta_format % (encode(text), number) if number > self._after else b""
 
     def on_close(self, part: Part) -> bytes:
-        item = self._item(part, self._last_status if self.finished else "completed")
-        place: dict[str, Any] = {"item_id": item["id"], "output_index": part.index}
+        item = self._build_item(part, self._last_status if self.finished else "completed")
+        location: dict[str, Any] = {"item_id": item["id"], "output_index": part.index}
         if (content := self._content(item)) is not None:
-            of_part, of_text, index = _PART_EVENTS[content["type"]]
-            place[index] = 0
+            part_event, text_event, index_field = _PART_EVENTS[content["type"]]
+            location[index_field] = 0
             logprobs: dict[str, Any] = {"logprobs": []} if part.kind == "text" else {}
-            events = self.event(f"{of_text}.done", **place, text=content["text"], **logprobs)
-            events += self.event(f"{of_part}.done", **place, part=content)
+            events = self.event(f"{text_event}.done", **location, text=content["text"], **logprobs)
+            events += self.event(f"{part_event}.done", **location, part=content)
         elif item["type"] == "custom_tool_call":  # its input is known only once the arguments can be parsed
-            events = self.event("response.custom_tool_call_input.delta", **place, delta=item["input"])
-            events += self.event("response.custom_tool_call_input.done", **place, input=item["input"])
+            events = self.event("response.custom_tool_call_input.delta", **location, delta=item["input"])
+            events += self.event("response.custom_tool_call_input.done", **location, input=item["input"])
         else:
             call = {"name": item["name"], "arguments": item["arguments"]}
-            events = self.event("response.function_call_arguments.done", **place, **call)
+            events = self.event("response.function_call_arguments.done", **location, **call)
         return events + self.event("response.output_item.done", output_index=part.index, item=item)
 
     @staticmethod
@@ -242,7 +244,7 @@ class ItemsEncoder(PartsEncoder):
         parts = item.get("summary") or item.get("content")
         return parts[0] if parts else None
 
-    def _item(self, part: Part, status: str) -> Item:
+    def _build_item(self, part: Part, status: str) -> Item:
         text = part.text
         options = self._options
         item: Item
@@ -253,7 +255,7 @@ class ItemsEncoder(PartsEncoder):
             summary = [{"type": "summary_text", "text": text}] if options.summary else []
             item = {"type": "reasoning", "summary": summary, "content": [{"type": "reasoning_text", "text": text}]}
             if options.encrypted and text:
-                item["encrypted_content"] = packed(text)
+                item["encrypted_content"] = pack_reasoning(text)
         else:
             item = {"type": "function_call", "call_id": part.call_id, **part.key_field, "name": part.name}
             item |= options.calls.get(part.name, {})
@@ -264,16 +266,16 @@ class ItemsEncoder(PartsEncoder):
 class TokenItemsEncoder(ItemsEncoder):
     """Encodes token by token. `detokenizer` is a second one, because the stream's returns the text of whole batches."""
 
-    def __init__(self, detokenizer: Detokenizer, *given: Any) -> None:
-        super().__init__(*given)
+    def __init__(self, detokenizer: Detokenizer, *arguments: Any) -> None:
+        super().__init__(*arguments)
         self._detokenizer = detokenizer
         self._received: list[str] = []
 
     def tokens(self, ids: Sequence[int], text: str, event_id: bytes, comment: str) -> bytes:
         self._received.append(text)
-        one = super().tokens
+        encode_tokens = super().tokens
         feed = self._detokenizer.feed
-        return self.start() + b"".join([one((token,), feed((token,)), b"", "") for token in ids])
+        return self.start() + b"".join([encode_tokens((token,), feed((token,)), b"", "") for token in ids])
 
     def close(self, ids: Sequence[int], text: str, *, is_cut: bool) -> Awaitable[None] | None:
         return super().close(ids, self._trailing_text(text), is_cut=is_cut)

@@ -19,12 +19,12 @@ _CALL_TYPES = {"function": "function_call", "custom": "custom_tool_call"}
 _CUSTOM_PARAMETERS = {"type": "object", "properties": {"input": {"type": "string"}}, "required": ["input"]}
 
 
-def function_name(named: dict[str, Any], where: str) -> str:
+def function_name(function: dict[str, Any], path: str) -> str:
     """Return the name by which the model knows a tool, or the tool of a call. Raises ClientError."""
-    name = named.get("name")
-    namespace = named.get("namespace") or ""
+    name = function.get("name")
+    namespace = function.get("namespace") or ""
     if not name or not isinstance(name, str) or not isinstance(namespace, str):
-        raise invalid(f"{where}: name is required, and name and namespace must be strings", f"{where}.name")
+        raise invalid(f"{path}: name is required, and name and namespace must be strings", f"{path}.name")
     return f"{namespace}.{name}" if namespace else name
 
 
@@ -32,15 +32,15 @@ def chat_tools(tools: list[Tool]) -> tuple[list[Tool], dict[str, dict[str, str]]
     """Return the chat's tools, and `ResponseOptions.calls` for all but plain functions. Raises ClientError."""
     functions = {}
     calls = {}
-    for where, tool in _flattened(tools):
+    for path, tool in _flatten(tools):
         kind = tool.get("type")
         if not isinstance(kind, str) or kind in ("", "namespace"):
             raise invalid(
-                f"{where}: type must be function, custom or a hosted tool", f"{where}.type", code="unsupported_tool"
+                f"{path}: type must be function, custom or a hosted tool", f"{path}.type", code="unsupported_tool"
             )
         if _is_hosted(tool):
             continue
-        name = function_name(tool, where)
+        name = function_name(tool, path)
         functions[name] = {"type": "function", "function": {"name": name, **_definition(tool)}}
         if kind == "custom" or name != tool["name"]:
             names = {key: tool[key] for key in ("name", "namespace") if tool.get(key)}
@@ -50,32 +50,36 @@ def chat_tools(tools: list[Tool]) -> tuple[list[Tool], dict[str, dict[str, str]]
 
 def hosted_types(tools: list[Tool]) -> list[str]:
     """Return the types of the tools that `chat_tools` leaves out."""
-    return [tool["type"] for _, tool in _flattened(tools) if _is_hosted(tool)]
+    return [tool["type"] for _, tool in _flatten(tools) if _is_hosted(tool)]
 
 
 def _is_hosted(tool: Tool) -> bool:
     return isinstance(tool.get("type"), str) and tool["type"] not in (*_CALL_TYPES, "namespace")
 
 
-def _flattened(tools: list[Tool]) -> Iterator[tuple[str, Tool]]:
+def _flatten(tools: list[Tool]) -> Iterator[tuple[str, Tool]]:
     """Yield each tool, or each member of a namespace, with its place in the body."""
     for number, tool in enumerate(tools):
-        where = f"tools[{number}]"
+        path = f"tools[{number}]"
         if tool.get("type") != "namespace":
-            yield where, tool
+            yield path, tool
             continue
-        namespace = function_name(tool, where)
-        for index, member in enumerate(objects(tool.get("tools"), f"{where}.tools")):
-            yield f"{where}.tools[{index}]", {"type": "function", **member, "namespace": namespace}
+        namespace = function_name(tool, path)
+        for index, member in enumerate(objects(tool.get("tools"), f"{path}.tools")):
+            yield f"{path}.tools[{index}]", {"type": "function", **member, "namespace": namespace}
 
 
 def _definition(tool: Tool) -> dict[str, Any]:
     if tool["type"] == "function":
         return {key: tool[key] for key in ("description", "parameters", "strict") if tool.get(key) is not None}
     description = str(tool.get("description") or "")
-    form = tool.get("format")
-    if isinstance(form, dict) and form.get("type") == "grammar":  # it cannot be enforced inside the model's call format
-        description += f"\n\nThe input must match this {form.get('syntax')} grammar:\n{form.get('definition')}"
+    input_format = tool.get("format")
+    if (
+        isinstance(input_format, dict) and input_format.get("type") == "grammar"
+    ):  # it cannot be enforced inside the model's call format
+        description += (
+            f"\n\nThe input must match this {input_format.get('syntax')} grammar:\n{input_format.get('definition')}"
+        )
     return {"description": description.strip(), "parameters": _CUSTOM_PARAMETERS}
 
 
@@ -87,9 +91,9 @@ def chat_choice(
     `hosted` are the types of the tools that were left out.
     """
     if isinstance(choice, dict) and choice.get("type") == "allowed_tools":
-        where = "tool_choice.tools"
-        allowed = objects(choice.get("tools"), where)
-        names = {function_name(tool, where) for tool in allowed if not _is_hosted(tool)}
+        path = "tool_choice.tools"
+        allowed = objects(choice.get("tools"), path)
+        names = {function_name(tool, path) for tool in allowed if not _is_hosted(tool)}
         hosted = [tool["type"] for tool in allowed if _is_hosted(tool)]
         tools = [tool for tool in tools if tool["function"]["name"] in names]
         choice = "required" if choice.get("mode") == "required" else "auto"
@@ -98,8 +102,8 @@ def chat_choice(
     if choice in ("auto", "none", "required"):
         return choice, tools
     if isinstance(choice, dict) and choice.get("type") in ("function", "custom"):
-        named = choice["function"] if isinstance(choice.get("function"), dict) else choice  # as in a chat
-        return {"type": "function", "function": {"name": function_name(named, "tool_choice")}}, tools
+        function = choice["function"] if isinstance(choice.get("function"), dict) else choice  # as in a chat
+        return {"type": "function", "function": {"name": function_name(function, "tool_choice")}}, tools
     if isinstance(choice, dict) and _is_hosted(choice):
         raise forced_tool_error(choice["type"])
     raise invalid(
@@ -116,8 +120,8 @@ def custom_input(arguments: str) -> str:
     return text
 
 
-def objects(value: Any, where: str) -> list[dict[str, Any]]:
+def objects(value: Any, path: str) -> list[dict[str, Any]]:
     """Return `value` if it is a list of objects. Raises ClientError."""
-    if not isinstance(value, list) or not all(isinstance(one, dict) for one in value):
-        raise invalid(f"{where} must be a list of objects", where)
+    if not isinstance(value, list) or not all(isinstance(element, dict) for element in value):
+        raise invalid(f"{path} must be a list of objects", path)
     return value

@@ -36,65 +36,74 @@ async def render_truncated(
     output = min(chat.generation.max_new or USEFUL_ANSWER, context_length // 4)
     room = context_length - max(output + ANSWER_RESERVE, CONTEXT_RESERVE + 1)
     messages = chat.rendering["messages"]
-    cuts, sizes = await asyncio.to_thread(_cuts, chat.rendering)
+    cuts, sizes = await asyncio.to_thread(_find_cuts, chat.rendering)
     best: RequestBatch | None = None
-    low, high, at, estimates = 0, len(cuts), 0, ESTIMATES  # the first cut that fits is in low..high
+    low, high, index, estimates = 0, len(cuts), 0, ESTIMATES  # the first cut that fits is in low..high
     while low < high:
-        shorter = replace(chat, rendering={**chat.rendering, "messages": _after(messages, cuts[at])})
-        last = at == len(cuts) - 1
+        shorter = replace(chat, rendering={**chat.rendering, "messages": _cut_messages(messages, cuts[index])})
+        is_last_cut = index == len(cuts) - 1
         tokens = 0
         try:
-            batch = await render(shorter, sizes[at])
+            batch = await render(shorter, sizes[index])
             tokens = batch.answers[0].prompt_tokens
         except ClientError as error:
-            if last or error.code != "context_length_exceeded":
+            if is_last_cut or error.code != "context_length_exceeded":
                 raise
-        if last or 0 < tokens <= room:
+        if is_last_cut or 0 < tokens <= room:
             best = batch
-            high = at
+            high = index
             if tokens >= NEARLY_FULL * room:
                 break
         else:
-            low = at + 1
+            low = index + 1
         if tokens and estimates:
             estimates -= 1
-            at = bisect_left(sizes, -sizes[at] * room / tokens, key=lambda size: -size)
-            at = max(low, min(at, high - 1))
+            index = bisect_left(sizes, -sizes[index] * room / tokens, key=lambda size: -size)
+            index = max(low, min(index, high - 1))
         else:
-            at = (low + high) // 2
+            index = (low + high) // 2
     assert best is not None
     return best
 
 
-def _cuts(rendering: dict[str, Any]) -> tuple[list[int], list[int]]:
+def _find_cuts(rendering: dict[str, Any]) -> tuple[list[int], list[int]]:
     """Return the indexes at which the messages may be cut, from 0 on, and the bytes that each cut leaves."""
     messages: list[Message] = rendering["messages"]
-    called: dict[str, int] = {}
-    answered: dict[int, int] = {}  # for each message with calls, the index of their last output
-    for at, message in enumerate(messages):
-        called |= {call["id"]: at for call in message.get("tool_calls", ())}
-        if message.get("tool_call_id") in called:
-            answered[called[message["tool_call_id"]]] = at
-    weights = [0 if message["role"] == "system" else len(msgspec.json.encode(message)) + 1 for message in messages]
-    dropped = [0, *accumulate(weights)]
+    call_indexes: dict[str, int] = {}
+    output_indexes: dict[int, int] = {}  # for each message with calls, the index of their last output
+    for index, message in enumerate(messages):
+        call_indexes |= {call["id"]: index for call in message.get("tool_calls", ())}
+        if message.get("tool_call_id") in call_indexes:
+            output_indexes[call_indexes[message["tool_call_id"]]] = index
+    message_bytes = [
+        0 if message["role"] == "system" else len(msgspec.json.encode(message)) + 1 for message in messages
+    ]
+    dropped = [0, *accumulate(message_bytes)]
     total = len(msgspec.json.encode(rendering))
     cuts = [0]
     sizes = [total]
-    question, pending = 0, -1  # the size of the last user message; the index of the last output of an earlier call
-    for at, message in enumerate(messages):
+    user_bytes, last_output = (
+        0,
+        -1,
+    )  # the size of the last user message; the index of the last output of an earlier call
+    for index, message in enumerate(messages):
         if message["role"] == "user":
-            question = 0
-        size = total - dropped[at] + question
-        if message["role"] in ("user", "assistant") and at > pending and size < sizes[-1]:
-            cuts.append(at)
+            user_bytes = 0
+        size = total - dropped[index] + user_bytes
+        if message["role"] in ("user", "assistant") and index > last_output and size < sizes[-1]:
+            cuts.append(index)
             sizes.append(size)
         if message["role"] == "user":
-            question = weights[at]
-        pending = max(pending, answered.get(at, -1))
+            user_bytes = message_bytes[index]
+        last_output = max(last_output, output_indexes.get(index, -1))
     return cuts, sizes
 
 
-def _after(messages: list[Message], cut: int) -> list[Message]:
+def _cut_messages(messages: list[Message], cut: int) -> list[Message]:
     """Return the messages from `cut` on, after the earlier system messages and the user message of that turn."""
-    question = next((at for at in range(cut, -1, -1) if messages[at]["role"] == "user"), None)
-    return [one for at, one in enumerate(messages) if at >= cut or at == question or one["role"] == "system"]
+    user_index = next((index for index in range(cut, -1, -1) if messages[index]["role"] == "user"), None)
+    return [
+        message
+        for index, message in enumerate(messages)
+        if index >= cut or index == user_index or message["role"] == "system"
+    ]
