@@ -71,15 +71,15 @@ def etcds(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, LiveEt
 async def backend(request: pytest.FixtureRequest, etcds: dict[str, LiveEtcd]) -> AsyncIterator[Backend]:
     prefix = f"/t{next(_names)}/"
     if request.param == "memory":
-        made = Backend(MemoryStore(), prefix)
+        backend = Backend(MemoryStore(), prefix)
     else:
         etcd = etcds[request.param]
-        made = Backend(EtcdStore([etcd.endpoint]), prefix, etcd)
-    yield made
+        backend = Backend(EtcdStore([etcd.endpoint]), prefix, etcd)
+    yield backend
     with contextlib.suppress(StoreUnavailable):  # closed by the test
-        for lease in made.leases:
-            await made.store.revoke(lease)
-    await made.store.close()
+        for lease in backend.leases:
+            await backend.store.revoke(lease)
+    await backend.store.close()
 
 
 @pytest.fixture

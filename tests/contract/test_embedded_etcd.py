@@ -28,15 +28,15 @@ needs_etcd = pytest.mark.skipif(not BINARIES, reason="no etcd on this machine")
 @pytest.fixture
 async def folder(tmp_path: Path) -> AsyncIterator[Path]:
     """A directory over which no etcd runs afterwards."""
-    where = tmp_path / "etcd"
-    yield where
-    while (running := EmbeddedEtcd(where).running) is not None:
+    path = tmp_path / "etcd"
+    yield path
+    while (running := EmbeddedEtcd(path).running) is not None:
         os.kill(running.pid, signal.SIGKILL)
         await asyncio.sleep(0.05)
 
 
 @every_etcd
-async def test_it_starts_serves_stops_and_keeps_its_data_and_ports(binary: EtcdBinary, folder: Path) -> None:
+async def test_restart_keeps_data_and_ports(binary: EtcdBinary, folder: Path) -> None:
     etcd = EmbeddedEtcd(folder, binary=binary.path)
     first = await etcd.start()
     async with store_on(first.endpoint) as store:
@@ -53,24 +53,24 @@ async def test_it_starts_serves_stops_and_keeps_its_data_and_ports(binary: EtcdB
 
 
 @every_etcd
-async def test_what_was_acknowledged_survives_a_kill(binary: EtcdBinary, folder: Path) -> None:
+async def test_acknowledged_writes_survive_a_kill(binary: EtcdBinary, folder: Path) -> None:
     etcd = EmbeddedEtcd(folder, binary=binary.path)
     running = await etcd.start()
     async with store_on(running.endpoint) as store:
         for n in range(50):
             await store.put(f"k/{n}", b"")
         os.kill(running.pid, signal.SIGKILL)
-    again = await etcd.start()
-    async with store_on(again.endpoint) as store:
-        kept = len((await store.range("k/")).kvs)
+    restarted = await etcd.start()
+    async with store_on(restarted.endpoint) as store:
+        surviving_keys = len((await store.range("k/")).kvs)
     await etcd.stop()
     # the release's own fault, of which its warning tells: the one write that a kill meets half done
-    assert kept in ((49, 50) if binary.forgets else (50,))
+    assert surviving_keys in ((49, 50) if binary.forgets else (50,))
 
 
 @needs_etcd
 @needs_etcd
-async def test_the_port_for_clients_is_never_that_of_a_peer(folder: Path) -> None:
+async def test_client_port_differs_from_peer_port(folder: Path) -> None:
     """A member's own was chosen, and nobody listens there yet: it looks free."""
     (port,) = free_ports(1)
     folder.mkdir(parents=True, exist_ok=True)
@@ -84,29 +84,29 @@ async def test_the_port_for_clients_is_never_that_of_a_peer(folder: Path) -> Non
 
 
 async def test_starting_twice_at_once_gives_one_process(folder: Path) -> None:
-    both = [EmbeddedEtcd(folder) for _ in range(3)]
-    running = await asyncio.gather(*(each.start() for each in both))
-    assert len({each.pid for each in running}) == 1
-    assert sorted(each.attached for each in both) == [False, True, True]
-    assert await both[1].stop() and all(each.running is None for each in both)
+    starters = [EmbeddedEtcd(folder) for _ in range(3)]
+    running = await asyncio.gather(*(etcd.start() for etcd in starters))
+    assert len({etcd.pid for etcd in running}) == 1
+    assert sorted(etcd.attached for etcd in starters) == [False, True, True]
+    assert await starters[1].stop() and all(etcd.running is None for etcd in starters)
 
 
 @needs_etcd
-async def test_it_outlives_the_process_that_started_it_and_another_one_stops_it(folder: Path) -> None:
+async def test_etcd_outlives_its_starter(folder: Path) -> None:
     code = (
         "import asyncio, sys; from infctl.adapters.etcd_server import EmbeddedEtcd;"
         "asyncio.run(EmbeddedEtcd(sys.argv[1]).start())"
     )
     await asyncio.to_thread(subprocess.run, [sys.executable, "-c", code, str(folder)], check=True, timeout=90)
-    here = EmbeddedEtcd(folder)
-    running = here.running
+    etcd = EmbeddedEtcd(folder)
+    running = etcd.running
     assert running is not None and os.getsid(running.pid) == running.pid
-    assert (await here.start()) == running and here.attached
-    assert await here.stop() and here.running is None
+    assert (await etcd.start()) == running and etcd.attached
+    assert await etcd.stop() and etcd.running is None
 
 
 @needs_etcd
-async def test_without_its_pid_file_it_is_found_by_its_arguments(folder: Path) -> None:
+async def test_etcd_is_found_without_its_pid_file(folder: Path) -> None:
     etcd = EmbeddedEtcd(folder)
     running = await etcd.start()
     etcd.pid_path.unlink()
@@ -116,24 +116,24 @@ async def test_without_its_pid_file_it_is_found_by_its_arguments(folder: Path) -
     assert await EmbeddedEtcd(folder).stop()
 
 
-async def test_a_process_that_got_the_old_pid_is_never_signalled(folder: Path) -> None:
+async def test_reused_pid_is_not_signalled(folder: Path) -> None:
     folder.mkdir()
-    innocent = await asyncio.create_subprocess_exec(sys.executable, "-c", "import time; time.sleep(60)")
+    unrelated = await asyncio.create_subprocess_exec(sys.executable, "-c", "import time; time.sleep(60)")
     try:
-        ticks = start_ticks(innocent.pid)
+        ticks = start_ticks(unrelated.pid)
         assert ticks
         etcd = EmbeddedEtcd(folder)
-        stale = RunningEtcd(innocent.pid, ticks - 1, 1, 2, "3.5.1")
+        stale = RunningEtcd(unrelated.pid, ticks - 1, 1, 2, "3.5.1")
         etcd.pid_path.write_text(json.dumps(asdict(stale)))
         assert etcd.running is None and not await etcd.stop()
-        assert innocent.returncode is None and start_ticks(innocent.pid) == ticks
+        assert unrelated.returncode is None and start_ticks(unrelated.pid) == ticks
     finally:
-        innocent.kill()
-        await innocent.wait()
+        unrelated.kill()
+        await unrelated.wait()
 
 
 @needs_etcd
-async def test_a_frozen_member_is_killed_when_its_time_to_stop_is_over(folder: Path) -> None:
+async def test_stop_timeout_kills_a_frozen_member(folder: Path) -> None:
     etcd = EmbeddedEtcd(folder)
     running = await etcd.start()
     os.kill(running.pid, signal.SIGSTOP)
@@ -143,7 +143,7 @@ async def test_a_frozen_member_is_killed_when_its_time_to_stop_is_over(folder: P
 
 
 @needs_etcd
-async def test_a_start_that_fails_says_why_and_leaves_no_process(folder: Path) -> None:
+async def test_failed_start_reports_the_cause(folder: Path) -> None:
     (port,) = free_ports(1)
     etcd = EmbeddedEtcd(folder, port, peer_port=port)
     with pytest.raises(StartFailed, match="address already in use"):
@@ -152,7 +152,7 @@ async def test_a_start_that_fails_says_why_and_leaves_no_process(folder: Path) -
 
 
 @needs_etcd
-async def test_a_start_that_is_given_up_leaves_no_process(folder: Path) -> None:
+async def test_cancelled_start_leaves_no_process(folder: Path) -> None:
     etcd = EmbeddedEtcd(folder)
     starting = asyncio.create_task(etcd.start())
     await asyncio.sleep(0)  # it has spawned and waits to be ready
@@ -173,7 +173,7 @@ async def test_older_etcd_is_refused_on_newer_data(folder: Path) -> None:
     assert caught.value.reason == "EtcdDowngrade" and etcd.running is None
 
 
-def test_a_higher_patch_or_minor_is_welcome_and_a_lower_minor_is_not() -> None:
+def test_minor_downgrade_is_refused() -> None:
     binary = EtcdBinary(Path("etcd"), (3, 5, 1))
     for recorded in (None, "3.4.23", "3.5.0", "3.5.30"):
         check_upgrade(binary, recorded)
@@ -191,15 +191,13 @@ def _script(path: Path, version: str) -> str:
     return str(path)
 
 
-def test_etcd_is_looked_for_in_the_configuration_the_environment_path_the_wheel_and_beside_python(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_binary_search_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     configured = _script(tmp_path / "configured", "3.5.16")
-    named = _script(tmp_path / "named", "3.5.17")
+    from_env = _script(tmp_path / "named", "3.5.17")
     on_path = _script(tmp_path / "bin" / "etcd", "3.5.18")
     path = str(tmp_path / "bin")
-    assert find_etcd(configured, {"INFCTL_ETCD": named, "PATH": path}).version == (3, 5, 16)
-    assert find_etcd(None, {"INFCTL_ETCD": named, "PATH": path}).version == (3, 5, 17)
+    assert find_etcd(configured, {"INFCTL_ETCD": from_env, "PATH": path}).version == (3, 5, 16)
+    assert find_etcd(None, {"INFCTL_ETCD": from_env, "PATH": path}).version == (3, 5, 17)
     assert str(find_etcd(None, {"PATH": path}).path) == on_path
     wheel = Path(_script(tmp_path / "wheel", "3.5.1"))
     monkeypatch.setattr("infctl.adapters.etcd_binary.packaged_etcd", lambda: wheel)
@@ -226,12 +224,12 @@ def test_known_bad_releases_are_named(version: str, warnings: int) -> None:
     assert len(EtcdBinary(Path("etcd"), parsed).warnings) == warnings
 
 
-def test_the_output_of_something_else_is_refused() -> None:
+def test_unknown_version_output_is_refused() -> None:
     with pytest.raises(ConfigError):
         parse_version("vim 9")
 
 
-def _argv(version: tuple[int, int, int], members: int = 1, **more: bool) -> list[str]:
+def _argv(version: tuple[int, int, int], members: int = 1, **options: bool) -> list[str]:
     return command(
         EtcdBinary(Path("etcd"), version),
         name="a",
@@ -239,7 +237,7 @@ def _argv(version: tuple[int, int, int], members: int = 1, **more: bool) -> list
         client_url="http://127.0.0.1:1",
         peer_url="http://127.0.0.1:2",
         cluster={chr(97 + n): f"http://127.0.0.1:{n + 2}" for n in range(members)},
-        **more,
+        **options,
     )
 
 
@@ -252,11 +250,11 @@ def test_the_flags_follow_the_version() -> None:
     assert "--unsafe-no-fsync" not in _argv((3, 5, 1))
 
 
-def test_short_elections_are_only_for_a_member_that_is_alone() -> None:
+def test_only_a_single_member_has_short_elections() -> None:
     assert "--election-timeout" in _argv((3, 5, 1)) and "--election-timeout" not in _argv((3, 5, 1), 3)
 
 
-def test_a_pid_that_does_not_exist_or_is_a_zombie_is_not_alive() -> None:
+def test_zombie_or_missing_pid_is_not_alive() -> None:
     child = subprocess.Popen(["true"])
     deadline = time.monotonic() + 45
     while start_ticks(child.pid) is not None:

@@ -27,7 +27,7 @@ async def test_the_member_is_listed_and_no_alarm_is_on(binary: EtcdBinary, tmp_p
 
 
 @every_etcd
-async def test_a_full_database_refuses_puts_but_not_deletes_and_is_repaired_in_three_steps(
+async def test_full_database_allows_deletes_and_repair(
     binary: EtcdBinary, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("infctl.adapters.etcd_binary.QUOTA_BYTES", 4 << 20)

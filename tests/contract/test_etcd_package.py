@@ -31,8 +31,8 @@ def env(tmp_path, monkeypatch):
         (tmp_path / "bin" / os.path.basename(tool)).symlink_to(tool)
     (tmp_path / "apt/sources.list").write_text(f"deb [trusted=yes] copy:{tmp_path}/mirror bookworm main\n")
     (tmp_path / "apt.conf").write_text(f'Dir::Etc "{tmp_path}/apt"; APT::Architecture "amd64";\n')
-    named = {"PATH": "bin", "HOME": "home", "TMPDIR": "tmp", "APT_CONFIG": "apt.conf"}
-    return {name: str(tmp_path / path) for name, path in named.items()}
+    paths = {"PATH": "bin", "HOME": "home", "TMPDIR": "tmp", "APT_CONFIG": "apt.conf"}
+    return {name: str(tmp_path / path) for name, path in paths.items()}
 
 
 def publish(tmp_path, suite, version):
@@ -53,25 +53,25 @@ def publish(tmp_path, suite, version):
 
 @needs_apt
 @pytest.mark.parametrize(("suites", "version"), [({"trixie": "3.5.16"}, (3, 5, 16)), ({}, (3, 4, 23))])
-def test_etcd_comes_once_from_the_machines_mirror_preferring_the_next_release(env, tmp_path, suites, version):
+def test_newest_package_is_fetched_once(env, tmp_path, suites, version):
     for suite, offered in {"bookworm": "3.4.23", **suites}.items():
         publish(tmp_path, suite, offered)
-    found = find_etcd(None, env)
-    assert found.version == version and found.path.with_name("etcdctl").exists()
+    binary = find_etcd(None, env)
+    assert binary.version == version and binary.path.with_name("etcdctl").exists()
     assert os.listdir(tmp_path / "home/.cache/infctl") == [f"etcd-3.{version[1]}"]
     shutil.rmtree(tmp_path / "mirror")
-    assert find_etcd(None, env) == found
+    assert find_etcd(None, env) == binary
 
 
 @needs_apt
-def test_an_old_etcd_on_path_and_a_damaged_cache_are_passed_over(env, tmp_path):
+def test_old_binary_and_damaged_cache_are_skipped(env, tmp_path):
     publish(tmp_path, "trixie", "3.5.16")
     write_etcd(tmp_path / "bin/etcd", "3.3.25")
     damaged = tmp_path / "home/.cache/infctl/etcd-3.5/usr/bin/etcd"
     write_etcd(damaged, "3.5.16")
     damaged.write_bytes(b"")
-    found = find_etcd(None, env)
-    assert (found.path, found.version) == (damaged, (3, 5, 16))
+    binary = find_etcd(None, env)
+    assert (binary.path, binary.version) == (damaged, (3, 5, 16))
 
 
 @needs_apt

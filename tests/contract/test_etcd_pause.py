@@ -20,10 +20,10 @@ async def test_a_new_connection_outlasts_the_pause(binary: EtcdBinary, tmp_path:
     ):
         etcd.freeze()
         try:
-            asked = asyncio.create_task(reader.get("k", timeout=45))
-            written = asyncio.create_task(writer.put("k", b"", timeout=45))
+            reading = asyncio.create_task(reader.get("k", timeout=45))
+            writing = asyncio.create_task(writer.put("k", b"", timeout=45))
             await asyncio.sleep(3.0)
         finally:
             etcd.thaw()
-        assert await written > 0
-        await asked
+        assert await writing > 0
+        await reading

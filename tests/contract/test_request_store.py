@@ -101,26 +101,26 @@ async def test_batch_over_partitions(store, lease):
     listed = [(kv.key, kv.value, kv.mod_revision) for kv in (await store.range(KEYS.streams)).kvs]
     assert listed == [(key, values[key], result.revision_of(key)) for key in sorted(values)]
     failed = await store.txn([Compare.absent(min(values))], [], [Get(key) for key in values])
-    assert not failed.succeeded and [found[0].value for found in failed.gets] == list(values.values())
+    assert not failed.succeeded and [kvs[0].value for kvs in failed.gets] == list(values.values())
 
 
 async def test_keys_expire_singly_unless_renewed(store, lease):
     renewed, moved, expiring = (KEYS.response(f"@test/{name}") for name in "abc")
-    held = (await store.grant(3)).id
-    await store.txn([], [Put(renewed, b"x", held), Put(moved, b"x", held)])
+    renewed_lease = (await store.grant(3)).id
+    await store.txn([], [Put(renewed, b"x", renewed_lease), Put(moved, b"x", renewed_lease)])
     await store.txn([], [Put(moved, b"x", lease), Put(expiring, b"x", (await store.grant(3)).id)])
     await store.txn([], [Put(expiring, b"y", keep_lease=True)])
 
     async def renew_until_expired():
-        await store.keep_alive(held, timeout=10)
+        await store.keep_alive(renewed_lease, timeout=10)
         return await store.get(expiring) is None
 
     await until(renew_until_expired, 20, "the key expires", every=0.1)
     assert [kv.key for kv in (await store.range(KEYS.response("@test/"))).kvs] == [renewed, moved]
-    await store.revoke(held)
+    await store.revoke(renewed_lease)
     assert [kv.key for kv in (await store.range(KEYS.response("@test/"))).kvs] == [moved]
     with pytest.raises(LeaseLost):
-        await store.keep_alive(held)
+        await store.keep_alive(renewed_lease)
 
 
 async def test_watch_reports_changes(store, lease):

@@ -31,12 +31,12 @@ from tests.support.store.etcd import BINARIES, Reader
 pytestmark = pytest.mark.timeout(240)
 
 
-async def test_an_absent_key_is_none_even_where_later_keys_exist(backend: Backend) -> None:
+async def test_absent_key_is_none(backend: Backend) -> None:
     await backend.store.put(backend.key("z"), b"1")
     assert await backend.store.get(backend.key("a")) is None
 
 
-async def test_a_put_raises_the_revision_and_the_version_and_keeps_the_creation(backend: Backend) -> None:
+async def test_put_raises_revision_and_version(backend: Backend) -> None:
     key = backend.key("k")
     first = await backend.store.put(key, b"1")
     second = await backend.store.put(key, b"")
@@ -48,36 +48,36 @@ async def test_a_key_that_was_deleted_starts_anew(backend: Backend) -> None:
     key = backend.key("k")
     await backend.store.put(key, b"1")
     await backend.store.txn((), (Delete(key),))
-    again = await backend.store.put(key, b"2")
-    assert await backend.store.get(key) == KeyValue(key, b"2", again, again, 1)
+    recreated = await backend.store.put(key, b"2")
+    assert await backend.store.get(key) == KeyValue(key, b"2", recreated, recreated, 1)
 
 
 async def test_a_range_is_sorted_and_ends_with_its_prefix(backend: Backend) -> None:
     for name in ("a/2", "a/10", "a0", "a", "b/1", "a/ü"):
         await backend.store.put(backend.key(name), name.encode())
-    found = await backend.store.range(backend.key("a/"))
-    assert [kv.value.decode() for kv in found.kvs] == ["a/10", "a/2", "a/ü"]
-    assert found.revision == (await backend.store.get(backend.key("a/ü"))).mod_revision and not found.more
+    listing = await backend.store.range(backend.key("a/"))
+    assert [kv.value.decode() for kv in listing.kvs] == ["a/10", "a/2", "a/ü"]
+    assert listing.revision == (await backend.store.get(backend.key("a/ü"))).mod_revision and not listing.more
 
 
 async def test_a_limited_range_says_that_there_is_more(backend: Backend) -> None:
     for name in "abc":
         await backend.store.put(backend.key(name), b"v")
-    cut = await backend.store.range(backend.prefix, limit=2, keys_only=True)
-    assert [(kv.key[-1], kv.value) for kv in cut.kvs] == [("a", b""), ("b", b"")] and cut.more
+    limited = await backend.store.range(backend.prefix, limit=2, keys_only=True)
+    assert [(kv.key[-1], kv.value) for kv in limited.kvs] == [("a", b""), ("b", b"")] and limited.more
     assert not (await backend.store.range(backend.prefix, limit=3)).more
 
 
 async def test_a_range_at_an_old_revision_shows_what_was_there(backend: Backend) -> None:
-    a = backend.key("a")
-    b = backend.key("b")
-    before = await backend.store.put(a, b"old")
-    await backend.store.txn((), (Put(a, b"new"), Put(b, b"1")))
+    key_a = backend.key("a")
+    key_b = backend.key("b")
+    before = await backend.store.put(key_a, b"old")
+    await backend.store.txn((), (Put(key_a, b"new"), Put(key_b, b"1")))
     old = await backend.store.range(backend.prefix, revision=before)
-    assert [(kv.key, kv.value) for kv in old.kvs] == [(a, b"old")] and old.revision == before
+    assert [(kv.key, kv.value) for kv in old.kvs] == [(key_a, b"old")] and old.revision == before
 
 
-async def test_a_compacted_revision_is_definite_and_a_future_one_is_not(backend: Backend) -> None:
+async def test_range_at_compacted_and_future_revisions(backend: Backend) -> None:
     key = backend.key("k")
     old = await backend.store.put(key, b"1")
     new = await backend.store.put(key, b"2")
@@ -91,22 +91,22 @@ async def test_a_compacted_revision_is_definite_and_a_future_one_is_not(backend:
         await backend.store.range(key, revision=new + 1000, timeout=0.5)
 
 
-async def test_a_transaction_is_one_revision_and_its_gets_see_its_puts(backend: Backend) -> None:
-    a = backend.key("a")
-    b = backend.key("b")
-    c = backend.key("c")
-    await backend.store.put(c, b"gone")
+async def test_transaction_is_one_revision_and_reads_its_puts(backend: Backend) -> None:
+    key_a = backend.key("a")
+    key_b = backend.key("b")
+    key_c = backend.key("c")
+    await backend.store.put(key_c, b"gone")
     result = await backend.store.txn(
-        (Compare.absent(a), Compare.present(c)),
-        (Put(a, b"1"), Put(b, b"2"), Delete(c), Get(backend.prefix, prefix=True), Get(c), Get(b)),
-        (Get(a),),
+        (Compare.absent(key_a), Compare.present(key_c)),
+        (Put(key_a, b"1"), Put(key_b, b"2"), Delete(key_c), Get(backend.prefix, prefix=True), Get(key_c), Get(key_b)),
+        (Get(key_a),),
     )
     assert result.succeeded and result.deleted == 1
-    assert [[kv.value for kv in found] for found in result.gets] == [[b"1", b"2"], [], [b"2"]]
+    assert [[kv.value for kv in kvs] for kvs in result.gets] == [[b"1", b"2"], [], [b"2"]]
     assert {kv.mod_revision for kv in result.gets[0]} == {result.revision}
 
 
-async def test_a_refused_compare_runs_the_other_branch_and_leaves_the_revision(backend: Backend) -> None:
+async def test_failed_compare_runs_the_else_branch(backend: Backend) -> None:
     key = backend.key("k")
     revision = await backend.store.put(key, b"theirs")
     result = await backend.store.txn((Compare.unchanged(key, revision - 1),), (Put(key, b"mine"),), (Get(key),))
@@ -120,20 +120,22 @@ async def test_deleting_nothing_is_no_revision(backend: Backend) -> None:
     assert (result.deleted, result.revision) == (0, revision)
 
 
-async def test_a_single_delete_tells_how_many_keys_went(backend: Backend) -> None:
+async def test_delete_counts_its_keys(backend: Backend) -> None:
     for name in ("a", "b/1", "b/2", "c"):
         await backend.store.put(backend.key(name), b"")
     before = (await backend.store.status()).revision
-    one = await backend.store.txn((), (Delete(backend.key("a")),))
-    two = await backend.store.txn((), (Delete(backend.key("b/"), prefix=True),), (Put(backend.key("never"), b""),))
-    assert [(r.succeeded, r.deleted, r.revision - before, r.gets) for r in (one, two)] == [
+    single = await backend.store.txn((), (Delete(backend.key("a")),))
+    by_prefix = await backend.store.txn(
+        (), (Delete(backend.key("b/"), prefix=True),), (Put(backend.key("never"), b""),)
+    )
+    assert [(reply.succeeded, reply.deleted, reply.revision - before, reply.gets) for reply in (single, by_prefix)] == [
         (True, 1, 1, ()),
         (True, 2, 2, ()),
     ]
     assert [kv.key for kv in (await backend.store.range(backend.prefix)).kvs] == [backend.key("c")]
 
 
-async def test_only_one_of_many_swaps_of_the_same_revision_wins(backend: Backend) -> None:
+async def test_concurrent_compare_and_swap_loses_no_update(backend: Backend) -> None:
     key = backend.key("counter")
     await backend.store.put(key, b"0")
 
@@ -153,7 +155,7 @@ _ABSENT = {Target.VALUE: b"", Target.MOD: 0, Target.CREATE: 0, Target.VERSION: 0
 
 
 @pytest.mark.parametrize("target", Target)
-async def test_an_absent_key_compares_as_zero_and_as_no_value_at_all(backend: Backend, target: Target) -> None:
+async def test_compares_on_an_absent_key(backend: Backend, target: Target) -> None:
     key = backend.key("absent")
     await backend.store.put(backend.key("later"), b"x")
 
@@ -173,9 +175,9 @@ async def test_an_absent_key_compares_as_zero_and_as_no_value_at_all(backend: Ba
 async def test_a_prefix_compare_must_hold_for_every_key(backend: Backend) -> None:
     first = await backend.store.put(backend.key("p/1"), b"")
     nothing_new = Compare(backend.key("p/"), Target.MOD, Relation.LESS, first + 1, prefix=True)
-    nobody = Compare(backend.key("p/"), Target.CREATE, Relation.EQUAL, 0, prefix=True)
+    is_empty = Compare(backend.key("p/"), Target.CREATE, Relation.EQUAL, 0, prefix=True)
     assert (await backend.store.txn((nothing_new,), ())).succeeded
-    assert not (await backend.store.txn((nobody,), ())).succeeded
+    assert not (await backend.store.txn((is_empty,), ())).succeeded
     await backend.store.put(backend.key("p/2"), b"")
     assert not (await backend.store.txn((nothing_new,), ())).succeeded
 
@@ -192,7 +194,7 @@ async def test_a_prefix_compare_must_hold_for_every_key(backend: Backend) -> Non
         pytest.param([Put("x", b"." * 1_600_000)], id="too-large"),
     ],
 )
-async def test_a_request_that_can_never_work_is_not_an_outage(backend: Backend, then: list[Op]) -> None:
+async def test_invalid_request_is_not_an_outage(backend: Backend, then: list[Op]) -> None:
     with pytest.raises(StoreError) as caught:
         await backend.store.txn((), then)
     assert not isinstance(caught.value, StoreUnavailable) and caught.value.reason == "InvalidRequest"
@@ -206,7 +208,7 @@ async def test_128_operations_in_each_list_are_allowed(backend: Backend) -> None
     assert result.succeeded and len((await backend.store.range(backend.prefix)).kvs) == 128
 
 
-async def test_a_lease_that_does_not_exist_is_lost_for_sure(backend: Backend) -> None:
+async def test_unknown_lease_raises_lease_lost(backend: Backend) -> None:
     key = backend.key("k")
     with pytest.raises(LeaseLost):
         await backend.store.put(key, b"", lease=0x5EAD)
@@ -227,34 +229,34 @@ async def test_revoking_a_lease_deletes_its_keys_in_one_revision(backend: Backen
     reader = Reader(backend.store.watch(backend.prefix, start_revision=0))
     await reader.until_alive()
     await backend.store.revoke(lease.id)
-    await reader.until(lambda r: len(r.events) == 2)
-    assert {e.key for e in reader.events} == {backend.key("a"), backend.key("b")}
-    assert all(e.is_delete for e in reader.events) and len({e.mod_revision for e in reader.events}) == 1
+    await reader.until(lambda reader: len(reader.events) == 2)
+    assert {event.key for event in reader.events} == {backend.key("a"), backend.key("b")}
+    assert all(event.is_delete for event in reader.events) and len({event.mod_revision for event in reader.events}) == 1
     with pytest.raises(LeaseLost):
         await backend.store.keep_alive(lease.id, timeout=PATIENCE)
     await reader.close()
 
 
-async def test_a_lease_nobody_renews_expires_and_one_that_is_renewed_does_not(backend: Backend) -> None:
+async def test_lease_expires_unless_renewed(backend: Backend) -> None:
     started = time.monotonic()  # a busy machine may take long from here to the first look
     short = await backend.grant(5)
-    kept = await backend.grant(6)
-    await backend.store.put(backend.key("kept"), b"", lease=kept.id)
+    renewed = await backend.grant(6)
+    await backend.store.put(backend.key("kept"), b"", lease=renewed.id)
     written = await backend.store.put(backend.key("short"), b"", lease=short.id)
     reader = Reader(backend.store.watch(backend.prefix, start_revision=written + 1))
-    late = started + PATIENCE
-    while (not reader.events or time.monotonic() < started + 1.25 * kept.ttl_s) and time.monotonic() < late:
-        assert await backend.store.keep_alive(kept.id, timeout=PATIENCE) == kept.ttl_s
+    deadline = started + PATIENCE
+    while (not reader.events or time.monotonic() < started + 1.25 * renewed.ttl_s) and time.monotonic() < deadline:
+        assert await backend.store.keep_alive(renewed.id, timeout=PATIENCE) == renewed.ttl_s
         await asyncio.sleep(0.2)
-    assert [(e.key, e.is_delete) for e in reader.events] == [(backend.key("short"), True)]
+    assert [(event.key, event.is_delete) for event in reader.events] == [(backend.key("short"), True)]
     assert time.monotonic() - started >= 0.9 * short.ttl_s
     with pytest.raises(LeaseLost):
         await backend.store.keep_alive(short.id, timeout=PATIENCE)
-    assert (await backend.store.get(backend.key("kept"))).lease == kept.id
+    assert (await backend.store.get(backend.key("kept"))).lease == renewed.id
     await reader.close()
 
 
-async def test_a_put_moves_a_key_off_its_lease_unless_it_keeps_it(backend: Backend) -> None:
+async def test_put_detaches_the_lease_unless_keep_lease(backend: Backend) -> None:
     key = backend.key("k")
     lease = await backend.grant(30)
     await backend.store.put(key, b"1", lease=lease.id)
@@ -274,7 +276,7 @@ async def test_the_status_names_a_leader_and_the_revision(backend: Backend) -> N
 
 
 @pytest.mark.parametrize("backend", [f"etcd-{BINARIES[-1].version_text}"], indirect=True)
-async def test_a_child_started_while_calls_are_under_way_lives(backend: Backend) -> None:
+async def test_child_forked_during_calls_survives(backend: Backend) -> None:
     """Some are forked the old way (another user, no vfork). gRPC's own fork handlers killed one of 25 of them."""
 
     async def write() -> None:
@@ -284,9 +286,9 @@ async def test_a_child_started_while_calls_are_under_way_lives(backend: Backend)
 
     async with asyncio.TaskGroup() as group:
         writing = group.create_task(write())
-        ended = [
+        exit_codes = [
             await asyncio.wait_for((await asyncio.create_subprocess_exec("true", user=os.getuid())).wait(), 60)
             for _ in range(150)
         ]
         writing.cancel()
-    assert set(ended) == {0}
+    assert set(exit_codes) == {0}

@@ -29,25 +29,25 @@ def _random_ops(rng: random.Random, keys: list[str], leases: list[int]) -> list[
     ops: list[Op] = []
     for _ in range(rng.randrange(5)):
         key = rng.choice(keys)
-        whole = rng.random() < 0.2
+        is_prefix = rng.random() < 0.2
         match rng.randrange(5):
             case 0 | 1:
                 lease = rng.choice([0, 0, *leases])
                 keep = rng.random() < 0.2
                 ops.append(Put(key, rng.choice([b"", b"1", b"2"]), 0 if keep else lease, keep))
             case 2:
-                ops.append(Delete(key[:-1] if whole else key, whole))
+                ops.append(Delete(key[:-1] if is_prefix else key, is_prefix))
             case _:
-                ops.append(Get(key[:-1] if whole else key, whole, rng.randrange(3)))
+                ops.append(Get(key[:-1] if is_prefix else key, is_prefix, rng.randrange(3)))
     return ops
 
 
-def _normal(result: TxnResult, base: int, leases: list[int]) -> Any:
+def _normalise(result: TxnResult, base: int, leases: list[int]) -> Any:
     def kv(kv: KeyValue) -> Any:
         lease = leases.index(kv.lease) if kv.lease else None
         return kv.key, kv.value, kv.create_revision - base, kv.mod_revision - base, kv.version, lease
 
-    gets = [[kv(found) for found in get] for get in result.gets]
+    gets = [[kv(stored) for stored in get] for get in result.gets]
     return result.succeeded, result.revision - base, gets, result.deleted
 
 
@@ -65,28 +65,30 @@ async def test_random_transactions_mean_the_same_as_in_memory(backend: Backend) 
         seed = rng.random()
         answers = []
         for store, base, leases in sides:
-            mine = random.Random(seed)
+            step_rng = random.Random(seed)
             compares = []
-            for _ in range(mine.randrange(3)):
-                target = mine.choice(list(Target))
-                relation = mine.choice(list(Relation))
-                key = mine.choice(keys)
-                operand: int | bytes = mine.choice([0, 1, 2])
+            for _ in range(step_rng.randrange(3)):
+                target = step_rng.choice(list(Target))
+                relation = step_rng.choice(list(Relation))
+                key = step_rng.choice(keys)
+                operand: int | bytes = step_rng.choice([0, 1, 2])
                 if target in (Target.MOD, Target.CREATE):
-                    operand = base + mine.randrange(max(1, step))
+                    operand = base + step_rng.randrange(max(1, step))
                 elif target is Target.VALUE:
-                    operand = mine.choice([b"", b"1"])
+                    operand = step_rng.choice([b"", b"1"])
                 elif target is Target.LEASE:
-                    operand = mine.choice([0, *leases])
-                    relation = mine.choice([Relation.EQUAL, Relation.NOT_EQUAL])  # ids are not ordered alike
+                    operand = step_rng.choice([0, *leases])
+                    relation = step_rng.choice([Relation.EQUAL, Relation.NOT_EQUAL])  # ids are not ordered alike
                 compares.append(
                     Compare(key[:-1], target, relation, operand, True)
-                    if mine.random() < 0.2
+                    if step_rng.random() < 0.2
                     else Compare(key, target, relation, operand)
                 )
             try:
-                result = await store.txn(compares, _random_ops(mine, keys, leases), _random_ops(mine, keys, leases))
-                answers.append(_normal(result, base, leases))
+                result = await store.txn(
+                    compares, _random_ops(step_rng, keys, leases), _random_ops(step_rng, keys, leases)
+                )
+                answers.append(_normalise(result, base, leases))
             except StoreError as error:
                 answers.append(error.reason)
         assert answers[0] == answers[1], f"step {step}"

@@ -27,7 +27,7 @@ every_etcd = pytest.mark.parametrize("binary", BINARIES, ids=lambda binary: bina
 
 
 @pytest.fixture(scope="module")
-def ours(tmp_path_factory: pytest.TempPathFactory) -> Authority:
+def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
     authority = Authority(tmp_path_factory.mktemp("tls") / "ours")
     for name in ("server", "client"):
         authority.issue(name)
@@ -53,39 +53,51 @@ async def tls_store(endpoint: str, files: TlsFiles | None) -> AsyncIterator[Etcd
 
 
 @every_etcd
-async def test_calls_and_watches_work_over_mutual_tls(ours: Authority, binary: EtcdBinary, tmp_path: Path) -> None:
+async def test_calls_and_watches_work_over_mutual_tls(authority: Authority, binary: EtcdBinary, tmp_path: Path) -> None:
     async with (
-        tls_etcd(binary, tmp_path, ours, "server") as endpoint,
-        tls_store(f"https://{endpoint}", ours.files("client")) as store,
+        tls_etcd(binary, tmp_path, authority, "server") as endpoint,
+        tls_store(f"https://{endpoint}", authority.files("client")) as store,
     ):
         await answering(store)
         revision = await store.put("k", b"v")
         reader = Reader(store.watch("k", start_revision=revision))
         await reader.until_keys("k")
-        await reader.until(lambda r: r.count(Alive))
+        await reader.until(lambda reader: reader.count(Alive))
         lease = await store.grant(30)
         assert await store.keep_alive(lease.id, timeout=20) == lease.ttl_s
         await reader.close()
 
 
 @every_etcd
-async def test_each_way_in_which_tls_fails_is_named_with_what_to_do(
-    ours: Authority, foreign: Authority, binary: EtcdBinary, tmp_path: Path
+async def test_tls_failures_have_reasons_and_hints(
+    authority: Authority, foreign: Authority, binary: EtcdBinary, tmp_path: Path
 ) -> None:
-    client, theirs = ours.files("client"), foreign.files("client", ca=ours.folder / "ca.pem")
+    client, foreign_client = authority.files("client"), foreign.files("client", ca=authority.folder / "ca.pem")
     cases = [
         # server's certificate, our files, what it is called, in the message, in the hint
         ("old", client, "StoreCertificateExpired", "server has expired", "renew"),
-        ("server", ours.files("old"), "StoreCertificateExpired", "old.pem expired at 2020-01-02", "--trusted-ca-file"),
-        ("server", ours.files("client", ca=foreign.folder / "ca.pem"), "StoreUnknownCa", "untrusted CA", "CA file"),
-        ("server", theirs, "StoreClientCertificateRefused", "rejects our client", "--trusted-ca-file"),
-        ("server", ours.files(), "StoreClientCertificateRefused", "no client certificate", "--trusted-ca-file"),
+        (
+            "server",
+            authority.files("old"),
+            "StoreCertificateExpired",
+            "old.pem expired at 2020-01-02",
+            "--trusted-ca-file",
+        ),
+        (
+            "server",
+            authority.files("client", ca=foreign.folder / "ca.pem"),
+            "StoreUnknownCa",
+            "untrusted CA",
+            "CA file",
+        ),
+        ("server", foreign_client, "StoreClientCertificateRefused", "rejects our client", "--trusted-ca-file"),
+        ("server", authority.files(), "StoreClientCertificateRefused", "no client certificate", "--trusted-ca-file"),
         ("named", client, "StoreHostMismatch", "another host name", "subjectAltName"),
     ]
 
-    async def fails(number: int, server: str, files: TlsFiles, reason: str, message: str, hint: str) -> None:
+    async def check_failure(number: int, server: str, files: TlsFiles, reason: str, message: str, hint: str) -> None:
         async with (
-            tls_etcd(binary, tmp_path / str(number), ours, server) as endpoint,
+            tls_etcd(binary, tmp_path / str(number), authority, server) as endpoint,
             tls_store(endpoint, files) as store,
         ):
             for call in (store.get("k", timeout=20), store.put("k", b"", timeout=20), store.keep_alive(1, timeout=20)):
@@ -95,25 +107,26 @@ async def test_each_way_in_which_tls_fails_is_named_with_what_to_do(
                 assert message in caught.value.message and hint in caught.value.hint
             watch = store.watch("k", start_revision=0)
             async with asyncio.timeout(45):
-                told = await anext(watch)
-            assert isinstance(told, Interrupted) and message in told.reason
+                interruption = await anext(watch)
+            assert isinstance(interruption, Interrupted) and message in interruption.reason
             await watch.aclose()
 
-    async def right_name() -> None:
-        files = ours.files("client", server_name="etcd.example")
-        async with tls_etcd(binary, tmp_path / "name", ours, "named") as endpoint, tls_store(endpoint, files) as store:
+    async def check_server_name() -> None:
+        files = authority.files("client", server_name="etcd.example")
+        async with (
+            tls_etcd(binary, tmp_path / "name", authority, "named") as endpoint,
+            tls_store(endpoint, files) as store,
+        ):
             await answering(store)
 
     async with asyncio.timeout(200):
-        await asyncio.gather(*(fails(n, *case) for n, case in enumerate(cases)), right_name())
+        await asyncio.gather(*(check_failure(n, *case) for n, case in enumerate(cases)), check_server_name())
 
 
 @every_etcd
-async def test_tls_towards_a_plain_etcd_and_the_other_way_round_say_so(
-    ours: Authority, binary: EtcdBinary, tmp_path: Path
-) -> None:
-    async with tls_etcd(binary, tmp_path, ours, "server") as endpoint:
-        async with tls_store(endpoint, ours.files("client")) as store:
+async def test_tls_and_plain_mismatch_has_a_hint(authority: Authority, binary: EtcdBinary, tmp_path: Path) -> None:
+    async with tls_etcd(binary, tmp_path, authority, "server") as endpoint:
+        async with tls_store(endpoint, authority.files("client")) as store:
             await answering(store)
         async with tls_store(f"http://{endpoint}", None) as store:
             with pytest.raises(StoreUnavailable) as caught:
@@ -121,7 +134,7 @@ async def test_tls_towards_a_plain_etcd_and_the_other_way_round_say_so(
             assert "https://" in caught.value.hint
     async with (
         live_etcd(binary, tmp_path / "plain") as etcd,
-        tls_store(f"https://{etcd.endpoint}", ours.files("client")) as store,
+        tls_store(f"https://{etcd.endpoint}", authority.files("client")) as store,
     ):
         with pytest.raises(StoreUnavailable) as caught:
             await store.get("k", timeout=10)
@@ -129,19 +142,17 @@ async def test_tls_towards_a_plain_etcd_and_the_other_way_round_say_so(
 
 
 @every_etcd
-async def test_a_daemons_certificate_writes_only_what_its_role_allows(
-    ours: Authority, binary: EtcdBinary, tmp_path: Path
-) -> None:
+async def test_role_limits_a_daemons_certificate(authority: Authority, binary: EtcdBinary, tmp_path: Path) -> None:
     """The CN is the user: no password, no token that could expire."""
-    ours.issue("root-user", cn="root")
-    ours.issue("daemon", cn="node-n1")
-    ours.issue("nobody", cn="nobody")
-    root = ours.files("root-user")
-    async with tls_etcd(binary, tmp_path, ours, "server") as endpoint:
+    authority.issue("root-user", cn="root")
+    authority.issue("daemon", cn="node-n1")
+    authority.issue("nobody", cn="nobody")
+    root = authority.files("root-user")
+    async with tls_etcd(binary, tmp_path, authority, "server") as endpoint:
         async with tls_store(endpoint, root) as store:
             await answering(store)
             start = await store.put("/c/nodes/n2/lease", b"")
-        for words in (
+        for command in (
             "user add root --no-password",
             "user grant-role root root",
             "user add node-n1 --no-password",
@@ -151,19 +162,19 @@ async def test_a_daemons_certificate_writes_only_what_its_role_allows(
             "user grant-role node-n1 node-n1",
             "auth enable",
         ):
-            await asyncio.to_thread(etcdctl, endpoint, root, *words.split())
-        async with tls_store(endpoint, ours.files("daemon")) as store:
+            await asyncio.to_thread(etcdctl, endpoint, root, *command.split())
+        async with tls_store(endpoint, authority.files("daemon")) as store:
             lease = await store.grant(60)
-            mine = "/c/nodes/n1/lease"
-            await store.put(mine, b"", lease=lease.id)
-            held = Compare.held_by(mine, lease.id)
+            own_key = "/c/nodes/n1/lease"
+            await store.put(own_key, b"", lease=lease.id)
+            held = Compare.held_by(own_key, lease.id)
             assert (await store.txn((held,), (Put("/c/nodes/n1/status", b""),))).succeeded
             assert await store.keep_alive(lease.id, timeout=20) > 0 and (await store.range("/c/pools/")).kvs == ()
             reader = Reader(store.watch("/c/nodes/n1/", start_revision=start))
-            await reader.until(lambda r: len(r.events) == 2)
+            await reader.until(lambda reader: len(reader.events) == 2)
             for call in (
                 store.put("/c/nodes/n2/lease", b"stolen"),
-                store.txn((held,), (Put(mine, b""), Put("/c/pools/p", b""))),
+                store.txn((held,), (Put(own_key, b""), Put("/c/pools/p", b""))),
                 store.txn((), (Delete("/c/nodes/", prefix=True),)),
                 store.get("/c/secrets/a"),
                 store.range("/c/"),
@@ -174,13 +185,13 @@ async def test_a_daemons_certificate_writes_only_what_its_role_allows(
             for revision in (0, start):
                 refused = store.watch("/c/nodes/", start_revision=revision)
                 async with asyncio.timeout(45):
-                    told = await anext(refused)
-                assert isinstance(told, Interrupted) and "permission denied" in told.reason
+                    interruption = await anext(refused)
+                assert isinstance(interruption, Interrupted) and "permission denied" in interruption.reason
                 await refused.aclose()
-            assert [event.key for event in reader.events] == [mine, "/c/nodes/n1/status"]
+            assert [event.key for event in reader.events] == [own_key, "/c/nodes/n1/status"]
             await reader.close()
             await store.revoke(lease.id)
-        async with tls_store(endpoint, ours.files("nobody")) as store:
+        async with tls_store(endpoint, authority.files("nobody")) as store:
             with pytest.raises(StoreUnavailable) as caught:
                 await store.put("/c/nodes/n1/lease", b"")
             assert caught.value.reason == "StorePermissionDenied"
@@ -189,19 +200,19 @@ async def test_a_daemons_certificate_writes_only_what_its_role_allows(
             assert kv and kv.value == b"" and await store.get("/c/nodes/n1/lease") is None
 
 
-def test_the_dates_of_a_certificate_are_read(ours: Authority) -> None:
-    begins, ends = validity((ours.folder / "old.pem").read_text())
+def test_the_dates_of_a_certificate_are_read(authority: Authority) -> None:
+    begins, ends = validity((authority.folder / "old.pem").read_text())
     assert (begins, ends) == (datetime(2020, 1, 1, tzinfo=UTC), datetime(2020, 1, 2, tzinfo=UTC))
-    begins, ends = validity((ours.folder / "ca.pem").read_text())
+    begins, ends = validity((authority.folder / "ca.pem").read_text())
     assert begins <= datetime.now(UTC) < ends
-    assert own_fault(ours.files("client"), datetime.now(UTC)) == ""
-    assert "not valid before" in own_fault(ours.files("client"), datetime(2000, 1, 1, tzinfo=UTC))
+    assert own_fault(authority.files("client"), datetime.now(UTC)) == ""
+    assert "not valid before" in own_fault(authority.files("client"), datetime(2000, 1, 1, tzinfo=UTC))
 
 
 @pytest.mark.parametrize(
     "text", ["", "no certificate", "-----BEGIN CERTIFICATE-----\nMAA=\n-----END CERTIFICATE-----\n"]
 )
-def test_what_is_no_certificate_has_no_dates(text: str, tmp_path: Path) -> None:
+def test_invalid_certificate_has_no_dates(text: str, tmp_path: Path) -> None:
     with pytest.raises(ValueError, match=r"."):
         validity(text)
     (tmp_path / "bad.pem").write_text(text)

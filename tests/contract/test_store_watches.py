@@ -23,24 +23,26 @@ from tests.support.store.etcd import Reader, within
 pytestmark = pytest.mark.timeout(240)
 
 
-async def test_a_watch_delivers_from_its_start_revision_once_and_in_order(backend: Backend) -> None:
-    a = backend.key("a")
-    b = backend.key("b")
-    await backend.store.put(a, b"before")
-    start = await backend.store.put(a, b"1")
+async def test_watch_delivers_once_and_in_order(backend: Backend) -> None:
+    key_a = backend.key("a")
+    key_b = backend.key("b")
+    await backend.store.put(key_a, b"before")
+    start = await backend.store.put(key_a, b"1")
     reader = Reader(backend.store.watch(backend.prefix, start_revision=start))
-    await reader.until_keys(a)
+    await reader.until_keys(key_a)
     lease = await backend.grant(30)
     await backend.store.put(backend.prefix[:-1] + "0other", b"not ours")
-    both = (await backend.store.txn((), (Put(b, b"2", lease=lease.id), Delete(a)))).revision
-    await reader.until_keys(b, a)
-    got = [(e.key, e.value, e.mod_revision, e.create_revision, e.lease) for e in reader.events]
-    assert got == [
-        (a, b"1", start, start - 1, 0),
-        (b, b"2", both, both, lease.id),
-        (a, None, both, 0, 0),
+    txn_revision = (await backend.store.txn((), (Put(key_b, b"2", lease=lease.id), Delete(key_a)))).revision
+    await reader.until_keys(key_b, key_a)
+    received = [
+        (event.key, event.value, event.mod_revision, event.create_revision, event.lease) for event in reader.events
     ]
-    assert [i.revision for i in reader.items if isinstance(i, Events)] == [start, both]
+    assert received == [
+        (key_a, b"1", start, start - 1, 0),
+        (key_b, b"2", txn_revision, txn_revision, lease.id),
+        (key_a, None, txn_revision, 0, 0),
+    ]
+    assert [i.revision for i in reader.items if isinstance(i, Events)] == [start, txn_revision]
     await reader.close()
 
 
@@ -60,30 +62,30 @@ async def test_a_watch_may_start_in_the_future(backend: Backend) -> None:
     await asyncio.sleep(0.3)
     for value in (b"1", b"2", b"3", b"4"):
         await backend.store.put(backend.key("k"), value)
-    await reader.until(lambda r: len(r.events) >= 2)
-    assert [e.value for e in reader.events] == [b"3", b"4"]
+    await reader.until(lambda reader: len(reader.events) >= 2)
+    assert [event.value for event in reader.events] == [b"3", b"4"]
     await reader.close()
 
 
 @pytest.mark.parametrize("behind", [0, 3])
-async def test_a_watch_behind_a_compaction_gets_one_relist_and_then_events(backend: Backend, behind: int) -> None:
-    gone = backend.key("gone")
-    kept = backend.key("kept")
-    await backend.store.put(gone, b"1")
-    await backend.store.put(kept, b"1")
+async def test_compacted_watch_relists_once(backend: Backend, behind: int) -> None:
+    deleted_key = backend.key("gone")
+    live_key = backend.key("kept")
+    await backend.store.put(deleted_key, b"1")
+    await backend.store.put(live_key, b"1")
     for n in range(4):
-        await backend.store.put(kept, str(n).encode())
-    compacted = (await backend.store.txn((), (Delete(gone),))).revision
-    await backend.store.put(kept, b"last")
+        await backend.store.put(live_key, str(n).encode())
+    compacted = (await backend.store.txn((), (Delete(deleted_key),))).revision
+    await backend.store.put(live_key, b"last")
     await backend.store.compact(compacted)
     # a watch that starts at the compaction revision itself would miss the delete on old servers
     reader = Reader(backend.store.watch(backend.prefix, start_revision=compacted - behind))
-    await reader.until(lambda r: r.relists)
-    await backend.store.put(kept, b"after")
-    await reader.until_keys(kept)
+    await reader.until(lambda reader: reader.relists)
+    await backend.store.put(live_key, b"after")
+    await reader.until_keys(live_key)
     assert len(reader.relists) == 1
-    assert [(kv.key, kv.value) for kv in reader.relists[0].kvs] == [(kept, b"last")]
-    assert [e.value for e in reader.events] == [b"after"]
+    assert [(kv.key, kv.value) for kv in reader.relists[0].kvs] == [(live_key, b"last")]
+    assert [event.value for event in reader.events] == [b"after"]
     assert reader.events[0].mod_revision == reader.relists[0].revision + 1
     await reader.close()
 
@@ -100,31 +102,31 @@ async def test_a_watch_after_the_compaction_needs_no_relist(backend: Backend) ->
     await reader.close()
 
 
-async def test_an_idle_watch_says_that_it_is_alive(backend: Backend) -> None:
+async def test_idle_watch_yields_alive(backend: Backend) -> None:
     revision = await backend.store.put(backend.key("k"), b"")
     reader = Reader(backend.store.watch(backend.prefix, start_revision=revision + 1))
-    await reader.until(lambda r: r.count(Alive) >= 2, 8)
+    await reader.until(lambda reader: reader.count(Alive) >= 2, 8)
     assert all(isinstance(item, Alive) and item.revision >= revision for item in reader.items)
     await reader.close()
 
 
-async def test_a_reader_that_gives_up_waiting_loses_nothing(backend: Backend) -> None:
+async def test_cancelled_read_loses_no_event(backend: Backend) -> None:
     start = await backend.store.put(backend.key("0"), b"")
     watch = backend.store.watch(backend.prefix, start_revision=start)
-    got: list[str] = []
+    received: list[str] = []
     for n in range(1, 12):
         try:
             async with asyncio.timeout(0.02):
                 while True:
                     item = await anext(watch)
-                    got += [e.key for e in item.events] if isinstance(item, Events) else []
+                    received += [event.key for event in item.events] if isinstance(item, Events) else []
         except TimeoutError:
             await backend.store.put(backend.key(str(n)), b"")
     async with asyncio.timeout(45):
-        while len(got) < 12:
+        while len(received) < 12:
             item = await anext(watch)
-            got += [e.key for e in item.events] if isinstance(item, Events) else []
-    assert got == [backend.key(str(n)) for n in range(12)]
+            received += [event.key for event in item.events] if isinstance(item, Events) else []
+    assert received == [backend.key(str(n)) for n in range(12)]
     await watch.aclose()
 
 
@@ -146,7 +148,7 @@ async def test_closing_the_store_ends_its_watches_and_refuses_calls(backend: Bac
     await backend.store.close()
 
 
-async def test_cut_off_calls_end_in_time_and_a_watch_says_so_once(backend: Backend) -> None:
+async def test_outage_times_out_calls_and_interrupts_watches(backend: Backend) -> None:
     key = backend.key("k")
     lease = await backend.grant(60)
     start = await backend.store.put(key, b"before", lease=lease.id)
@@ -168,10 +170,10 @@ async def test_cut_off_calls_end_in_time_and_a_watch_says_so_once(backend: Backe
         await asyncio.sleep(0.5)
     finally:
         backend.heal()
-    again = await within(5, backend.store.put(key, b"after", lease=lease.id))
+    healed_revision = await within(5, backend.store.put(key, b"after", lease=lease.id))
     # what was sent into the cut may be applied late, before or behind it
-    await reader.until(lambda r: again in [e.mod_revision for e in r.events])
-    assert [e.value for e in reader.events if e.value != b"?"] == [b"before", b"after"]
+    await reader.until(lambda reader: healed_revision in [event.mod_revision for event in reader.events])
+    assert [event.value for event in reader.events if event.value != b"?"] == [b"before", b"after"]
     assert (reader.count(Interrupted), reader.count(Relist)) == (1, 0)
     assert await backend.store.keep_alive(lease.id, timeout=PATIENCE) > 0
     await reader.close()

@@ -53,8 +53,8 @@ class Kind:
     image: bool = False
 
     def __str__(self) -> str:
-        more = "-stateful" if self.stateful else "" if self.protected else "-unprotected"
-        return f"{self.surface}-{'stream' if self.stream else 'whole'}{more}{'-image' * self.image}"
+        suffix = "-stateful" if self.stateful else "" if self.protected else "-unprotected"
+        return f"{self.surface}-{'stream' if self.stream else 'whole'}{suffix}{'-image' * self.image}"
 
     @property
     def contract(self) -> str:
@@ -86,12 +86,12 @@ def cells(which: str) -> Iterator[Cell]:
     """Yield `all` cells, or `each` fault at each moment with the kinds in rotation, some with state or an image."""
     for row, fault in enumerate(Fault):
         for column, moment in enumerate(Moment):
-            every = kinds(moment)
+            candidates = kinds(moment)
             if which == "all":
-                stateful = (replace(kind, stateful=True) for kind in every if kind.protected)
-                yield from (Cell(fault, moment, kind) for kind in (*every, *stateful, WITH_IMAGE))
+                stateful = (replace(kind, stateful=True) for kind in candidates if kind.protected)
+                yield from (Cell(fault, moment, kind) for kind in (*candidates, *stateful, WITH_IMAGE))
                 continue
-            kind = every[(row + column) % len(every)]
+            kind = candidates[(row + column) % len(candidates)]
             # a stateful request waits longer on a slow worker, which may be compiling for it
             if kind.protected and (row + column // 2) % 2 == 0 and fault is not Fault.CRAWL:
                 kind = replace(kind, stateful=True)
@@ -109,13 +109,13 @@ class Order:
 
     def faults(self) -> list[dict[str, Any]]:
         """Return what to send to the engine. It holds the request until the fault strikes, however late that is."""
-        when = {key: self.fault[key] for key in ("call", "tokens", "after") if key in self.fault}
-        if not when:
+        trigger = {key: self.fault[key] for key in ("call", "tokens", "after") if key in self.fault}
+        if not trigger:
             return [self.fault]
-        return [{"kind": "hold", "at": when.get("tokens", 1)}, self.fault, {"kind": "hold", "at": 0, **when}]
+        return [{"kind": "hold", "at": trigger.get("tokens", 1)}, self.fault, {"kind": "hold", "at": 0, **trigger}]
 
 
-_WHAT: dict[Fault, dict[str, Any]] = {
+_INJECTIONS: dict[Fault, dict[str, Any]] = {
     Fault.KILL_RANK: {"kind": "die", "rank": 1},
     Fault.FREEZE_RANK: {"kind": "freeze", "rank": 1},
     Fault.KILL_GROUP: {"kind": "die", "rank": "main"},  # all others go with it
@@ -128,7 +128,7 @@ _WHAT: dict[Fault, dict[str, Any]] = {
     Fault.ERROR_AFTER: {"kind": "wire", "do": "abort_500"},
 }
 # from the arrival of the call; what keeps it from its first token lasts longer than these seconds
-_WHEN: dict[Moment, dict[str, Any]] = {
+_TRIGGERS: dict[Moment, dict[str, Any]] = {
     Moment.QUEUED: {"call": True, "after": 0.1},
     Moment.PREFILL: {"call": True, "after": 0.2},
     Moment.FIRST_TOKEN: {"call": True, "tokens": 1},
@@ -150,24 +150,26 @@ def orders(fault: Fault, moment: Moment) -> tuple[Order, ...]:
     * a wrong token that can be told from a right one is an id outside the vocabulary, or one that was sent and is taken
       back. Any other can only be noticed by the group's own canary.
     """
-    what = _WHAT[fault]
-    when = _WHEN[moment]
+    injection = _INJECTIONS[fault]
+    trigger = _TRIGGERS[moment]
     begun = moment in _BEGUN
     if fault in _FELT_LATER and moment is Moment.LAST_TOKEN:
-        when = {**when, "tokens": TOKENS - 2}
+        trigger = {**trigger, "tokens": TOKENS - 2}
     if fault is Fault.ERROR_BEFORE and begun:
-        return Order({**_WHAT[Fault.CUT], **when}), Order(_REFUSED, second=True)
+        return Order({**_INJECTIONS[Fault.CUT], **trigger}), Order(_REFUSED, second=True)
     if fault is Fault.ERROR_BEFORE and moment is Moment.QUEUED:
         return (Order(_REFUSED),)
-    if what["kind"] == "wire" and moment in (Moment.QUEUED, Moment.PREFILL):
-        when = {"call": True}  # a timer could fire after the first token
+    if injection["kind"] == "wire" and moment in (Moment.QUEUED, Moment.PREFILL):
+        trigger = {"call": True}  # a timer could fire after the first token
     if fault is Fault.ERROR_AFTER and not begun:
-        when = _WHEN[Moment.FIRST_TOKEN]
+        trigger = _TRIGGERS[Moment.FIRST_TOKEN]
     if fault is Fault.WRONG_TOKEN and begun:
-        what = {"kind": "wire", "do": "taken_back"}
+        injection = {"kind": "wire", "do": "taken_back"}
     if moment is Moment.MIGRATION:
-        return Order({**_WHAT[Fault.CUT], **_WHEN[Moment.MID_STREAM]}), Order({**what, **when}, second=True)
-    return (Order({**what, **when}),)
+        return Order({**_INJECTIONS[Fault.CUT], **_TRIGGERS[Moment.MID_STREAM]}), Order(
+            {**injection, **trigger}, second=True
+        )
+    return (Order({**injection, **trigger}),)
 
 
 class End(StrEnum):
@@ -186,7 +188,7 @@ class Promise:
     silence: float
 
 
-def sits_it_out(cell: Cell) -> bool:
+def stays_on_slow_worker(cell: Cell) -> bool:
     """Return whether the request stays on its slow worker, because it has tokens and cannot be replayed."""
     return cell.fault is Fault.CRAWL and cell.kind.contract == "none" and cell.moment in _BEGUN
 
@@ -195,7 +197,7 @@ def promised(cell: Cell) -> Promise:
     """Another worker is well, so an answer is whole, unless its client has seen a part that cannot be continued."""
     fault = cell.fault
     moment = cell.moment
-    if sits_it_out(cell):
+    if stays_on_slow_worker(cell):
         return Promise({End.WHOLE}, 1, silence=20.0)
     lost = cell.kind.contract == "none" and (moment in _BEGUN or fault is Fault.ERROR_AFTER)
     ends = {End.NOT_RECOVERABLE if lost else End.WHOLE}

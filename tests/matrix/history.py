@@ -28,9 +28,9 @@ _MOVED = re.compile(r"infctl migrated attempt=(\d+) at=(\d+)")
 
 def request(kind: Kind, *, long: bool) -> dict[str, Any]:
     """A repeatable answer of `TOKENS` tokens, to four tokens or to `LONG`."""
-    words = LONG if long else 4
-    ids = [7 + n % 200 for n in range(words)]
-    text = "worker " * words
+    length = LONG if long else 4
+    ids = [7 + n % 200 for n in range(length)]
+    text = "worker " * length
     sampling: dict[str, Any] = {"temperature": 0, "ignore_eos": True}
     if not kind.protected:
         sampling["watermark"] = {"enabled": True}
@@ -42,10 +42,10 @@ def request(kind: Kind, *, long: bool) -> dict[str, Any]:
         return {"input_ids": ids, "stream": kind.stream, "sampling_params": sampling, **budget}
     chat = kind.surface is Surface.CHAT
     content = [images.text(text), images.image(images.picture())] if kind.image else text
-    asked = {"messages": [{"role": "user", "content": content}]} if chat else {"prompt": ids}
-    more = {"stream_options": {"include_usage": True}} if kind.stream else {}
+    prompt = {"messages": [{"role": "user", "content": content}]} if chat else {"prompt": ids}
+    options = {"stream_options": {"include_usage": True}} if kind.stream else {}
     fixed = {"model": "tiny", "max_tokens": TOKENS, "return_token_ids": True, "stream": kind.stream}
-    return {**fixed, **sampling, **asked, **more}
+    return {**fixed, **sampling, **prompt, **options}
 
 
 @dataclass
@@ -86,24 +86,24 @@ class History(Seen):
             if ids[: len(self.ids)] != self.ids:
                 self.broken.append("ids were taken back")
             self.response_ids.add(meta["id"])
-            fresh = ids[len(self.ids) :]
+            new_ids = ids[len(self.ids) :]
             self.text = body["text"]
             self.finish = (meta["finish_reason"] or {}).get("type")
             self.usage = {"prompt_tokens": meta["prompt_tokens"], "completion_tokens": meta["completion_tokens"]}
         else:
             self.response_ids.add(body["id"])
-            fresh = []
+            new_ids = []
             for choice in body["choices"]:
-                told = choice.get("delta") or choice.get("message") or choice
-                fresh += choice.get("token_ids") or []
-                self.text += told.get("text") or told.get("content") or ""
+                content = choice.get("delta") or choice.get("message") or choice
+                new_ids += choice.get("token_ids") or []
+                self.text += content.get("text") or content.get("content") or ""
                 self.finish = choice["finish_reason"] or self.finish
             if usage := body.get("usage"):
                 self.recomputed = usage.pop("infctl", {}).get("recomputed_tokens", 0)
                 usage.pop("prompt_tokens_details")  # depends on earlier requests
                 self.usage = usage
-        if fresh:
-            self.ids += fresh
+        if new_ids:
+            self.ids += new_ids
             self.times.append(time.monotonic())
 
     @property

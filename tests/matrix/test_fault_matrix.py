@@ -24,7 +24,7 @@ from infctl.adapters.free_port import free_ports
 from infctl.store.codec import decode
 from infctl.store.records import Secret, StreamRecord
 from infctl_daemon.engine.sim.model import write_model
-from tests.matrix.cells import Cell, End, Fault, Kind, Moment, cells, orders, promised, sits_it_out
+from tests.matrix.cells import Cell, End, Fault, Kind, Moment, cells, orders, promised, stays_on_slow_worker
 from tests.matrix.history import LONG, History, ask
 from tests.support.clients.stream_client import Seen, body, until, watch
 from tests.support.clusters.cluster import Cluster, running
@@ -49,11 +49,11 @@ QUICK = {
     "health": {"hangSeconds": 15, "warmup": False},
 }
 CELLS = list(cells(os.environ.get("INFCTL_MATRIX", "each")))
-STANDS_STILL = (Fault.FREEZE_RANK, Fault.CRAWL)
+STALLING_FAULTS = (Fault.FREEZE_RANK, Fault.CRAWL)
 
 
 @dataclass
-class Field:
+class MatrixCluster:
     """The cluster, what each request answers when nothing breaks, and which groups were hurt."""
 
     cluster: Cluster
@@ -63,7 +63,7 @@ class Field:
     order: list[str] = field(default_factory=lambda: list(GROUPS))
 
     @classmethod
-    async def made(cls, cluster: Cluster, admin: dict[str, int]) -> Field:
+    async def create(cls, cluster: Cluster, admin: dict[str, int]) -> MatrixCluster:
         whole = {replace(cell.kind, stream=True) for cell in CELLS}
         expected = {}
         for stateful in (False, True):  # all long prompts at once would look like a stall
@@ -72,22 +72,22 @@ class Field:
             expected |= zip(undisturbed, answers, strict=True)
         return cls(cluster, admin, expected)
 
-    async def well(self, count: int) -> list[str]:
+    async def wait_until_ready(self, count: int) -> list[str]:
         """`count` groups that can take requests, the one that was hurt longest ago first."""
 
-        async def look() -> list[str] | None:
+        async def find_ready() -> list[str] | None:
             status: dict[str, Any] = await self.cluster.get(self.cluster.admin + "/v1/status")
-            found = []
+            groups = []
             for group in self.order:
                 endpoint = await self.cluster.endpoint(group)
                 if endpoint and endpoint.launch in status["routable"] and endpoint.state == "ready":
-                    found += [group] if endpoint.generation > self.above.get(group, 0) else []
-            return found[:count] if len(found) >= count else None
+                    groups += [group] if endpoint.generation > self.above.get(group, 0) else []
+            return groups[:count] if len(groups) >= count else None
 
-        found: list[str] = await until(look, 40, f"{count} groups are well", every=0.05)
+        groups: list[str] = await until(find_ready, 40, f"{count} groups are well", every=0.05)
         # a completed request closes a circuit that earlier cells have opened
-        await asyncio.gather(*(watch(self.cluster.url, body(tokens=1), group=group) for group in found))
-        return found
+        await asyncio.gather(*(watch(self.cluster.url, body(tokens=1), group=group) for group in groups))
+        return groups
 
     async def order_fault(self, group: str, fault: dict[str, Any], after: float = 0.0) -> None:
         await asyncio.sleep(after)
@@ -103,20 +103,20 @@ class Field:
         headers = {"authorization": f"Bearer {decode(Secret, kv.value).api_key}"}
         return aiohttp.ClientSession(endpoint.url, headers=headers, timeout=aiohttp.ClientTimeout(total=20))
 
-    async def busy(self, group: str) -> int:
+    async def count_requests(self, group: str) -> int:
         """Requests, by the engine's own count."""
         async with await self.engine(group) as http, http.get("/v1/loads") as answer:
             loads = (await answer.json())["loads"]
-        return sum(one["num_running_reqs"] + one["num_waiting_reqs"] for one in loads)
+        return sum(load["num_running_reqs"] + load["num_waiting_reqs"] for load in loads)
 
     async def occupy(self, group: str) -> asyncio.Task[None]:
         """The engine is busy with a long prompt of somebody else: what comes now waits in its queue."""
         http = await self.engine(group)
 
         async def fill() -> None:
-            asked = {"input_ids": [9] * LONG, "sampling_params": {"max_new_tokens": 1, "temperature": 0}}
+            request = {"input_ids": [9] * LONG, "sampling_params": {"max_new_tokens": 1, "temperature": 0}}
             with contextlib.suppress(aiohttp.ClientError):
-                async with http, http.post("/generate", json=asked) as answer:
+                async with http, http.post("/generate", json=request) as answer:
                     await answer.read()
 
         task = asyncio.create_task(fill())
@@ -125,101 +125,102 @@ class Field:
 
     async def record(self, history: History) -> StreamRecord:
         async def ended() -> StreamRecord | None:
-            found = await self.cluster.stream(history.stream)
-            return found if found is not None and found.state in ("COMPLETED", "FAILED", "CANCELLED") else None
+            record = await self.cluster.stream(history.stream)
+            return record if record is not None and record.state in ("COMPLETED", "FAILED", "CANCELLED") else None
 
         record: StreamRecord = await until(ended, 10, f"the record of {history.stream} has an end")
         return record
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def ground(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Field]:
+async def matrix(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[MatrixCluster]:
     admin = dict(zip(GROUPS, free_ports(len(GROUPS)), strict=True))
     own = {group: ("--sim-admin-port", str(port)) for group, port in admin.items()}
     pool = {"routing": "least-loaded"}  # the cells steer each replay to their second group by load
     write_model((folder := tmp_path_factory.mktemp("matrix")) / "model", vision=True)
     async with running(folder, GROUPS, sim=SIM, own=own, pool=pool, gateway=GATEWAY, **QUICK) as cluster:
-        yield await Field.made(cluster, admin)
+        yield await MatrixCluster.create(cluster, admin)
 
 
 @pytest.mark.parametrize("cell", CELLS, ids=str)
-async def test_the_answer_is_whole(ground: Field, cell: Cell) -> None:
-    cluster = ground.cluster
-    told = orders(cell.fault, cell.moment)
-    first, second, *rest = await ground.well(1 + len(told))
-    hurt = [first, second][: len(told)]
-    before = {group: await cluster.endpoint(group) for group in hurt}
-    mains = [(await cluster.tree(group))[0] for group in hurt]
+async def test_the_answer_is_whole(matrix: MatrixCluster, cell: Cell) -> None:
+    cluster = matrix.cluster
+    fault_orders = orders(cell.fault, cell.moment)
+    first, second, *rest = await matrix.wait_until_ready(1 + len(fault_orders))
+    targets = [first, second][: len(fault_orders)]
+    before = {group: await cluster.endpoint(group) for group in targets}
+    mains = [(await cluster.tree(group))[0] for group in targets]
     long = cell.moment in (Moment.PREFILL, Moment.MIGRATION)
     busy: list[asyncio.Task[Any]] = []
     try:
-        for order in told:
+        for order in fault_orders:
             for fault in order.faults():
-                await ground.order_fault(second if order.second else first, fault)
+                await matrix.order_fault(second if order.second else first, fault)
         if rest:  # where the stream goes first: the least loaded one
             load = Seen()
             busy.append(asyncio.create_task(watch(cluster.url, body(tokens=3000), load, group=rest[0])))
             await until(lambda: load.ids, 20, f"{rest[0]} is busy")
         if cell.moment is Moment.QUEUED:
-            busy.append(await ground.occupy(first))
-        if sits_it_out(cell):
-            busy.append(asyncio.create_task(ground.order_fault(first, {"kind": "clear"}, after=4.0)))
+            busy.append(await matrix.occupy(first))
+        if stays_on_slow_worker(cell):
+            busy.append(asyncio.create_task(matrix.order_fault(first, {"kind": "clear"}, after=4.0)))
         history = await ask(cluster.url, cell.kind, long=long, group=first)
     finally:
         for task in busy:
             task.cancel()
         await asyncio.gather(*busy, return_exceptions=True)
-        for group in hurt:  # what has not struck must not strike the next cell
+        for group in targets:  # what has not struck must not strike the next cell
             with contextlib.suppress(aiohttp.ClientError):
-                await ground.order_fault(group, {"kind": "clear"})
-        ground.order = [group for group in ground.order if group not in hurt] + hurt
-        if cell.fault in STANDS_STILL:  # its daemon ends it too, or finds it well again
+                await matrix.order_fault(group, {"kind": "clear"})
+        matrix.order = [group for group in matrix.order if group not in targets] + targets
+        if cell.fault in STALLING_FAULTS:  # its daemon ends it too, or finds it well again
             with contextlib.suppress(psutil.NoSuchProcess):
                 mains[-1].kill()
-        if cell.fault in (*STANDS_STILL, Fault.KILL_RANK, Fault.KILL_GROUP):
-            ended = before[hurt[-1]]
+        if cell.fault in (*STALLING_FAULTS, Fault.KILL_RANK, Fault.KILL_GROUP):
+            ended = before[targets[-1]]
             assert ended
-            ground.above[hurt[-1]] = ended.generation
-    await judge(ground, cell, history, ground.expected[replace(cell.kind, stream=True), long])
+            matrix.above[targets[-1]] = ended.generation
+    await check_guarantees(matrix, cell, history, matrix.expected[replace(cell.kind, stream=True), long])
 
 
-async def test_afterwards_nobody_has_anything_left(ground: Field) -> None:
+async def test_no_request_is_left_over(matrix: MatrixCluster) -> None:
     """Every attempt that was given up has reached its engine's end."""
 
     async def idle() -> bool:
-        status = await ground.cluster.get(ground.cluster.admin + "/v1/status")
-        return status["streams"] == 0 and not sum([await ground.busy(group) for group in GROUPS])
+        status = await matrix.cluster.get(matrix.cluster.admin + "/v1/status")
+        return status["streams"] == 0 and not sum([await matrix.count_requests(group) for group in GROUPS])
 
-    await ground.well(len(GROUPS))
+    await matrix.wait_until_ready(len(GROUPS))
     await until(idle, 10, "no stream, and nothing that runs or waits on any engine")
 
 
-async def judge(ground: Field, cell: Cell, history: History, expected: History) -> None:
+async def check_guarantees(matrix: MatrixCluster, cell: Cell, history: History, expected: History) -> None:
     """Fails with all that the client and the gateway have to say."""
     promise = promised(cell)
-    record = await ground.record(history)
-    wrong = list(history.broken)
-    if not (said := history.headers.get("x-infctl-recovery", "")).startswith(cell.kind.contract):
-        wrong.append(f"what was promised: {said}")
+    record = await matrix.record(history)
+    problems = list(history.broken)
+    if not (contract := history.headers.get("x-infctl-recovery", "")).startswith(cell.kind.contract):
+        problems.append(f"what was promised: {contract}")
     end = history.error["type"] if history.error else End.WHOLE
     if end not in promise.ends:
-        wrong.append(f"its end: {history.error or end}, not {' or '.join(promise.ends)}")
+        problems.append(f"its end: {history.error or end}, not {' or '.join(promise.ends)}")
     for name in ("ids", "text", "finish", "usage", "done") if end == End.WHOLE else ():
-        if (got := getattr(history, name)) != (wanted := getattr(expected, name)):
-            wrong.append(f"{name}: {got!r}, not {wanted!r}")
+        if (actual := getattr(history, name)) != (wanted := getattr(expected, name)):
+            problems.append(f"{name}: {actual!r}, not {wanted!r}")
     if end != End.WHOLE and (history.done or history.ids != expected.ids[: len(history.ids)]):
-        wrong.append(
+        problems.append(
             f"ids before the error: {history.ids!r}, not the beginning of {expected.ids!r}; done: {history.done}"
         )
     if len(history.response_ids) > 1:
-        wrong.append(f"answers by the names {history.response_ids}")
+        problems.append(f"answers by the names {history.response_ids}")
     if record.attempt < promise.attempts:
-        wrong.append(f"{record.attempt} attempts: the fault did not strike")
+        problems.append(f"{record.attempt} attempts: the fault did not strike")
     if cell.kind.stream and history.silence > promise.silence:
-        wrong.append(f"silent for {history.silence:.1f} s")
-    if wrong:
-        events = [e for e in await ground.cluster.events() if e.subject == f"stream/{history.stream}"]
-        told = "\n".join(f"  {e.at} {e.kind}: {e.message}" for e in events)
+        problems.append(f"silent for {history.silence:.1f} s")
+    if problems:
+        events = [e for e in await matrix.cluster.events() if e.subject == f"stream/{history.stream}"]
+        event_lines = "\n".join(f"  {e.at} {e.kind}: {e.message}" for e in events)
         pytest.fail(
-            f"{cell}\n" + "\n".join(wrong) + f"\nclient:\n{history.written()}\nevents:\n{told}\n{record}", pytrace=False
+            f"{cell}\n" + "\n".join(problems) + f"\nclient:\n{history.written()}\nevents:\n{event_lines}\n{record}",
+            pytrace=False,
         )

@@ -40,22 +40,22 @@ class Renewed:
         self.folder = authority.folder / "mine"
         self.folder.mkdir()
         for kind in KINDS:
-            words = {end: str(self.folder / f"{kind}.{end}") for end in ("cert", "key")}
-            words["ca"] = str(authority.folder / "ca.pem")
-            config = {"apiVersion": "infctl/v1", "kind": kind, "etcdTls": words}
+            paths = {suffix: str(self.folder / f"{kind}.{suffix}") for suffix in ("cert", "key")}
+            paths["ca"] = str(authority.folder / "ca.pem")
+            config = {"apiVersion": "infctl/v1", "kind": kind, "etcdTls": paths}
             (self.folder / f"{kind}.yaml").write_text(json.dumps(config))
 
     def give(self, name: str = "") -> None:
         """Others take the place of those that are there, each at once: `name`, or those of the process."""
-        for kind, own in KINDS.items():
-            for end, made in (("cert", "pem"), ("key", "key")):
-                shutil.copy(self._authority.folder / f"{name or own}.{made}", self.folder / "fresh")
-                os.replace(self.folder / "fresh", self.folder / f"{kind}.{end}")
+        for kind, user in KINDS.items():
+            for suffix, extension in (("cert", "pem"), ("key", "key")):
+                shutil.copy(self._authority.folder / f"{name or user}.{extension}", self.folder / "fresh")
+                os.replace(self.folder / "fresh", self.folder / f"{kind}.{suffix}")
 
-    def take(self) -> None:
+    def remove(self) -> None:
         for kind in KINDS:
-            for end in ("cert", "key"):
-                (self.folder / f"{kind}.{end}").unlink()
+            for suffix in ("cert", "key"):
+                (self.folder / f"{kind}.{suffix}").unlink()
 
 
 async def _enable_roles(endpoint: str, authority: Authority) -> None:
@@ -84,25 +84,25 @@ async def secured(folder: Path) -> AsyncIterator[tuple[Cluster, Renewed, dict[st
         try:
             await answering(cluster.store)
             await _enable_roles(endpoint, authority)
-            named = {"CA": files.ca, "CERT": files.cert, "KEY": files.key}
-            yield cluster, renewed, {f"INFCTL_ETCD_{name}": str(path) for name, path in named.items()}
+            paths = {"CA": files.ca, "CERT": files.cert, "KEY": files.key}
+            yield cluster, renewed, {f"INFCTL_ETCD_{name}": str(path) for name, path in paths.items()}
         finally:
             await cluster.close()
 
 
-async def test_certificates_that_expired_are_named_and_renewed_ones_need_no_restart(tmp_path: Path) -> None:
+async def test_expired_certificate_is_logged_and_reloaded(tmp_path: Path) -> None:
     async with secured(tmp_path) as (cluster, renewed, operator):
         renewed.give("expired")
         cluster.start_daemon()
         await cluster.start_gateway()
-        first = dict(cluster.processes)
+        processes = dict(cluster.processes)
         for name in ("noded", "gateway"):
             await until(
                 lambda name=name: "Config.cert expired at 2020-01-02" in cluster.log(name), 30, f"{name} says why"
             )
         cluster.env |= operator
         await cluster.apply_groups(("a",), tp=2, sim=())
-        renewed.take()
+        renewed.remove()
         await until(lambda: "cannot read a TLS file" in cluster.log("noded"), 30, "the daemon says what is missing")
         written = [kv.key for kv in (await cluster.store.range(cluster.keys.nodes)).kvs]
         assert written == [cluster.keys.node_notification("n1")], "only by the CLI"
@@ -110,18 +110,18 @@ async def test_certificates_that_expired_are_named_and_renewed_ones_need_no_rest
         await cluster.ready("a")
         seen = await watch(cluster.url, body(tokens=8))
         assert (len(seen.ids), seen.broken, seen.done) == (8, [], True)
-        assert [name for name in first if "StorePermissionDenied" in cluster.log(name)] == []
-        assert {name: p.poll() for name, p in first.items()} == {"noded": None, "gateway": None}
-        assert cluster.processes == first
+        assert [name for name in processes if "StorePermissionDenied" in cluster.log(name)] == []
+        assert {name: p.poll() for name, p in processes.items()} == {"noded": None, "gateway": None}
+        assert cluster.processes == processes
 
 
-async def test_files_that_cannot_work_end_the_start_with_a_word(tmp_path: Path) -> None:
+async def test_missing_tls_file_fails_the_start(tmp_path: Path) -> None:
     async with secured(tmp_path) as (cluster, renewed, _):
         for program, kind in (("infctl-noded", "NodeConfig"), ("infctl-gateway", "GatewayConfig")):
             config = renewed.folder / f"{kind}.yaml"
             command = [str(BIN / program), "--config", str(config), "--state-dir", str(tmp_path / "state")]
-            done = await asyncio.to_thread(
+            process = await asyncio.to_thread(
                 subprocess.run, command, env=cluster.env, capture_output=True, text=True, timeout=60
             )
-            assert done.returncode == 2
-            assert f"TLS for etcd (etcdTls in {config}): {renewed.folder}/{kind}.cert: No such file" in done.stderr
+            assert process.returncode == 2
+            assert f"TLS for etcd (etcdTls in {config}): {renewed.folder}/{kind}.cert: No such file" in process.stderr

@@ -32,14 +32,14 @@ async def test_the_dead_endpoint_leaves_a_full_database(
         await store.put(KEYS.node_lease("n1"), encode(NodeLease(node="n1", boot_id="b", incarnation="i")), lease=lease)
         claims = GroupTransactions(store, KEYS, "n1", SpareLease(store))
         spec = GroupSpec(name="a", pool="p", node="n1", model_path="/m", max_running=1, max_queued=1)
-        mine = await claims.claim_launch(spec, 0, lease)
-        assert isinstance(mine, Registration)
+        registration = await claims.claim_launch(spec, 0, lease)
+        assert isinstance(registration, Registration)
         endpoint = EndpointRecord(
             group="a",
             pool="p",
             node="n1",
-            generation=mine.generation,
-            launch=mine.launch,
+            generation=registration.generation,
+            launch=registration.launch,
             url="http://127.0.0.1:1",
             model="m",
             revision="r",
@@ -50,11 +50,13 @@ async def test_the_dead_endpoint_leaves_a_full_database(
             max_running=1,
             max_queued=1,
         )
-        assert await claims.publish(endpoint, Secret(launch=mine.launch, api_key="k"), lease) is None
+        assert await claims.publish(endpoint, Secret(launch=registration.launch, api_key="k"), lease) is None
         await fill(store, "filler/")
         member = store.endpoint
 
-        notice = FaultNotice(fault_id="f1", group="a", launch=mine.launch, generation=1, reason="process-exited")
+        notice = FaultNotice(
+            fault_id="f1", group="a", launch=registration.launch, generation=1, reason="process-exited"
+        )
         assert await claims.write_fault(notice)
         assert await store.get(KEYS.endpoint("a")) is None
         assert await store.get(KEYS.secret("a")) is None

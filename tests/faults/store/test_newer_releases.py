@@ -23,7 +23,7 @@ async def doctor(cluster):
     return {check["check"]: check for check in json.loads((await cluster.cli("doctor", "-o", "json"))[1])["checks"]}
 
 
-async def test_streams_are_served_and_the_cli_works_without_root_calls(tmp_path):
+async def test_cluster_works_without_root_calls(tmp_path):
     async with live_etcd(BINARIES[0], tmp_path / "etcd") as etcd, strict_etcd(etcd.endpoint) as proxy:
         cluster = Cluster(tmp_path, proxy, False)
         try:
@@ -50,7 +50,7 @@ async def test_streams_are_served_and_the_cli_works_without_root_calls(tmp_path)
 
 
 @pytest.mark.parametrize("binary", BINARIES, ids=lambda binary: str(binary.version))
-async def test_the_quota_guard_works_when_status_and_compaction_are_refused(tmp_path, monkeypatch, binary):
+async def test_quota_guard_works_without_root_calls(tmp_path, monkeypatch, binary):
     monkeypatch.setattr(compaction, "HISTORY", 0.0)
     async with (
         live_etcd(binary, tmp_path) as etcd,
@@ -63,11 +63,11 @@ async def test_the_quota_guard_works_when_status_and_compaction_are_refused(tmp_
         assert compactor.compacts and guard.has_room("amy")
         await store.put("/large", b"x" * 1_000_000)
 
-        async def full():
+        async def is_full():
             await guard.check()
             return not guard.has_room("amy")
 
-        await until(full, 30, "the guard sees the size")
+        await until(is_full, 30, "the guard sees the size")
         assert proxy.refused["Compact"] == 1 and not compactor.compacts
 
 
@@ -78,10 +78,10 @@ async def test_no_lease_collects_all_streams(tmp_path):
         tasks = [asyncio.create_task(watch(cluster.url, body(tokens=500), Seen(), timeout=200)) for _ in range(count)]
 
         async def largest_lease(prefix, keys):
-            async def written():
+            async def is_written():
                 return len((await cluster.store.range(prefix, keys_only=True)).kvs) >= keys
 
-            await until(written, 60, "every record is written")
+            await until(is_written, 60, "every record is written")
             return max(Counter(kv.lease for kv in (await cluster.store.range(prefix, keys_only=True)).kvs).values())
 
         try:

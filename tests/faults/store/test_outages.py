@@ -47,9 +47,7 @@ async def pids(cluster: Cluster, group: str) -> set[int]:
 
 
 @pytest.mark.parametrize(("seconds", "rate"), [(15.0, 5.0), pytest.param(60.0, 50.0, marks=pytest.mark.long)])
-async def test_etcd_frozen_with_live_traffic_no_restart_no_fenced_frame(
-    tmp_path: Path, seconds: float, rate: float
-) -> None:
+async def test_frozen_etcd_restarts_and_fences_nothing(tmp_path: Path, seconds: float, rate: float) -> None:
     """Every lease of the daemon runs out; meanwhile it is killed and comes back, a rank dies, and a drain is under way.
 
     No client notices any of it.
@@ -57,7 +55,7 @@ async def test_etcd_frozen_with_live_traffic_no_restart_no_fenced_frame(
     names = ("a", "b", "c", "d")
     async with running(tmp_path, names, tp=1, sim=STEADY, **QUICK) as cluster:
         before = {e.group: e for e in await cluster.ready(*names)}
-        engines = {g: cluster.footprint(g) for g in before}
+        engines = {group: cluster.footprint(group) for group in before}
         rank = await cluster.rank("a", 0)
         async with traffic(cluster.url, rate) as load:
             tokens = int(seconds / 0.05)  # so they still run at the thaw
@@ -67,9 +65,9 @@ async def test_etcd_frozen_with_live_traffic_no_restart_no_fenced_frame(
             await until(lambda: all(len(s.ids) > 20 for s, _ in [*doomed, *safe, drained]), 20, "all long streams run")
             code, out, err = await cluster.cli("drain", "group/c", "--no-wait", "--yes")
             assert code == 0, out + err
-            await until(lambda: _state(cluster, "c", "draining"), 10, "group c is being drained")
+            await until(lambda: _has_endpoint_state(cluster, "c", "draining"), 10, "group c is being drained")
             await cluster.gateway_caught_up()
-            dispatched = await _dispatched(cluster, before["c"].launch)
+            dispatched = await _count_dispatched(cluster, before["c"].launch)
             cluster.etcd.freeze()
             try:
                 await asyncio.sleep(seconds / 6)
@@ -87,19 +85,21 @@ async def test_etcd_frozen_with_live_traffic_no_restart_no_fenced_frame(
                 await task
             again = {e.group: e for e in await cluster.ready("a", "b", "d")}
 
-            async def raised() -> bool:
+            async def has_new_generations() -> bool:
                 for group in again:
-                    found = await cluster.endpoint(group)
-                    if found is None or found.generation <= before[group].generation:
+                    record = await cluster.endpoint(group)
+                    if record is None or record.generation <= before[group].generation:
                         return False
-                    again[group] = found
+                    again[group] = record
                 return True
 
-            await until(raised, 20, "the endpoints are back under a higher generation")
+            await until(has_new_generations, 20, "the endpoints are back under a higher generation")
             await cluster.ready("a", "b", "d")
-            await until(lambda: _held(cluster, "c", "drained"), 30, "the drain came to its end")
+            await until(lambda: _has_hold_state(cluster, "c", "drained"), 30, "the drain came to its end")
             await cluster.nothing_left(engines["c"])
-            assert await _dispatched(cluster, before["c"].launch) == dispatched, "what is drained got a new request"
+            assert await _count_dispatched(cluster, before["c"].launch) == dispatched, (
+                "what is drained got a new request"
+            )
             served = load.served
             await until(lambda: load.served > served + 2 * rate, 20, "traffic goes on")
         assert load.failures == [] and load.served == load.sent > seconds * rate
@@ -115,32 +115,34 @@ async def test_etcd_frozen_with_live_traffic_no_restart_no_fenced_frame(
             assert cluster.footprint(group).idents == engines[group].idents, "a healthy engine was restarted"
         status = await cluster.get(cluster.admin + "/v1/status")
         assert not [name for name in status["counters"] if name.startswith("dropped")], "a frame was fenced"
-        told = {f.launch: f.reason for f in await cluster.faults()}
-        assert told == {before["a"].launch: "process-exited", before["c"].launch: "drained"}
+        reasons = {f.launch: f.reason for f in await cluster.faults()}
+        assert reasons == {before["a"].launch: "process-exited", before["c"].launch: "drained"}
         for seen in (*(s for s, _ in safe), drained[0]):
             record = await cluster.stream(seen.stream)
             assert record is not None and record.state == "COMPLETED" and record.migrations == 0
         await cluster.nothing_left(engines["a"])
-        left = (engines["b"], engines["d"], cluster.footprint("a"))
-    assert not [one for one in left if one.living or one.in_shm], "an engine outlived its cluster"
+        footprints = (engines["b"], engines["d"], cluster.footprint("a"))
+    assert not [footprint for footprint in footprints if footprint.living or footprint.in_shm], (
+        "an engine outlived its cluster"
+    )
 
 
-async def _state(cluster: Cluster, group: str, state: str) -> bool:
-    found = await cluster.endpoint(group)
-    return found is not None and found.state == state
+async def _has_endpoint_state(cluster: Cluster, group: str, state: str) -> bool:
+    record = await cluster.endpoint(group)
+    return record is not None and record.state == state
 
 
-async def _held(cluster: Cluster, group: str, state: str) -> bool:
-    found = await cluster.one(cluster.keys.group_hold(group), Hold)
-    return found is not None and found.state == state
+async def _has_hold_state(cluster: Cluster, group: str, state: str) -> bool:
+    record = await cluster.one(cluster.keys.group_hold(group), Hold)
+    return record is not None and record.state == state
 
 
-async def _dispatched(cluster: Cluster, launch: str) -> object:
+async def _count_dispatched(cluster: Cluster, launch: str) -> object:
     launches: dict[str, Any] = await cluster.get(cluster.admin + "/v1/launches")
     return launches[launch]["dispatched"]
 
 
-async def test_publish_times_out_rank_dies_late_publish_applies_refused(tmp_path: Path) -> None:
+async def test_late_publish_of_a_dead_launch_is_refused(tmp_path: Path) -> None:
     """The write that nobody waits for any more reaches the store after the notice of its launch's end."""
     async with (
         live_etcd(BINARIES[0], tmp_path / "etcd") as etcd,
@@ -169,8 +171,8 @@ async def test_publish_times_out_rank_dies_late_publish_applies_refused(tmp_path
 
             await proxy.deliver()
             await until(lambda: b"fault_id" in proxy.answer, 10, "the store ran the late publish and read back why not")
-            found = await cluster.endpoint()
-            assert found is None or found.launch != first.launch, "a dead launch was published"
+            record = await cluster.endpoint()
+            assert record is None or record.launch != first.launch, "a dead launch was published"
             second = await cluster.ready(not_launch=first.launch)
             assert second.generation > first.generation
         finally:
@@ -188,7 +190,7 @@ async def test_nospace_the_dead_endpoint_still_leaves(tmp_path: Path, monkeypatc
             seen, task = stream(cluster, 1, 100, "a")
             await until(lambda: len(seen.ids) > 20, 20, "the stream runs")
             rank.kill()
-            await until(lambda: _gone(cluster, "a"), 10, "the endpoint of the dead launch left the full store")
+            await until(lambda: _is_withdrawn(cluster, "a"), 10, "the endpoint of the dead launch left the full store")
             await task
             status = await cluster.get(cluster.admin + "/v1/status")
             assert status["routable"] == [other.launch]
@@ -209,20 +211,20 @@ async def test_nospace_the_dead_endpoint_still_leaves(tmp_path: Path, monkeypatc
         assert fresh.error is None and len(fresh.ids) == 5
 
 
-async def _gone(cluster: Cluster, group: str) -> bool:
+async def _is_withdrawn(cluster: Cluster, group: str) -> bool:
     return await cluster.endpoint(group) is None
 
 
-def _shouts(cluster: Cluster, process: str) -> bool:
-    return any("revision" in x and '"level": "error"' in x for x in cluster.log(process).splitlines())
+def _has_logged_restore(cluster: Cluster, process: str) -> bool:
+    return any("revision" in line and '"level": "error"' in line for line in cluster.log(process).splitlines())
 
 
-async def _told(cluster: Cluster) -> dict[str, str] | None:
-    told = {e.actor: e.message for e in await cluster.events("store.replaced")}
-    return told if len(told) == 2 else None
+async def _read_restore_events(cluster: Cluster) -> dict[str, str] | None:
+    messages = {e.actor: e.message for e in await cluster.events("store.replaced")}
+    return messages if len(messages) == 2 else None
 
 
-async def test_database_restored_from_a_backup_hold_and_shout(tmp_path: Path) -> None:
+async def test_restored_database_is_reported_and_not_trusted(tmp_path: Path) -> None:
     """An older state of the same cluster, which soon grows past what we knew: nobody believes it, nothing restarts."""
     async with running(tmp_path, ("a", "b"), sim=STEADY, **QUICK) as cluster:
         data = tmp_path / "etcd" / "data"
@@ -232,8 +234,8 @@ async def test_database_restored_from_a_backup_hold_and_shout(tmp_path: Path) ->
         cluster.etcd.thaw()
         (await cluster.rank("b", 1)).kill()
         (new_b,) = await cluster.ready("b", above=old_b.generation)
-        engines = {g: await pids(cluster, g) for g in ("a", "b")}
-        known = (await cluster.store.status()).revision
+        engines = {group: await pids(cluster, group) for group in ("a", "b")}
+        known_revision = (await cluster.store.status()).revision
         async with traffic(cluster.url, 5.0) as load:
             seen, task = stream(cluster, 1, 300, "a")
             await until(lambda: len(seen.ids) > 20, 20, "the stream runs")
@@ -241,27 +243,37 @@ async def test_database_restored_from_a_backup_hold_and_shout(tmp_path: Path) ->
             shutil.rmtree(data)
             shutil.copytree(tmp_path / "backup", data)
             await cluster.etcd.start()
-            await until(lambda: _shouts(cluster, "noded") and _shouts(cluster, "gateway"), 15, "both say so")
+            await until(
+                lambda: _has_logged_restore(cluster, "noded") and _has_logged_restore(cluster, "gateway"),
+                15,
+                "both say so",
+            )
             async with store_on(cluster.etcd.endpoint) as other:
-                at = (await other.status()).revision
-                assert at < known, "the backup is older"
-                for n in range(known - at + 50):
-                    at = await other.put(f"new/{n}", b"")
+                revision = (await other.status()).revision
+                assert revision < known_revision, "the backup is older"
+                for n in range(known_revision - revision + 50):
+                    revision = await other.put(f"new/{n}", b"")
                 # longer than every lease of theirs: an owner that believed this store would have lost its launch
                 await asyncio.sleep(12.0)
-                expired = {cluster.keys.endpoint(g) for g in engines} | {cluster.keys.node_lease("n1")}
-                ours = [kv for kv in (await other.range(cluster.keys.root)).kvs if kv.mod_revision > at]
-                assert [kv.key for kv in ours if kv.key not in expired] == [], "somebody wrote into the other database"
+                expired = {cluster.keys.endpoint(group) for group in engines} | {cluster.keys.node_lease("n1")}
+                new_kvs = [kv for kv in (await other.range(cluster.keys.root)).kvs if kv.mod_revision > revision]
+                assert [kv.key for kv in new_kvs if kv.key not in expired] == [], (
+                    "somebody wrote into the other database"
+                )
             for group, expected in engines.items():
                 assert alive(expected) == expected, f"{group} was restarted"
-            said = await cluster.get(cluster.url + "/ready")
-            assert said["store"] == "replaced" and "revision" in str(said["store_replaced"]) and said["ready"] is True
+            readiness = await cluster.get(cluster.url + "/ready")
+            assert (
+                readiness["store"] == "replaced"
+                and "revision" in str(readiness["store_replaced"])
+                and readiness["ready"] is True
+            )
             status = await cluster.get(cluster.admin + "/v1/status")
             assert status["routable"] == sorted([before.launch, new_b.launch]), "the table is the one from before"
             await task
         assert load.failures == [] and load.served == load.sent
         assert seen.error is None and seen.broken == [] and seen.done and len(seen.ids) == 300
-        left = set().union(*engines.values())
+        old_pids = set().union(*engines.values())
 
         # somebody looked at it, wants it, and starts the processes again
         for name in ("noded", "gateway"):
@@ -275,7 +287,7 @@ async def test_database_restored_from_a_backup_hold_and_shout(tmp_path: Path) ->
         assert again_b.generation > new_b.generation, "the daemon's own file knows more than the backup"
         assert again.generation > before.generation
         assert (await cluster.get(cluster.url + "/ready"))["store"] == "ok"
-        told = await until(lambda: _told(cluster), 10, "events of both tell of it")
-        assert f"group b had generation {new_b.generation} and has {old_b.generation}" in told["gateway/gw1"]
-        assert f"the store has {old_b.generation}; was it restored?" in told["node/n1"]
-    assert alive(left) == set()
+        messages = await until(lambda: _read_restore_events(cluster), 10, "events of both tell of it")
+        assert f"group b had generation {new_b.generation} and has {old_b.generation}" in messages["gateway/gw1"]
+        assert f"the store has {old_b.generation}; was it restored?" in messages["node/n1"]
+    assert alive(old_pids) == set()

@@ -38,8 +38,8 @@ async def test_sessions_store_at_most_twice_their_content(store, sessions):
         for step, tokens in enumerate(STEPS):
             prompt.ids.extend(rng.choices(range(150_000), k=tokens))
             response.input.append({"content": rng.randbytes(2 * tokens).hex()})
-            for place, record in ((blocks.keys.prompt, prompt), (blocks.keys.response, response)):
-                key = place(f"r{session}-{step}")
+            for make_key, record in ((blocks.keys.prompt, prompt), (blocks.keys.response, response)):
+                key = make_key(f"r{session}-{step}")
                 values[key] = await blocks.put(key, type(record), split(record, "amy"), 900, started=False)
                 if step == len(STEPS) - 1:
                     assert await blocks.load(type(record), values[key]) == record

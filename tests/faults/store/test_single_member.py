@@ -31,10 +31,10 @@ def test_this_machine_has_an_etcd_to_test_on() -> None:
 
 async def test_a_frozen_etcd_loses_nothing_and_fences_nothing(tmp_path: Path) -> None:
     async with asyncio.timeout(200):
-        await asyncio.gather(*(_frozen(binary, tmp_path / binary.version_text) for binary in BINARIES))
+        await asyncio.gather(*(_check_freeze(binary, tmp_path / binary.version_text) for binary in BINARIES))
 
 
-async def _frozen(binary: EtcdBinary, folder: Path) -> None:
+async def _check_freeze(binary: EtcdBinary, folder: Path) -> None:
     async with live_etcd(binary, folder) as etcd, store_on(etcd.endpoint) as store:
         changes: list[LeaseState] = []
         long = LeaseKeeper(store, 60)
@@ -60,35 +60,33 @@ async def _frozen(binary: EtcdBinary, folder: Path) -> None:
         assert slowest < 15.0, "two calls of a second each, on a busy machine"
         assert not short.lost.is_set() and not long.lost.is_set()
         assert changes == [LeaseState.UNCERTAIN] and short.uncertain.is_set() and not long.uncertain.is_set()
-        told = [t for i, t in zip(reader.items, reader.times, strict=True) if isinstance(i, Interrupted)]
-        assert len(told) == 1 and told[0] - frozen_at < 15.0
+        interrupted_at = [t for i, t in zip(reader.items, reader.times, strict=True) if isinstance(i, Interrupted)]
+        assert len(interrupted_at) == 1 and interrupted_at[0] - frozen_at < 15.0
 
         etcd.thaw()
         after = await within(5, store.put("w/after", b""))
-        await reader.until(lambda r: after in [e.mod_revision for e in r.events])
+        await reader.until(lambda reader: after in [event.mod_revision for event in reader.events])
 
         async def saw_everything() -> bool:  # what was sent into the freeze may still be applied now
-            there = sorted((kv.mod_revision, kv.key) for kv in (await store.range("w/")).kvs)
-            return [(e.mod_revision, e.key) for e in reader.events] == there
+            stored = sorted((kv.mod_revision, kv.key) for kv in (await store.range("w/")).kvs)
+            return [(event.mod_revision, event.key) for event in reader.events] == stored
 
         await until(saw_everything, 10, "the watch has every write, once and in order")
         assert not reader.relists and reader.count(Interrupted) == 1
         assert await store.get("long") is not None and long.holding is LeaseState.HELD
         # four seconds have passed for the server too: either it renewed at once, or the loss is definite and real
 
-        async def settled() -> bool:
+        async def is_settled() -> bool:
             return short.holding is (LeaseState.HELD if await store.get("short") else LeaseState.LOST)
 
-        await until(settled, 10, "the keeper agrees with the store")
+        await until(is_settled, 10, "the keeper agrees with the store")
         await reader.close()
         await long.stop()
         await short.stop()
 
 
 @every_etcd
-async def test_etcd_killed_and_restarted_the_watch_resumes_and_the_lease_is_kept(
-    binary: EtcdBinary, tmp_path: Path
-) -> None:
+async def test_watch_and_lease_survive_an_etcd_restart(binary: EtcdBinary, tmp_path: Path) -> None:
     async with live_etcd(binary, tmp_path) as etcd, store_on(etcd.endpoint) as store:
         keeper = LeaseKeeper(store, 5)
         await keeper.start()
@@ -101,12 +99,12 @@ async def test_etcd_killed_and_restarted_the_watch_resumes_and_the_lease_is_kept
         await asyncio.sleep(5.5)  # longer than the lease
         assert keeper.holding is LeaseState.UNCERTAIN
         await etcd.start()
-        late = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + PATIENCE
         async with store_on(etcd.endpoint) as other:
             await other.put("w/2", b"")
         await reader.until_keys("w/1", "w/2", seconds=10)
         while keeper.holding is not LeaseState.HELD:
-            assert time.monotonic() < late
+            assert time.monotonic() < deadline
             await asyncio.sleep(0.02)
         kv = await store.get("w/1")
         assert kv is not None and kv.lease == keeper.lease_id and not keeper.lost.is_set()
@@ -116,7 +114,7 @@ async def test_etcd_killed_and_restarted_the_watch_resumes_and_the_lease_is_kept
 
 
 @every_etcd
-async def test_a_watch_cut_off_during_a_compaction_gets_exactly_one_relist(binary: EtcdBinary, tmp_path: Path) -> None:
+async def test_compaction_during_a_cut_relists_once(binary: EtcdBinary, tmp_path: Path) -> None:
     async with (
         live_etcd(binary, tmp_path) as etcd,
         store_on(etcd.endpoint) as writer,
@@ -135,17 +133,17 @@ async def test_a_watch_cut_off_during_a_compaction_gets_exactly_one_relist(binar
         revision = (await writer.txn((), (Put("w/new", b""),))).revision
         await writer.compact(revision)
         await proxy.heal()
-        await reader.until(lambda r: r.relists, 5)
+        await reader.until(lambda reader: reader.relists, 5)
         await writer.put("w/after", b"")
         await reader.until_keys("w/after")
         assert len(reader.relists) == 1 and reader.count(Interrupted) == 1
         assert [kv.key for kv in reader.relists[0].kvs] == ["w/gone", "w/kept", "w/new"]
-        assert [e.key for e in reader.events] == ["w/gone", "w/kept", "w/after"]
+        assert [event.key for event in reader.events] == ["w/gone", "w/kept", "w/after"]
         await reader.close()
 
 
 @every_etcd
-async def test_a_watch_8000_events_behind_misses_none_when_its_member_dies(binary: EtcdBinary, tmp_path: Path) -> None:
+async def test_lagging_watch_survives_a_restart(binary: EtcdBinary, tmp_path: Path) -> None:
     total = 8000
     async with live_etcd(binary, tmp_path) as etcd, store_on(etcd.endpoint) as writer:
         names = [f"w/{n:05}" for n in range(total)]
@@ -166,20 +164,20 @@ async def test_a_watch_8000_events_behind_misses_none_when_its_member_dies(binar
             etcd.kill()
             await etcd.start()
             await proxy.heal()
-            await reader.until(lambda r: len(r.events) >= total, 20)
+            await reader.until(lambda reader: len(reader.events) >= total, 20)
             await reader.until_alive()
-            revisions = [e.mod_revision for e in reader.events]
-            assert sorted(e.key for e in reader.events) == names and not reader.relists
+            revisions = [event.mod_revision for event in reader.events]
+            assert sorted(event.key for event in reader.events) == names and not reader.relists
             assert revisions == [start + n // 2 for n in range(total)]
             await reader.close()
 
 
 async def test_a_slow_reader_is_not_taken_for_a_dead_member(tmp_path: Path) -> None:
     async with asyncio.timeout(200):
-        await asyncio.gather(*(_slow_reader(binary, tmp_path / binary.version_text) for binary in BINARIES))
+        await asyncio.gather(*(_check_slow_reader(binary, tmp_path / binary.version_text) for binary in BINARIES))
 
 
-async def _slow_reader(binary: EtcdBinary, folder: Path) -> None:
+async def _check_slow_reader(binary: EtcdBinary, folder: Path) -> None:
     async with live_etcd(binary, folder) as etcd, store_on(etcd.endpoint) as store:
         start = await store.put("w/0", b"")
         watch = store.watch("w/", start_revision=start)
@@ -187,17 +185,17 @@ async def _slow_reader(binary: EtcdBinary, folder: Path) -> None:
         for n in range(1, 60):
             await store.put(f"w/{n}", b"")
         await asyncio.sleep(4.5)  # more than a ping and its patience
-        got: list[str] = []
-        while len(got) < 59:
+        keys: list[str] = []
+        while len(keys) < 59:
             item = await within(3, anext(watch))
             assert not isinstance(item, Interrupted)
-            got += [event.key for event in item.events] if isinstance(item, Events) else []
-        assert got == [f"w/{n}" for n in range(1, 60)]
+            keys += [event.key for event in item.events] if isinstance(item, Events) else []
+        assert keys == [f"w/{n}" for n in range(1, 60)]
         await watch.aclose()
 
 
 @every_etcd
-async def test_a_database_that_was_replaced_under_us_is_not_served(binary: EtcdBinary, tmp_path: Path) -> None:
+async def test_replaced_database_is_refused(binary: EtcdBinary, tmp_path: Path) -> None:
     async with live_etcd(binary, tmp_path) as etcd, store_on(etcd.endpoint) as store:
         start = 0
         for n in range(5):
@@ -225,5 +223,5 @@ async def test_a_database_that_was_replaced_under_us_is_not_served(binary: EtcdB
             assert caught.value.reason == "StoreReplaced"
         await asyncio.sleep(1.0)
         assert isinstance(reader.items[-1], Interrupted) and reader.count(Interrupted) == 1
-        assert [e.key for e in reader.events] == ["w/4"]
+        assert [event.key for event in reader.events] == ["w/4"]
         await reader.close()

@@ -36,19 +36,19 @@ async def restore(etcds: LiveCluster, snapshot: Path, token: str) -> None:
     peers = {member.server.dir.name: member.running.peer_port for member in etcds.members if member.running}
     for member in etcds.members:
         member.kill()
-    everyone = ",".join(f"{name}=http://127.0.0.1:{port}" for name, port in peers.items())
+    initial_cluster = ",".join(f"{name}=http://127.0.0.1:{port}" for name, port in peers.items())
     for member in etcds.members:
         name = member.server.dir.name
         data = member.server.dir / "data"
         shutil.rmtree(data)
-        into = ["--name", name, "--data-dir", str(data), "--initial-cluster", everyone]
-        into += ["--initial-cluster-token", token]
-        into += ["--initial-advertise-peer-urls", f"http://127.0.0.1:{peers[name]}"]
-        await asyncio.to_thread(etcdctl, "snapshot", "restore", str(snapshot), *into)
+        flags = ["--name", name, "--data-dir", str(data), "--initial-cluster", initial_cluster]
+        flags += ["--initial-cluster-token", token]
+        flags += ["--initial-advertise-peer-urls", f"http://127.0.0.1:{peers[name]}"]
+        await asyncio.to_thread(etcdctl, "snapshot", "restore", str(snapshot), *flags)
     await etcds.start()
 
 
-async def refused(store: EtcdStore) -> None:
+async def assert_refused(store: EtcdStore) -> None:
     for call in (
         lambda: store.get("w/0"),
         lambda: store.range("w/"),
@@ -67,20 +67,18 @@ async def until_held(store: EtcdStore) -> None:
 
 
 @pytest.mark.parametrize("token", ["etcd-cluster", "another"], ids=["same-cluster-id", "other-cluster-id"])
-async def test_a_database_restored_from_an_older_snapshot_is_held_for_good(
-    tmp_path: Path, token: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    await _restored(BINARIES[-1], tmp_path, token)
-    shouts = [record.getMessage() for record in caplog.records if record.levelno == logging.ERROR]
-    assert any("this store is no longer used" in shout for shout in shouts)
+async def test_restored_snapshot_stays_refused(tmp_path: Path, token: str, caplog: pytest.LogCaptureFixture) -> None:
+    await _check_restore(BINARIES[-1], tmp_path, token)
+    errors = [record.getMessage() for record in caplog.records if record.levelno == logging.ERROR]
+    assert any("this store is no longer used" in error for error in errors)
 
 
-async def _restored(binary: EtcdBinary, folder: Path, token: str) -> None:
+async def _check_restore(binary: EtcdBinary, folder: Path, token: str) -> None:
     async with (
         live_cluster(binary, folder) as etcds,
         proxy_to(etcds.endpoints[0]) as proxy,
         store_on(*etcds.endpoints) as store,
-        store_on(proxy.endpoint) as away,
+        store_on(proxy.endpoint) as disconnected,
     ):
         for n in range(5):
             await store.put(f"w/{n}", b"old")
@@ -90,29 +88,29 @@ async def _restored(binary: EtcdBinary, folder: Path, token: str) -> None:
         await keeper.start()
         for n in range(20):
             last = await store.put("w/lease" if n == 10 else f"w/{n}", b"new", lease=keeper.lease_id if n == 10 else 0)
-        readers = [Reader(each.watch("w/", start_revision=last)) for each in (store, away)]
+        readers = [Reader(client.watch("w/", start_revision=last)) for client in (store, disconnected)]
         for reader in readers:
             await reader.until(lambda r: r.events)
         proxy.cut()
 
         await restore(etcds, snapshot, token)
         await within(20, until_held(store))
-        await refused(store)
+        await assert_refused(store)
 
         async with store_on(*etcds.endpoints) as fresh:  # what a restarted process sees: it is served
             kv = await fresh.get("w/4")
             assert kv and kv.value == b"old" and await fresh.get("w/lease") is None
             while await fresh.put("w/foreign", b"") < last + 20:
                 pass
-        await refused(store)
+        await assert_refused(store)
         assert not keeper.lost.is_set(), "the restored database does not know the lease; that ends nothing"
         await within(10, keeper.uncertain.wait())
         assert keeper.holding is LeaseState.UNCERTAIN
 
         # a client that was away all the time finds a higher revision, but not the change it had seen last
         await proxy.heal()
-        await within(10, until_held(away))
-        await refused(away)
+        await within(10, until_held(disconnected))
+        await assert_refused(disconnected)
         await asyncio.sleep(0.3)
         for reader in readers:
             assert [event.key for event in reader.events] == ["w/19"] and not reader.relists
@@ -121,17 +119,17 @@ async def _restored(binary: EtcdBinary, folder: Path, token: str) -> None:
         await keeper.stop(revoke=False)
 
 
-async def test_a_single_member_of_another_cluster_in_the_list_is_left_and_the_rest_serves(tmp_path: Path) -> None:
+async def test_member_of_another_cluster_is_skipped(tmp_path: Path) -> None:
     """An address that was given to another cluster: what is behind it is never served, and holds up nothing."""
     binary = BINARIES[-1]
-    async with live_cluster(binary, tmp_path / "ours") as ours, live_etcd(binary, tmp_path / "theirs") as theirs:
-        async with store_on(*theirs.endpoints) as foreign:
+    async with live_cluster(binary, tmp_path / "ours") as etcds, live_etcd(binary, tmp_path / "theirs") as foreign_etcd:
+        async with store_on(*foreign_etcd.endpoints) as foreign:
             await foreign.put("k", b"foreign")
-        near, *rest = ours.endpoints
+        near, *rest = etcds.endpoints
         async with proxy_to(near) as proxy, store_on(proxy.endpoint, *rest) as store:
             await store.put("k", b"ours")
             proxy.cut()
-            proxy.target = theirs.endpoints[0]
+            proxy.target = foreign_etcd.endpoints[0]
             await proxy.heal()
             await asyncio.sleep(0.5)
             with pytest.raises(StoreUnavailable) as caught:

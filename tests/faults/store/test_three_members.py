@@ -30,7 +30,7 @@ from tests.support.store.numbered_writes import Ledger, ledger_on
 
 pytestmark = [pytest.mark.faults, pytest.mark.timeout(240)]
 ETCD = BINARIES[-1]
-QUICKLY = 15.0  # seconds, on a busy machine; what is swallowed without a word is silent for minutes
+FAILOVER_SECONDS = 15.0  # seconds, on a busy machine; what is swallowed without a word is silent for minutes
 
 
 @contextlib.asynccontextmanager
@@ -38,23 +38,23 @@ async def scene(folder: Path, first: str) -> AsyncIterator[tuple[LiveCluster, Li
     """A cluster, the member that the client is connected to (the leader, or a follower), and the client at work."""
     async with live_cluster(ETCD, folder) as etcds:
         leader = await etcds.leader()
-        used = leader if first == "leader" else etcds.others(leader)[0]
-        rest = [member.endpoint for member in etcds.others(used)]
-        async with ledger_on(used.endpoint, *rest, writers=rest) as ledger:
-            assert ledger.store.endpoint == used.endpoint
-            yield etcds, used, ledger
+        connected = leader if first == "leader" else etcds.others(leader)[0]
+        rest = [member.endpoint for member in etcds.others(connected)]
+        async with ledger_on(connected.endpoint, *rest, writers=rest) as ledger:
+            assert ledger.store.endpoint == connected.endpoint
+            yield etcds, connected, ledger
 
 
 @pytest.mark.parametrize("role", ["follower", "leader"])
 async def test_the_connected_member_is_killed(tmp_path: Path, role: str) -> None:
-    async with scene(tmp_path, role) as (_, used, ledger):
+    async with scene(tmp_path, role) as (_, connected, ledger):
         await asyncio.sleep(0.5)
         killed_at = time.monotonic()
-        used.kill()
-        assert await ledger.seen_after(killed_at, 8) < QUICKLY
-        assert ledger.store.endpoint != used.endpoint
+        connected.kill()
+        assert await ledger.seen_after(killed_at, 8) < FAILOVER_SECONDS
+        assert ledger.store.endpoint != connected.endpoint
         await asyncio.sleep(1.0)
-        await used.start()
+        await connected.start()
         await ledger.settle()
         await ledger.check()
         assert ledger.changes == [] and ledger.reader.count(Interrupted) <= 2
@@ -64,17 +64,17 @@ async def test_the_connected_member_is_killed(tmp_path: Path, role: str) -> None
 
 @pytest.mark.parametrize("role", ["follower", "leader"])
 async def test_the_connected_member_is_frozen_and_thawed(tmp_path: Path, role: str) -> None:
-    async with scene(tmp_path, role) as (_, used, ledger):
+    async with scene(tmp_path, role) as (_, connected, ledger):
         await asyncio.sleep(0.5)
         frozen_at = time.monotonic()
-        used.freeze()
-        assert await ledger.seen_after(frozen_at, 10) < QUICKLY
-        assert ledger.store.endpoint != used.endpoint
+        connected.freeze()
+        assert await ledger.seen_after(frozen_at, 10) < FAILOVER_SECONDS
+        assert ledger.store.endpoint != connected.endpoint
         deadline = ledger.keeper.deadline
         while ledger.keeper.deadline == deadline:  # renewed elsewhere, inside its time
             assert time.monotonic() < deadline
             await asyncio.sleep(0.05)
-        used.thaw()
+        connected.thaw()
         await ledger.settle()
         await ledger.check()
         assert ledger.changes == [] and ledger.reader.count(Interrupted) <= 2
@@ -83,15 +83,15 @@ async def test_the_connected_member_is_frozen_and_thawed(tmp_path: Path, role: s
         assert not ledger.store.held, "a member that comes back with old state is no replaced database"
 
 
-async def test_two_of_three_are_gone_and_come_back(tmp_path: Path) -> None:
+async def test_lease_survives_a_lost_quorum(tmp_path: Path) -> None:
     """Unknown is not lost: the lease outlives its own time, because the next leader gives it a full one again."""
-    async with scene(tmp_path, "follower") as (etcds, used, ledger), store_on(used.endpoint) as near:
+    async with scene(tmp_path, "follower") as (etcds, connected, ledger), store_on(connected.endpoint) as near:
         await near.get("w/0")
         short = LeaseKeeper(ledger.store, 4)
         await short.start()
         await ledger.store.put("short", b"", lease=short.lease_id)
         dead = await etcds.leader()  # a leader that is only frozen ends leases by its clock when it thaws
-        (frozen,) = etcds.others(used, dead)
+        (frozen,) = etcds.others(connected, dead)
         dead.kill()
         frozen.freeze()
         await ledger.reader.until_interrupted(15)
@@ -143,35 +143,38 @@ def full_listener() -> Iterator[str]:
         listener.bind(("127.0.0.1", 0))
         listener.listen(0)
         for _ in range(4):
-            each = stack.enter_context(socket.socket())
-            each.setblocking(False)
-            each.connect_ex(listener.getsockname())
+            client = stack.enter_context(socket.socket())
+            client.setblocking(False)
+            client.connect_ex(listener.getsockname())
         yield f"127.0.0.1:{listener.getsockname()[1]}"
 
 
-async def test_dead_endpoints_in_the_list_delay_the_start_and_no_more(tmp_path: Path) -> None:
+async def test_dead_endpoints_only_delay_the_start(tmp_path: Path) -> None:
     """Refused, stopped, or swallowed by a firewall: a lease, a write and a watch begin all the same."""
     (refused,) = free_ports(1)
     with frozen_listener() as frozen, full_listener() as full:
         async with live_etcd(ETCD, tmp_path) as etcd:
 
-            async def starts(*dead: str) -> None:
+            async def check_start(*dead: str) -> None:
                 began = time.monotonic()
                 async with store_on(*dead, etcd.endpoint) as store, LeaseKeeper(store, 10) as keeper:
                     key = f"w/{dead[0]}"
                     revision = await store.put(key, b"", lease=keeper.lease_id)
                     reader = Reader(store.watch("w/", start_revision=revision))
-                    await reader.until(lambda r: key in [e.key for e in r.events], 10)
+                    await reader.until(lambda reader: key in [e.key for e in reader.events], 10)
                     assert store.endpoint == etcd.endpoint and not reader.count(Interrupted)
-                    assert time.monotonic() - began < 3.0 * len(dead) + QUICKLY
+                    assert time.monotonic() - began < 3.0 * len(dead) + FAILOVER_SECONDS
                     await reader.close()
 
             await asyncio.gather(
-                starts(f"127.0.0.1:{refused}"), starts(frozen), starts(full), starts(f"127.0.0.1:{refused}", full)
+                check_start(f"127.0.0.1:{refused}"),
+                check_start(frozen),
+                check_start(full),
+                check_start(f"127.0.0.1:{refused}", full),
             )
 
 
-async def test_the_network_to_the_connected_member_swallows_everything(tmp_path: Path) -> None:
+async def test_failover_when_packets_are_dropped(tmp_path: Path) -> None:
     async with live_cluster(ETCD, tmp_path) as etcds:
         near, *rest = etcds.members
         others = [member.endpoint for member in rest]
@@ -179,7 +182,7 @@ async def test_the_network_to_the_connected_member_swallows_everything(tmp_path:
             await asyncio.sleep(0.5)
             lost_at = time.monotonic()
             proxy.swallow()
-            assert await ledger.seen_after(lost_at, 10) < QUICKLY
+            assert await ledger.seen_after(lost_at, 10) < FAILOVER_SECONDS
             await ledger.settle()
             await ledger.check()
             deadline = ledger.keeper.deadline
@@ -189,7 +192,7 @@ async def test_the_network_to_the_connected_member_swallows_everything(tmp_path:
             assert ledger.changes == [] and ledger.reader.count(Interrupted) == 1
 
 
-async def test_a_watch_8000_events_behind_goes_on_elsewhere_when_its_member_dies(tmp_path: Path) -> None:
+async def test_lagging_watch_fails_over(tmp_path: Path) -> None:
     total = 8000
     async with live_cluster(ETCD, tmp_path) as etcds:
         near, *rest = etcds.members
@@ -198,18 +201,18 @@ async def test_a_watch_8000_events_behind_goes_on_elsewhere_when_its_member_dies
         async with store_on(*others) as writer:
             start = 0
             for n in range(0, total, 100):
-                done = await writer.txn((), tuple(Put(name, b"." * 200) for name in names[n : n + 100]), timeout=10)
-                start = start or done.revision
+                reply = await writer.txn((), tuple(Put(name, b"." * 200) for name in names[n : n + 100]), timeout=10)
+                start = start or reply.revision
         async with proxy_to(near.endpoint) as proxy, store_on(proxy.endpoint, *others) as store:
             proxy.cut_after(1_000_000)
             reader = Reader(store.watch("w/", start_revision=start))
             await within(15, proxy.was_cut.wait())
             near.kill()
-            await reader.until(lambda r: r.count(Interrupted), 10)
-            at = [isinstance(item, Interrupted) for item in reader.items].index(True)
-            before = sum(len(item.events) for item in reader.items[:at])  # type: ignore[union-attr]
+            await reader.until(lambda reader: reader.count(Interrupted), 10)
+            index = [isinstance(item, Interrupted) for item in reader.items].index(True)
+            before = sum(len(item.events) for item in reader.items[:index])  # type: ignore[union-attr]
             assert before < total, "it must die in the middle"
-            await reader.until(lambda r: len(r.events) >= total, 30)
+            await reader.until(lambda reader: len(reader.events) >= total, 30)
             await reader.until_alive()
             assert sorted(e.key for e in reader.events) == names and not reader.relists
             revisions = [e.mod_revision for e in reader.events]

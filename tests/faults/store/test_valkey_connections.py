@@ -43,8 +43,8 @@ async def try_write(store):
 
 
 async def assert_readable(store):
-    found = (await store.txn([], [Get(key) for key in KEYS])).gets
-    assert [kv.value.decode() for (kv,) in found] == KEYS
+    reads = (await store.txn([], [Get(key) for key in KEYS])).gets
+    assert [kv.value.decode() for (kv,) in reads] == KEYS
 
 
 @pytest.mark.parametrize("mode", MODES)

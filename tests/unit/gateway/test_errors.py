@@ -11,14 +11,14 @@ RECORDED = Path(__file__).parents[2] / "conformance" / "recorded"
 
 
 @pytest.mark.parametrize("name", ["malformed", "contract", "refused", "too-long", "no-tokens"])
-def test_the_real_engines_refusals_are_said_without_its_source(name):
-    said = json.loads((RECORDED / f"{name}.json").read_text())["body"]
-    words = engine_message(said.encode())
-    assert words and "\n" not in words and "File" not in words and ".py" not in words
+def test_engine_message_omits_source_paths(name):
+    body = json.loads((RECORDED / f"{name}.json").read_text())["body"]
+    message = engine_message(body.encode())
+    assert message and "\n" not in message and "File" not in message and ".py" not in message
 
 
 @pytest.mark.parametrize(
-    ("said", "words"),
+    ("body", "message"),
     [
         (b'{"error":{"message":"too long"}}', "too long"),
         (b'{"object":"error","message":"Tool 0 has a bad schema\\n\\nFailed validating"}', "Tool 0 has a bad schema"),
@@ -29,5 +29,5 @@ def test_the_real_engines_refusals_are_said_without_its_source(name):
         (b"[" * 100_000, "[" * MAX_MESSAGE_LENGTH),
     ],
 )
-def test_every_form_of_a_refusal_is_read(said, words):
-    assert engine_message(said) == words
+def test_engine_message_formats(body, message):
+    assert engine_message(body) == message

@@ -11,7 +11,7 @@ from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.request.images import ImageLimits, ImageLoader
 
 
-async def test_a_host_that_never_finishes_its_response():
+async def test_image_fetch_times_out():
     async def endless(request):
         await web.StreamResponse().prepare(request)
         await asyncio.Event().wait()

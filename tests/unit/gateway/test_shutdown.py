@@ -15,7 +15,7 @@ from tests.support.clusters.in_process import in_process
 from tests.unit.gateway.delivery.test_readers import Reader, context, say, stream_of
 
 
-async def test_an_answer_that_only_this_gateway_could_give_ends_with_an_error_that_says_try_again() -> None:
+async def test_shutdown_gives_a_retryable_error() -> None:
     stream = stream_of()
     reader = Reader("completion")
     stream.show(reader.part)
@@ -27,7 +27,7 @@ async def test_an_answer_that_only_this_gateway_could_give_ends_with_an_error_th
     assert reader.answer.error is not None and reader.answer.error[0] is ErrorType.UNAVAILABLE
 
 
-async def test_who_has_no_answer_yet_is_told_that_another_gateway_goes_on_with_it() -> None:
+async def test_hand_over_before_headers_returns_moved() -> None:
     stream = stream_of()
     reader = Reader("completion")
     stream.show(reader.part)

@@ -12,7 +12,7 @@ from tests.support.clusters.in_process import in_process
 from tests.unit.gateway.admin.test_metrics_collector import endpoint
 
 
-async def test_it_waits_longer_while_it_can_route_to_no_group(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_warm_up_waits_for_a_routable_group(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(app, "ROUTES_WAIT", 0.0)
     monkeypatch.setattr(app, "TABLE_WAIT", 600.0)
     async with in_process() as gateway:
@@ -26,7 +26,7 @@ async def test_it_waits_longer_while_it_can_route_to_no_group(monkeypatch: pytes
         await asyncio.wait_for(warm, 60)
 
 
-async def test_it_takes_over_in_the_end_if_every_group_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_warm_up_ends_without_any_group(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(app, "TABLE_WAIT", 0.05)
     async with in_process() as gateway:
         gateway.table.ready.set()

@@ -16,7 +16,7 @@ from infctl_daemon.runtime.metrics import Histogram, MetricStore
 from tests.unit.gateway.delivery.test_readers import context
 
 
-def test_an_excess_is_an_alarm_when_it_lasts_and_only_once() -> None:
+def test_lasting_excess_alarms_once() -> None:
     excess, alarm = Excess().step(3, 2, 10.0)
     assert not alarm
     excess, alarm = excess.step(3, 2, 10.0 + ALARM_AFTER)
@@ -26,7 +26,7 @@ def test_an_excess_is_an_alarm_when_it_lasts_and_only_once() -> None:
     assert excess == Excess(), "over: the next one begins anew"
 
 
-def test_an_excess_that_went_away_in_between_is_none() -> None:
+def test_interrupted_excess_does_not_alarm() -> None:
     excess, _ = Excess().step(3, 2, 0.0)
     excess, _ = excess.step(2, 2, 4.0)
     excess, alarm = excess.step(3, 2, ALARM_AFTER + 1)
@@ -39,7 +39,7 @@ def test_counts_are_fresh_when_every_scheduler_wrote_again() -> None:
     assert not fresh((), (2.0,)) and not fresh((), ())
 
 
-def test_times_are_told_as_a_histogram_is() -> None:
+def test_abort_latency_quantiles() -> None:
     times = AbortLatency()
     assert times.summary() == {"count": 0, "p50_ms": 0.0, "p99_ms": 0.0, "max_ms": 0.0}
     for n in range(1, 1001):
@@ -47,22 +47,22 @@ def test_times_are_told_as_a_histogram_is() -> None:
     assert times.summary() == {"count": 1000, "p50_ms": 745.0, "p99_ms": 995.0, "max_ms": 1000.0}
 
 
-async def test_what_an_engine_made_for_nobody_is_worked_out_by_its_pace() -> None:
+async def test_wasted_tokens_are_estimated_from_itl() -> None:
     stamps = itertools.count(1.0)
 
-    async def loads(launch: str, patience: float) -> list[Any]:
+    async def loads(launch: str, timeout: float) -> list[Any]:
         return [SimpleNamespace(num_running_reqs=0, num_waiting_reqs=0, timestamp=next(stamps))]
 
     tracker = LatencyTracker()
-    book = MetricStore()
+    metrics = MetricStore()
     clock = itertools.count(100.0)
     tracker.first_token("it", "a-1", 0.1, 0.0)
     tracker.ended("it", "a-1", tokens=11, now=1.0)  # a tenth of a second for each
     engines = SimpleNamespace(loads=loads)
     table = SimpleNamespace(record=lambda launch: "there", faulted=lambda launch: None, load={})
-    check = AbortCheck(context(now=lambda: next(clock), metrics=book), table, engines, None, tracker, MemoryStore())
+    check = AbortCheck(context(now=lambda: next(clock), metrics=metrics), table, engines, None, tracker, MemoryStore())
     engines.on_abort("a-1")
     await asyncio.wait_for(check._tasks["a-1"], 60)
-    (seconds,) = book.rows(CANCEL_TO_IDLE).values()
+    (seconds,) = metrics.rows(CANCEL_TO_IDLE).values()
     assert isinstance(seconds, Histogram)
-    assert book.rows(WASTED)[()] == round(seconds.total / 0.1) > 0
+    assert metrics.rows(WASTED)[()] == round(seconds.total / 0.1) > 0

@@ -19,19 +19,19 @@ from infctl_daemon.runtime import log
 async def test_resuming_or_cancelling_uses_no_quota(tmp_path: Path) -> None:
     file = tmp_path / "keys.yaml"
     file.write_text(f"keys: [{{name: amy, sha256: {hashlib.sha256(b'k').hexdigest()}, requestsPerMinute: 2}}]\n")
-    gate = AuthMiddleware(Access(keys_file=file), log.get("test"), {"refused_rate_limited": 0})
+    auth = AuthMiddleware(Access(keys_file=file), log.get("test"), {"refused_rate_limited": 0})
 
     async def handler(_: web.Request) -> web.Response:
         return web.Response()
 
-    async def ask(method: str, path: str) -> None:
-        await gate.check(make_mocked_request(method, path, headers={"authorization": "Bearer k"}), handler)
+    async def send(method: str, path: str) -> None:
+        await auth.check(make_mocked_request(method, path, headers={"authorization": "Bearer k"}), handler)
 
     for _ in range(5):
-        await ask("GET", "/v1/streams/x")
-        await ask("DELETE", "/v1/streams/x")
-    await ask("POST", "/v1/completions")
-    await ask("POST", "/v1/completions")
+        await send("GET", "/v1/streams/x")
+        await send("DELETE", "/v1/streams/x")
+    await send("POST", "/v1/completions")
+    await send("POST", "/v1/completions")
     with pytest.raises(ClientError):
-        await ask("POST", "/v1/completions")
-    await ask("GET", "/v1/streams/x")
+        await send("POST", "/v1/completions")
+    await send("GET", "/v1/streams/x")

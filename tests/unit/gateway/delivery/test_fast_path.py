@@ -52,7 +52,7 @@ def deltas_of(token: int):
     return markers.get(letter, (("text", letter),))
 
 
-class Watched(Attempt):
+class RecordingAttempt(Attempt):
     """Notes how its connection ended, instead of looking for another worker."""
 
     fast_paths = True
@@ -66,21 +66,21 @@ class Watched(Attempt):
         self.why = end.why
 
 
-class Road:
-    """One stream between two real sockets. `ids` is what the engine has said, `got` what the client has read."""
+class Relay:
+    """One stream between two real sockets. The engine has sent `ids`, and the client has `received_bytes`."""
 
     async def open(self, kind, fast_paths, stops):
         loop = asyncio.get_running_loop()
         self.ids = []
-        self.got = b""
+        self.received_bytes = b""
         stream = self.stream = stream_of(stops)
         self.is_parsed = kind == "parsed"
         if self.is_parsed:
             stream.job.request = replace(stream.job.request, parser_state="state")
         frames = IncrementalReader(256, "r1", parsed=self.is_parsed)
         stream.placement = Placement(launch="a-1")
-        self.heard = LastSeen(time.monotonic)
-        self.poller = Poller(self.heard)
+        self.last_seen = LastSeen(time.monotonic)
+        self.poller = Poller(self.last_seen)
         self.engine, inward = socket.socketpair()
         self.client, outward = socket.socketpair()
         self.client.setblocking(False)
@@ -89,15 +89,15 @@ class Road:
         self.answer = ResponseWriter(ENCODERS[kind](), PARSED if self.is_parsed else BUNDLE, poller=self.poller)
         stream.show(self.answer.join("r1", stream.job))
         self.answer.expect(SimpleNamespace(transport=self.transport, begin=bytes))
-        attempt = self.attempt = stream.attempt = Watched(
-            stream, Epoch(1, 1), stream.placement, b"", frames, SimpleNamespace(attempt_ended=id), None, self.heard
+        attempt = self.attempt = stream.attempt = RecordingAttempt(
+            stream, Epoch(1, 1), stream.placement, b"", frames, SimpleNamespace(attempt_ended=id), None, self.last_seen
         )
         attempt.fast_paths = fast_paths
         attempt.upstream._poller = self.poller
         await loop.create_connection(lambda: attempt.upstream, sock=inward)
         await self.send(HEAD)
         for token in ids_of("one"):
-            await self.say([token])
+            await self.send_tokens([token])
             assert (stream.fast_path is not None) == fast_paths
 
     async def send(self, data, *, read=True):
@@ -107,11 +107,11 @@ class Road:
             for _ in range(6):
                 await asyncio.sleep(0)
             try:
-                if not read or not (more := self.client.recv(1 << 20)):
+                if not read or not (received := self.client.recv(1 << 20)):
                     return
             except BlockingIOError:
                 return
-            self.got += more
+            self.received_bytes += received
 
     def event(self, ids):
         frame = WireFrame("r1", len(self.ids), ids)
@@ -124,94 +124,94 @@ class Road:
         self.ids += ids
         return data
 
-    async def say(self, ids, **how):
-        await self.send(self.next(ids), **how)
+    async def send_tokens(self, ids, **options):
+        await self.send(self.next(ids), **options)
 
     def outcome(self):
         stream = self.stream
         counts = self.attempt.received, stream.state.committed, self.answer.usage()
         output = stream.tokens, stream.job.deltas, stream.crc, stream.text
-        return self.got, self.answer._queued_frames, output, counts, self.attempt.why
+        return self.received_bytes, self.answer._queued_frames, output, counts, self.attempt.why
 
 
 @asynccontextmanager
-async def road_of(kind="generate", *, fast_paths=True, stops=()):
-    road = Road()
-    await road.open(kind, fast_paths, stops)
+async def open_relay(kind="generate", *, fast_paths=True, stops=()):
+    relay = Relay()
+    await relay.open(kind, fast_paths, stops)
     try:
-        yield road
+        yield relay
     finally:
-        road.stream._close()
-        road.transport.abort()
-        await road.send(b"", read=False)
-        road.engine.close()
-        road.client.close()
-    assert road.stream.fast_path is None and not road.poller._fast_paths
+        relay.stream._close()
+        relay.transport.abort()
+        await relay.send(b"", read=False)
+        relay.engine.close()
+        relay.client.close()
+    assert relay.stream.fast_path is None and not relay.poller._fast_paths
 
 
-async def alike(kind, play, stops=()):
+async def assert_paths_agree(kind, scenario, stops=()):
     outcomes = []
     for fast_paths in (True, False):
-        async with road_of(kind, fast_paths=fast_paths, stops=stops) as road:
-            outcomes.append((await play(road), *road.outcome()))
+        async with open_relay(kind, fast_paths=fast_paths, stops=stops) as relay:
+            outcomes.append((await scenario(relay), *relay.outcome()))
     assert outcomes[0] == outcomes[1]
 
 
-WAYS = ["each", "each", "together", "two", "split", "again", "look", "join", "lookout", "hold", "cancel", "fail"]
+ACTIONS = ["each", "each", "together", "two", "split", "again", "look", "join", "lookout", "hold", "cancel", "fail"]
 
 
 @settings(max_examples=150, deadline=None)
 @given(
     kind=st.sampled_from(sorted(ENCODERS)),
     stops=st.sampled_from([[], ["STOP"]]),
-    steps=st.lists(st.tuples(st.sampled_from(WAYS), st.text('a %"\n😀ST', min_size=2, max_size=4)), max_size=8),
+    steps=st.lists(st.tuples(st.sampled_from(ACTIONS), st.text('a %"\n😀ST', min_size=2, max_size=4)), max_size=8),
 )
-def test_the_same_bytes_arrive_with_a_fast_path_and_without(kind, stops, steps):
-    async def play(road):
-        stream = road.stream
-        seen = []
-        for way, text in steps:
+def test_both_paths_send_the_same_bytes(kind, stops, steps):
+    async def scenario(relay):
+        stream = relay.stream
+        observations = []
+        for action, text in steps:
             ids = ids_of(text)
-            match way:
+            match action:
                 case "together":
-                    await road.say(ids)
+                    await relay.send_tokens(ids)
                 case "two":
-                    await road.send(road.next(ids[:1]) + road.next(ids[1:]))
+                    await relay.send(relay.next(ids[:1]) + relay.next(ids[1:]))
                 case "split":
-                    data = road.next(ids)
-                    await road.send(data[:30])
-                    await road.send(data[30:])
+                    data = relay.next(ids)
+                    await relay.send(data[:30])
+                    await relay.send(data[30:])
                 case "again":
-                    await road.say([])
+                    await relay.send_tokens([])
                 case "look":
-                    seen.append((stream.state.committed, stream.text))
+                    observations.append((stream.state.committed, stream.text))
                 case "join":
                     other = Reader("completion")
                     stream.show(other.part)
-                    await road.say(ids)
+                    await relay.send_tokens(ids)
                     other.read()
-                    seen.append((other.ids, other.text, other.marks))
+                    observations.append((other.ids, other.text, other.marks))
                     del stream.subscribers[1:]
                 case "lookout":
-                    lookout = PositionWaiter(stream, len(stream.tokens) + 1)
-                    await road.say(ids)
-                    seen.append(lookout.reached.is_set())
-                    stream.subscribers.remove(lookout)
+                    waiter = PositionWaiter(stream, len(stream.tokens) + 1)
+                    await relay.send_tokens(ids)
+                    observations.append(waiter.reached.is_set())
+                    stream.subscribers.remove(waiter)
                 case "hold":
                     buffer = stream.held(lambda: None)
-                    await road.say(ids)
-                    seen.append((road.got, buffer.crc))
+                    await relay.send_tokens(ids)
+                    observations.append((relay.received_bytes, buffer.crc))
                     buffer.release(len(stream.tokens))
                     stream.buffer = None
                 case "cancel":
                     stream.feed(ev.CancelRequested("client"))
                 case "fail":
-                    road.answer.fail(ev.ErrorType.UNAVAILABLE, "this gateway stops")
+                    relay.answer.fail(ev.ErrorType.UNAVAILABLE, "this gateway stops")
             for token in ids:
-                await road.say([token])
-        return seen
+                await relay.send_tokens([token])
+        return observations
 
-    uvloop.run(alike(kind, play, stops))
+    uvloop.run(assert_paths_agree(kind, scenario, stops))
 
 
 @pytest.mark.parametrize("kind", ["generate", "chat", "parsed"])
@@ -229,111 +229,111 @@ def test_the_same_bytes_arrive_with_a_fast_path_and_without(kind, stops, steps):
     ],
 )
 async def test_both_paths_refuse_a_bad_frame(kind, good, bad):
-    async def play(road):
-        event = road.event([77])
+    async def scenario(relay):
+        event = relay.event([77])
         assert good in event
-        await road.send(chunk(event.replace(good, bad)))
-        assert road.stream.tokens == road.ids
+        await relay.send(chunk(event.replace(good, bad)))
+        assert relay.stream.tokens == relay.ids
 
-    await alike(kind, play)
+    await assert_paths_agree(kind, scenario)
 
 
 async def test_deltas_of_several_chunks_stay_on_the_fast_path():
-    async def play(road):
-        fast_path = road.stream.fast_path
-        await road.send(b"".join(road.next([token]) for token in ids_of("a%ST")))
-        assert road.stream.fast_path is fast_path
-        assert road.stream.job.deltas == [deltas_of(token) for token in road.ids]
-        assert b'{"name":"look","arguments":"{}"}' in road.got
+    async def scenario(relay):
+        fast_path = relay.stream.fast_path
+        await relay.send(b"".join(relay.next([token]) for token in ids_of("a%ST")))
+        assert relay.stream.fast_path is fast_path
+        assert relay.stream.job.deltas == [deltas_of(token) for token in relay.ids]
+        assert b'{"name":"look","arguments":"{}"}' in relay.received_bytes
 
-    await alike("parsed", play)
+    await assert_paths_agree("parsed", scenario)
 
 
 @pytest.mark.parametrize(
     "before", [b'data: {"rid":"r1","at":0,"ids":[],"error":{"message":"no"}}\n\n', b"data: {}\n\n", b""]
 )
-async def test_of_frames_that_come_together_none_is_skipped_that_says_more_than_the_last(before):
-    async def play(road):
-        road.attempt._broken = lambda kind, why: setattr(road.attempt, "why", why)
-        fast_path = road.stream.fast_path
-        await road.send((chunk(before) if before else road.next([70])) + road.next([71]))
-        assert before or road.stream.fast_path is fast_path
+async def test_batched_frames_skip_no_error(before):
+    async def scenario(relay):
+        relay.attempt._broken = lambda kind, why: setattr(relay.attempt, "why", why)
+        fast_path = relay.stream.fast_path
+        await relay.send((chunk(before) if before else relay.next([70])) + relay.next([71]))
+        assert before or relay.stream.fast_path is fast_path
 
-    await alike("generate", play)
+    await assert_paths_agree("generate", scenario)
 
 
 @pytest.mark.parametrize("kind", ["generate", "chat", "parsed"])
-async def test_the_long_way_goes_on_wherever_a_fast_path_has_come_to_in_a_run_of_one_token(kind):
-    async def play(road):
+async def test_normal_path_continues_repeated_tokens(kind):
+    async def scenario(relay):
         for count in range(1, 200):
-            await road.say([7] * (1 if count % 5 else 3))
-            assert (road.stream.fast_path is not None) == road.attempt.fast_paths
+            await relay.send_tokens([7] * (1 if count % 5 else 3))
+            assert (relay.stream.fast_path is not None) == relay.attempt.fast_paths
             if not count % 37:
-                road.stream.close_fast_path()
-        assert road.stream.tokens == road.ids
+                relay.stream.close_fast_path()
+        assert relay.stream.tokens == relay.ids
 
-    await alike(kind, play)
+    await assert_paths_agree(kind, scenario)
 
 
 @pytest.mark.parametrize("length", [256, LONG])
-async def test_what_a_full_socket_does_not_take_follows_in_order_and_the_fast_path_opens_again(length):
-    async def play(road):
-        await road.say(ids_of("a") * length)
-        while not road.transport.get_write_buffer_size():
-            await road.say([70], read=False)
-        assert road.stream.fast_path is None
-        await road.say([71], read=False)
-        await road.send(b"")
-        await road.say([72])
-        assert road.got.endswith(b"id: %d-%08x\n\n\r\n" % (len(road.ids), crc_of(road.ids)))
-        assert length == LONG or (road.stream.fast_path is not None) == road.attempt.fast_paths
+async def test_full_socket_keeps_order_and_reopens(length):
+    async def scenario(relay):
+        await relay.send_tokens(ids_of("a") * length)
+        while not relay.transport.get_write_buffer_size():
+            await relay.send_tokens([70], read=False)
+        assert relay.stream.fast_path is None
+        await relay.send_tokens([71], read=False)
+        await relay.send(b"")
+        await relay.send_tokens([72])
+        assert relay.received_bytes.endswith(b"id: %d-%08x\n\n\r\n" % (len(relay.ids), crc_of(relay.ids)))
+        assert length == LONG or (relay.stream.fast_path is not None) == relay.attempt.fast_paths
 
-    await alike("generate", play)
+    await assert_paths_agree("generate", scenario)
 
 
-async def test_a_fast_path_stays_open_at_the_time_for_a_keep_alive_unless_one_is_sent():
-    async with road_of() as road:
-        fast_path = road.stream.fast_path
+async def test_only_a_sent_keep_alive_closes_the_fast_path():
+    async with open_relay() as relay:
+        fast_path = relay.stream.fast_path
         pinged = asyncio.Queue()
-        road.answer._keep_alive = 0
-        road.answer._response = SimpleNamespace(write=lambda ping: pinged.put(road.stream.fast_path))
-        road.answer._wake.clear()
-        waiting = asyncio.create_task(road.answer._wait_for_work())
+        relay.answer._keep_alive = 0
+        relay.answer._response = SimpleNamespace(write=lambda ping: pinged.put(relay.stream.fast_path))
+        relay.answer._wake.clear()
+        waiting = asyncio.create_task(relay.answer._wait_for_work())
         for _ in range(20):
-            assert fast_path.take(road.next([70]), 0.0)
+            assert fast_path.take(relay.next([70]), 0.0)
             await asyncio.sleep(0)
-        assert pinged.empty() and road.stream.fast_path is fast_path
+        assert pinged.empty() and relay.stream.fast_path is fast_path
         assert await asyncio.wait_for(pinged.get(), 20) is None
-        road.answer._wake.set()
+        relay.answer._wake.set()
         await waiting
 
 
-async def test_nothing_is_written_to_who_has_the_socket_number_of_a_client_that_is_gone():
-    async with road_of() as road:
-        number = road.transport.get_extra_info("socket").fileno()
-        ours, stranger = socket.socketpair()
-        road.transport.abort()
-        await road.send(b"")
-        with ours, stranger, socket.socket(fileno=fcntl.fcntl(ours, fcntl.F_DUPFD, number)) as same:
+async def test_reused_descriptor_gets_no_output():
+    async with open_relay() as relay:
+        number = relay.transport.get_extra_info("socket").fileno()
+        reused, peer = socket.socketpair()
+        relay.transport.abort()
+        await relay.send(b"")
+        with reused, peer, socket.socket(fileno=fcntl.fcntl(reused, fcntl.F_DUPFD, number)) as same:
             assert same.fileno() == number
-            await road.say([70])
+            await relay.send_tokens([70])
             with pytest.raises(BlockingIOError):
-                stranger.recv(1, socket.MSG_DONTWAIT)
+                peer.recv(1, socket.MSG_DONTWAIT)
 
 
-async def test_a_gateway_that_stood_still_says_nothing_before_it_knows_whose_the_stream_is():
-    async with road_of() as road:
-        before = road.got
-        road.heard.awake_until, road.heard.on_wake = 0.0, lambda: road.stream.held(lambda: None)
-        await road.say([70])
-        assert road.got == before and road.stream.tokens == road.ids
+async def test_paused_gateway_holds_output():
+    async with open_relay() as relay:
+        before = relay.received_bytes
+        relay.last_seen.awake_until, relay.last_seen.on_wake = 0.0, lambda: relay.stream.held(lambda: None)
+        await relay.send_tokens([70])
+        assert relay.received_bytes == before and relay.stream.tokens == relay.ids
 
 
-async def test_frames_in_a_fast_path_are_signs_of_life_and_their_text_is_not_left_to_pile_up():
-    async with road_of() as road:
-        fast_path = road.stream.fast_path
+async def test_fast_path_updates_last_seen_and_text():
+    async with open_relay() as relay:
+        fast_path = relay.stream.fast_path
         began = time.monotonic()
         for _ in range(10):
-            await road.say([70] * 64)
-        assert road.stream.fast_path is fast_path and road.heard.last["a-1"] > began
-        assert len(road.stream.detok.text) == len(road.ids)
+            await relay.send_tokens([70] * 64)
+        assert relay.stream.fast_path is fast_path and relay.last_seen.last["a-1"] > began
+        assert len(relay.stream.detok.text) == len(relay.ids)

@@ -43,12 +43,12 @@ FORMS = {
 
 def context(**fields):
     """Return a gateway context whose clock does not move and that defers nothing."""
-    usual = {
+    defaults = {
         "name": "gw", "incarnation": 7, "keys": Keys(), "limits": Limits(), "recorder": SimpleNamespace(on=False),
         "counters": defaultdict(int), "metrics": MetricStore(), "now": lambda: 0.0, "call_soon": lambda work: work(),
         "stopping": False, "replaced_by": "", "spawn": asyncio.ensure_future, "valkey_url": "",
     }  # fmt: skip
-    return SimpleNamespace(**usual | fields)
+    return SimpleNamespace(**defaults | fields)
 
 
 class Recorded:
@@ -134,9 +134,7 @@ class Reader:
     stops=st.sampled_from([[], ["STOP"]]),
     slow=st.sets(st.integers(0, 60)),
 )
-def test_a_client_that_comes_back_anywhere_misses_nothing_and_sees_nothing_twice(
-    kind, text, cut, back, whole, stops, slow
-):
+def test_resume_at_any_position_is_exact(kind, text, cut, back, whole, stops, slow):
     ids = ids_of(text)
     cut, back = min(cut, len(ids)), min(max(cut, back), len(ids))
     stream = stream_of(stops)
@@ -165,9 +163,9 @@ def test_a_client_that_comes_back_anywhere_misses_nothing_and_sees_nothing_twice
     second.read()
     unbroken.read()
     joined = second.ids if kind == "generate" else first.ids + second.ids
-    said = second.text if kind == "generate" else first.text + second.text
+    joined_text = second.text if kind == "generate" else first.text + second.text
     assert joined == unbroken.ids == ids
-    assert said == unbroken.text
+    assert joined_text == unbroken.text
     assert second.end == unbroken.end and unbroken.end
     assert first.roles + second.roles <= 1 or not cut
     if second.marks:
@@ -196,7 +194,7 @@ def test_late_reader_gets_the_same_output(joins, slow):
     assert reader.ids == late.ids == ids and reader.text == late.text == stream.text == "a 😀 for all of them"
 
 
-def test_many_tokens_at_once_do_not_overtake_those_that_wait_for_a_slow_client():
+def test_large_batch_keeps_order_for_a_slow_client():
     many = ids_of("many ") * 60
     stream = stream_of()
     reader = Reader("generate")
@@ -207,7 +205,7 @@ def test_many_tokens_at_once_do_not_overtake_those_that_wait_for_a_slow_client()
     assert reader.ids == [65, 66, *many, 67] and reader.text == TOKENIZER.decode(reader.ids)
 
 
-async def test_a_stream_that_failed_says_so_to_whoever_comes_back():
+async def test_late_reader_gets_the_streams_error():
     stream = stream_of()
     say(stream, [65])
     stream.feed(ev.CancelRequested("client"))
@@ -217,7 +215,7 @@ async def test_a_stream_that_failed_says_so_to_whoever_comes_back():
     stream._close()
 
 
-def test_a_position_counts_only_with_the_digest_of_what_was_sent():
+def test_event_id_needs_a_matching_digest():
     ids = [5, 6, 7]
     assert fits(EventId((2,), crc_of([5, 6])), [ids])
     assert not fits(EventId((2,), crc_of([5, 7])), [ids])
@@ -226,7 +224,7 @@ def test_a_position_counts_only_with_the_digest_of_what_was_sent():
 
 
 @pytest.mark.parametrize("text", ["7", "-1-00000000", "7-xyz", "7-0000000", "1..2-00000000", "7-00000000 ", "1." * 900])
-def test_an_id_that_is_none_of_ours_is_refused(text):
+def test_malformed_event_id_is_refused(text):
     with pytest.raises(ClientError):
         read_event_id(text)
 

@@ -64,13 +64,15 @@ class Request:
 
 
 def jobs(count: int, logprobs: list[Logprobs] | None = None) -> list[GenerationJob]:
-    asked = GenerationRequest(model="m", prompt=[1, 2], sampling={}, max_new=9)
-    return [GenerationJob(asked, [1, 2], Sampling(9), (), logprobs[i] if logprobs else None) for i in range(count)]
+    request = GenerationRequest(model="m", prompt=[1, 2], sampling={}, max_new=9)
+    return [GenerationJob(request, [1, 2], Sampling(9), (), logprobs[i] if logprobs else None) for i in range(count)]
 
 
 def answer_of(count: int, stream: bool = True, keep_alive: float = 15.0, **batch: object) -> ResponseWriter:
-    made = RequestBatch([j.request for j in jobs(count)], stream=stream, token_ids=True, include_usage=True, **batch)  # type: ignore[arg-type]
-    answer = ResponseWriter(CompletionResponseEncoder(made, 1, None, "r1"), made, keep_alive)  # type: ignore[arg-type]
+    request_batch = RequestBatch(
+        [j.request for j in jobs(count)], stream=stream, token_ids=True, include_usage=True, **batch
+    )  # type: ignore[arg-type]
+    answer = ResponseWriter(CompletionResponseEncoder(request_batch, 1, None, "r1"), request_batch, keep_alive)  # type: ignore[arg-type]
     for job in jobs(count):
         answer.join("r1", job)
     return answer
@@ -88,54 +90,54 @@ def event_id(*answers: list[int]) -> bytes:
     return b"id: %s-%08x\n\n" % (".".join(str(len(ids)) for ids in answers).encode(), digest)
 
 
-async def test_a_frame_is_written_in_the_call_that_committed_it() -> None:
+async def test_frame_is_written_synchronously() -> None:
     answer = answer_of(1)
     transport = await begun(answer)
     answer.choices[0].tokens([5], "a", 1, crc_of([5]), "")
     assert len(transport.sent) == 1 and transport.sent[0].endswith(event_id([5]))
 
 
-async def test_each_mark_covers_every_answer_as_far_as_it_was_shown() -> None:
+async def test_event_id_covers_every_choice() -> None:
     answer = answer_of(2)
     transport = await begun(answer)
-    one, two = answer.choices
-    one.tokens([5, 6], "ab", 2, crc_of([5, 6]), "")
-    two.tokens([7], "c", 1, crc_of([7]), "")
+    first, second = answer.choices
+    first.tokens([5, 6], "ab", 2, crc_of([5, 6]), "")
+    second.tokens([7], "c", 1, crc_of([7]), "")
     assert transport.sent[0].endswith(event_id([5, 6], [])) and transport.sent[1].endswith(event_id([5, 6], [7]))
 
 
-async def test_a_slow_client_gets_one_frame_for_each_stream_once_it_reads_again() -> None:
+async def test_slow_client_gets_merged_frames() -> None:
     answer = answer_of(2)
     transport = await begun(answer)
     follow = asyncio.create_task(answer.follow())
-    one, two = answer.choices
+    first, second = answer.choices
     transport.waiting = HIGH_WATER
     for n in range(1, 101):
-        one.tokens([n], "x", n, crc_of(range(1, n + 1)), "moved" if n == 50 else "")
-    two.tokens([7], "c", 1, crc_of([7]), "")
+        first.tokens([n], "x", n, crc_of(range(1, n + 1)), "moved" if n == 50 else "")
+    second.tokens([7], "c", 1, crc_of([7]), "")
     assert transport.sent == []
     transport.waiting = 0
     await asyncio.sleep(0)
     await asyncio.sleep(0)
     (sent,) = transport.sent
     assert sent.count(b"data: ") == 2 and b": moved\n" in sent and sent.endswith(event_id(list(range(1, 101)), [7]))
-    two.tokens([8], "d", 2, crc_of([7, 8]), "")
+    second.tokens([8], "d", 2, crc_of([7, 8]), "")
     assert len(transport.sent) == 2, "and then directly again"
     follow.cancel()
 
 
-async def test_marks_rise_also_where_one_answer_ends_while_the_client_is_slow() -> None:
+async def test_event_ids_rise_when_a_choice_ends_early() -> None:
     answer = answer_of(2)
     transport = await begun(answer)
     transport.waiting = HIGH_WATER
-    one, two = answer.choices
-    two.tokens([7], "c", 1, crc_of([7]), "")
-    one.tokens([5], "a", 1, crc_of([5]), "")
-    two.finish("stop", None, "")
-    one.finish("stop", None, "")
+    first, second = answer.choices
+    second.tokens([7], "c", 1, crc_of([7]), "")
+    first.tokens([5], "a", 1, crc_of([5]), "")
+    second.finish("stop", None, "")
+    first.finish("stop", None, "")
     await asyncio.wait_for(answer.follow(), 15)
-    marks = re.findall(rb"id: .*\n\n", b"".join(transport.sent))
-    assert marks == [event_id([5], []), event_id([5], [7])], (
+    event_ids = re.findall(rb"id: .*\n\n", b"".join(transport.sent))
+    assert event_ids == [event_id([5], []), event_id([5], [7])], (
         "a client that is cut between them comes back to where it was"
     )
 
@@ -143,25 +145,25 @@ async def test_marks_rise_also_where_one_answer_ends_while_the_client_is_slow() 
 async def test_the_response_ends_when_every_stream_has() -> None:
     answer = answer_of(2)
     transport = await begun(answer)
-    one, two = answer.choices
-    one.tokens([5], "a", 1, crc_of([5]), "")
-    one.finish("stop", None, "")
+    first, second = answer.choices
+    first.tokens([5], "a", 1, crc_of([5]), "")
+    first.finish("stop", None, "")
     assert not answer.done.is_set()
-    two.finish("length", None, "")
+    second.finish("length", None, "")
     await asyncio.wait_for(answer.follow(), 20)
     whole = b"".join(transport.sent)
     assert whole.count(b"[DONE]") == 1 and whole.endswith(b"data: [DONE]\n\n")
     assert b'"completion_tokens":1,"total_tokens":5' in whole, "two prompts of two tokens, one token"
 
 
-async def test_the_first_error_ends_the_response_and_nothing_follows_it() -> None:
+async def test_first_error_ends_the_response() -> None:
     answer = answer_of(2)
     transport = await begun(answer)
-    one, two = answer.choices
-    one.fail(ErrorType.NOT_RECOVERABLE, "gone")
-    two.tokens([7], "c", 1, 0, "")
-    two.fail(ErrorType.CANCELLED, "later")
-    two.finish("stop", None, "")
+    first, second = answer.choices
+    first.fail(ErrorType.NOT_RECOVERABLE, "gone")
+    second.tokens([7], "c", 1, 0, "")
+    second.fail(ErrorType.CANCELLED, "later")
+    second.finish("stop", None, "")
     await asyncio.wait_for(answer.follow(), 20)
     (frame,) = transport.sent
     assert b"not_recoverable" in frame and b"[DONE]" not in frame
@@ -170,33 +172,33 @@ async def test_the_first_error_ends_the_response_and_nothing_follows_it() -> Non
 
 @pytest.mark.parametrize("fails", ["tokens", "finish"])
 @pytest.mark.parametrize("slow", [False, True])
-async def test_a_bug_in_what_one_client_sees_ends_its_response_and_nobody_elses(
+async def test_encoding_error_fails_only_its_response(
     fails: str, slow: bool, capsys: pytest.CaptureFixture[str]
 ) -> None:
     stream = stream_of()
-    sound = Reader("completion")
+    healthy = Reader("completion")
     answer = answer_of(2)
     transport = await begun(answer)
     transport.waiting = HIGH_WATER * slow
-    other, part = answer.choices
+    other, choice = answer.choices
     other.tokens([7], "c", 1, crc_of([7]), "")
-    setattr(part.choice_encoder, fails, lambda *_: 1 // 0)
-    stream.show(part)
-    stream.show(sound.part)
+    setattr(choice.choice_encoder, fails, lambda *_: 1 // 0)
+    stream.show(choice)
+    stream.show(healthy.part)
     say(stream, [65])
     say(stream, [66])
     stream.feed(ev.AttemptFinished(Epoch(1, 1), "a-1", "length", 2))
-    sound.read()
-    assert sound.ids == [65, 66] and sound.end == "length" and stream.error is None
+    healthy.read()
+    assert healthy.ids == [65, 66] and healthy.end == "length" and stream.error is None
     await asyncio.wait_for(answer.follow(), 20)
     sent = b"".join(transport.sent)
     assert answer.error and answer.error[0] is ErrorType.INTERNAL
     assert b'"token_ids":[7]' in sent and sent.count(b'"type":"internal"') == 1 and b"[DONE]" not in sent
     assert b'"type":"internal"' in sent.splitlines()[-2], "nothing follows it"
-    assert (said := capsys.readouterr().out).count("answer.failed") == 1 and "ZeroDivisionError" in said
+    assert (log := capsys.readouterr().out).count("answer.failed") == 1 and "ZeroDivisionError" in log
 
 
-async def test_a_reading_that_fails_ends_its_response() -> None:
+async def test_parse_failure_ends_the_response() -> None:
     async def read() -> None:
         raise KeyError("x")
 
@@ -212,7 +214,7 @@ async def test_an_error_before_the_headers_is_no_frame() -> None:
     assert answer.done.is_set() and answer.error == (ErrorType.OVERLOADED, "full")
 
 
-async def test_a_client_of_the_old_protocol_is_streamed_to_until_its_connection_ends() -> None:
+async def test_http_1_0_streams_without_chunks() -> None:
     async def show(request: web.Request) -> web.StreamResponse:
         answer = answer_of(1)
         answer.choices[0].tokens([5], "hello", 1, crc_of([5]), "")
@@ -227,14 +229,14 @@ async def test_a_client_of_the_old_protocol_is_streamed_to_until_its_connection_
     async with TestServer(app) as server:
         reader, writer = await asyncio.open_connection(server.host, server.port)
         writer.write(b"GET / HTTP/1.0\r\nconnection: keep-alive\r\n\r\n")
-        head, _, said = (await asyncio.wait_for(reader.read(), 20)).partition(b"\r\n\r\n")
+        head, _, body = (await asyncio.wait_for(reader.read(), 20)).partition(b"\r\n\r\n")
         writer.close()
         await writer.wait_closed()
     assert b" 200 " in head and b"chunked" not in head.lower()
-    assert said.startswith((b"data: ", b"id: ")) and b"hello" in said and said.endswith(b"data: [DONE]\n\n")
+    assert body.startswith((b"data: ", b"id: ")) and b"hello" in body and body.endswith(b"data: [DONE]\n\n")
 
 
-async def test_silence_is_filled_and_only_silence() -> None:
+async def test_keep_alive_is_sent_only_when_idle() -> None:
     answer = answer_of(1, keep_alive=1.5)
     transport = await begun(answer)
     follow = asyncio.create_task(answer.follow())
@@ -247,29 +249,29 @@ async def test_silence_is_filled_and_only_silence() -> None:
     follow.cancel()
 
 
-async def test_prompts_count_once_however_many_answers_they_get() -> None:
+async def test_usage_counts_each_prompt_once() -> None:
     answer = answer_of(4, stream=False, per_prompt=2, keep=2)
-    for part in answer.choices:
-        part.tokens([5], "a", 1, 0, "")
-        part.finish("length", None, "")
+    for choice in answer.choices:
+        choice.tokens([5], "a", 1, 0, "")
+        choice.finish("length", None, "")
     usage = answer.usage()
     assert (usage.prompt_tokens, usage.completion_tokens) == (4, 4)
     assert [c["index"] for c in answer.body()["choices"]] == [0, 1, 2, 3]
 
 
 @pytest.mark.parametrize(("values", "best"), [([-3.0, -1.0, -2.0], [1, 2]), ([-1.0, -1.0, -9.0], [0, 1])])
-async def test_the_best_answers_are_given_best_first(values: list[float], best: list[int]) -> None:
-    known = [Logprobs() for _ in values]
-    for one, value in zip(known, values, strict=True):
-        one.on_meta({"output_token_logprobs": [[value, 5, None]]}, 0, [5])
-        one.commit(0, 1)
-    made = RequestBatch([], stream=False, per_prompt=3, keep=2)
-    made.answers = [j.request for j in jobs(3)]
-    answer = ResponseWriter(CompletionResponseEncoder(made, 1, None, "r1"), made)  # type: ignore[arg-type]
-    for number, job in enumerate(jobs(3, known)):
-        part = answer.join("r1", job)
-        part.tokens([5], f"t{number}", 1, 0, "")
-        part.finish("length", None, "")
+async def test_best_of_ranks_choices(values: list[float], best: list[int]) -> None:
+    logprobs = [Logprobs() for _ in values]
+    for choice_logprobs, value in zip(logprobs, values, strict=True):
+        choice_logprobs.on_meta({"output_token_logprobs": [[value, 5, None]]}, 0, [5])
+        choice_logprobs.commit(0, 1)
+    request_batch = RequestBatch([], stream=False, per_prompt=3, keep=2)
+    request_batch.answers = [j.request for j in jobs(3)]
+    answer = ResponseWriter(CompletionResponseEncoder(request_batch, 1, None, "r1"), request_batch)  # type: ignore[arg-type]
+    for number, job in enumerate(jobs(3, logprobs)):
+        choice = answer.join("r1", job)
+        choice.tokens([5], f"t{number}", 1, 0, "")
+        choice.finish("length", None, "")
     choices = answer.body()["choices"]
     assert [(c["index"], c["text"]) for c in choices] == [(0, f"t{best[0]}"), (1, f"t{best[1]}")]
     assert answer.usage().completion_tokens == 3

@@ -21,7 +21,7 @@ class Gateway:
     """Says one word at once, the rest when it is let."""
 
     def __init__(self) -> None:
-        self.let = asyncio.Event()
+        self.may_finish = asyncio.Event()
         self.clients: list[object] = []
         self.answers: list[ResponseWriter] = []
 
@@ -33,7 +33,7 @@ class Gateway:
         self.answers.append(answer)
         answer.expect(response)
         answer.choices[0].tokens([5], "a", 1, crc_of([5]), "")
-        await self.let.wait()
+        await self.may_finish.wait()
         await answer.begin(request, response)
         answer.choices[0].finish("stop", None, "")
         await answer.follow()
@@ -41,35 +41,35 @@ class Gateway:
         return response
 
 
-async def test_the_first_words_take_the_head_with_them_and_the_connection_is_used_again() -> None:
+async def test_headers_go_with_the_first_frame() -> None:
     gateway = Gateway()
     app = web.Application()
     app.router.add_get("/", gateway.answer)
     async with TestServer(app) as server, aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=1)) as client:
         for _ in range(2):
-            gateway.let.clear()
+            gateway.may_finish.clear()
             async with client.get(server.make_url("/")) as response:
                 first = await asyncio.wait_for(response.content.readuntil(b"\n\n"), 5)
                 assert b'"text":"a"' in first and gateway.answers[-1].began_ms
                 assert (response.status, response.headers["x-infctl-request-id"]) == (200, "r1")
-                gateway.let.set()
+                gateway.may_finish.set()
                 assert (await response.content.read()).endswith(b"data: [DONE]\n\n")
     assert gateway.clients[0] == gateway.clients[1], "the end was where the client looked for it"
 
 
-async def test_a_client_that_wants_no_second_answer_finds_its_connection_closed() -> None:
+async def test_connection_close_is_honoured() -> None:
     gateway = Gateway()
-    gateway.let.set()
+    gateway.may_finish.set()
     app = web.Application()
     app.router.add_get("/", gateway.answer)
     async with TestServer(app) as server:
         reader, writer = await asyncio.open_connection(server.host, server.port)
         writer.write(b"GET / HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n")
-        said = await asyncio.wait_for(reader.read(), 5)
+        received = await asyncio.wait_for(reader.read(), 5)
         writer.close()
-    assert b"\r\nconnection: close\r\n" in said and said.endswith(b"data: [DONE]\n\n\r\n0\r\n\r\n")
+    assert b"\r\nconnection: close\r\n" in received and received.endswith(b"data: [DONE]\n\n\r\n0\r\n\r\n")
 
 
-async def test_nothing_can_be_slipped_into_the_head() -> None:
+async def test_header_injection_is_refused() -> None:
     with pytest.raises(ValueError, match="control characters"):
         SseResponse(make_mocked_request("GET", "/"), {"x-infctl-recovery": "exact\r\nset-cookie: a=b"})

@@ -26,10 +26,10 @@ def answered(
     parsing: ParserOptions, text: str, *, stream: bool = False, ask: Any = None, stop: str | None = None
 ) -> ResponseWriter:
     """Return a response that has received `text` and finished."""
-    asked = GenerationRequest(model="m", prompt=[1, 2], sampling={}, max_new=9)
-    batch = RequestBatch([asked], stream=stream, include_usage=True, parsing=parsing)
+    request = GenerationRequest(model="m", prompt=[1, 2], sampling={}, max_new=9)
+    batch = RequestBatch([request], stream=stream, include_usage=True, parsing=parsing)
     answer = ResponseWriter(ParsedChatResponseEncoder(batch, 1, TOKENIZER, ask, "r1"), batch)
-    part = answer.join("r1", GenerationJob(asked, [1, 2], Sampling(9), ()))
+    part = answer.join("r1", GenerationJob(request, [1, 2], Sampling(9), ()))
     ids = TOKENIZER.encode(text).ids
     part.tokens(ids, text, len(ids), 0, "")
     part.finish("stop", stop, "")
@@ -38,8 +38,8 @@ def answered(
 
 def test_a_response_has_reasoning_tool_calls_and_reasoning_tokens() -> None:
     answer = answered(ParserOptions("qwen3", "qwen25", TOOLS), f"<think>So.</think>{CALL}")
-    whole = json.loads(json.dumps(answer.body(), default=vars_of))
-    (choice,) = whole["choices"]
+    body = json.loads(json.dumps(answer.body(), default=vars_of))
+    (choice,) = body["choices"]
     function = {"name": "look", "arguments": '{"a": 1}'}
     assert choice["finish_reason"] == "tool_calls"
     assert choice["message"] == {
@@ -48,19 +48,19 @@ def test_a_response_has_reasoning_tool_calls_and_reasoning_tokens() -> None:
         "reasoning_content": "So.",
         "tool_calls": [{"index": 0, "id": "call_r1_0", "type": "function", "function": function}],
     }
-    assert whole["usage"]["completion_tokens_details"] == {"reasoning_tokens": len("<think>So.</think>")}
+    assert body["usage"]["completion_tokens_details"] == {"reasoning_tokens": len("<think>So.</think>")}
 
 
-def vars_of(thing: Any) -> Any:
-    return {name: getattr(thing, name) for name in thing.__struct_fields__}
+def vars_of(struct: Any) -> Any:
+    return {name: getattr(struct, name) for name in struct.__struct_fields__}
 
 
 def test_reasoning_that_stays_in_the_content_is_counted() -> None:
     parsing = ParserOptions(inline="qwen3")
     assert answered(parsing, "<think>So.</think>Yes.", stream=True).usage().reasoning_tokens == 18
     assert answered(parsing, "Yes.", stream=True).usage().reasoning_tokens == 0
-    whole = answered(parsing, "<think>So.</think>Yes.").body()
-    assert (whole["choices"][0]["message"]["content"], whole["usage"].reasoning_tokens) == (
+    body = answered(parsing, "<think>So.</think>Yes.").body()
+    assert (body["choices"][0]["message"]["content"], body["usage"].reasoning_tokens) == (
         "<think>So.</think>Yes.",
         18,
     )
@@ -72,10 +72,10 @@ def test_output_without_reasoning_counts_no_reasoning_tokens() -> None:
 
 
 async def test_a_worker_parses_formats_that_the_gateway_cannot() -> None:
-    questions: list[Any] = []
+    worker_calls: list[Any] = []
 
     async def ask(path: str, body: dict[str, Any]) -> WorkerResponse:
-        questions.append((path, body))
+        worker_calls.append((path, body))
         if path == "/separate_reasoning":
             return WorkerResponse("a", 200, b'{"reasoning_text":"So.","text":"Go!"}')
         return WorkerResponse(
@@ -89,7 +89,7 @@ async def test_a_worker_parses_formats_that_the_gateway_cannot() -> None:
     assert (choice["message"]["reasoning_content"], choice["message"]["content"]) == ("So.", "Go")
     assert answer.usage().reasoning_tokens == len("So.")
     assert choice["message"]["tool_calls"][0]["function"] == {"name": "look", "arguments": "{}"}
-    assert questions == [
+    assert worker_calls == [
         ("/separate_reasoning", {"text": "marks of all kinds", "reasoning_parser": "gpt-oss"}),
         ("/parse_function_call", {"text": "Go!", "tool_call_parser": "pythonic", "tools": TOOLS}),
     ]
@@ -130,7 +130,7 @@ async def test_text_that_would_stall_a_worker_is_not_sent() -> None:
     assert "engine plugin" in answer.error[1]
 
 
-def test_a_deeply_nested_tool_name_does_not_cut_the_response_short() -> None:
+def test_deeply_nested_tool_name_is_skipped() -> None:
     """The name is nested beyond the JSON decoder's recursion limit, and a valid call follows."""
     broken = '<tool_call>{"name": ' + "[" * 2000 + "]" * 2000 + "}</tool_call>"
     answer = answered(ParserOptions("", "qwen25", TOOLS), broken + CALL, ask=no_worker)

@@ -30,13 +30,13 @@ def chat(**fields):
 
 
 def test_only_template_inputs_are_sent_for_rendering():
-    asked = chat(tools=[TOOL], chat_template_kwargs={"enable_thinking": False}, temperature=0, user="me", seed=3)
-    assert asked.rendering == {
+    request = chat(tools=[TOOL], chat_template_kwargs={"enable_thinking": False}, temperature=0, user="me", seed=3)
+    assert request.rendering == {
         "messages": [USER],
         "tools": [TOOL],
         "chat_template_kwargs": {"enable_thinking": False},
     }
-    assert asked.generation.sampling["temperature"] == 0 and asked.generation.sampling["sampling_seed"] == 3
+    assert request.generation.sampling["temperature"] == 0 and request.generation.sampling["sampling_seed"] == 3
 
 
 def test_tool_choice_none_is_passed_to_the_template():
@@ -110,10 +110,10 @@ def forced_schema(request):
 
 
 def test_a_forced_call_is_a_grammar_over_the_tools_it_may_call():
-    asked = chat(tools=[TOOL, OTHER], tool_choice=NAMED, parallel_tool_calls=False)
-    schema = forced_schema(asked)
-    assert schema["maxItems"] == 1 and asked.rendering["tool_choice"] == NAMED
-    assert [one["properties"]["name"]["enum"] for one in schema["items"]["anyOf"]] == [["f"]]
+    request = chat(tools=[TOOL, OTHER], tool_choice=NAMED, parallel_tool_calls=False)
+    schema = forced_schema(request)
+    assert schema["maxItems"] == 1 and request.rendering["tool_choice"] == NAMED
+    assert [call["properties"]["name"]["enum"] for call in schema["items"]["anyOf"]] == [["f"]]
     several = forced_schema(chat(tools=[TOOL, OTHER], tool_choice="required"))
     assert "maxItems" not in several and len(several["items"]["anyOf"]) == 2
 
@@ -154,9 +154,11 @@ def test_reasoning_opened_by_the_prompt_delays_the_grammar(prompt, parser, opene
 
 
 def test_a_continued_message_can_open_the_reasoning():
-    def begun(text: str) -> bool:
+    def opens_reasoning(text: str) -> bool:
         messages = [USER, {"role": "assistant", "content": text}]
         parsing = read("…" + text, "qwen3", messages=messages, continue_final_message=True)[0]
         return bool(parsing and parsing.opened)
 
-    assert begun("<think>Let me") and not begun("<think>So.</think>Yes") and not begun("Yes")
+    assert (
+        opens_reasoning("<think>Let me") and not opens_reasoning("<think>So.</think>Yes") and not opens_reasoning("Yes")
+    )

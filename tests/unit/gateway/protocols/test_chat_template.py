@@ -78,15 +78,15 @@ GOOD = responds(200, b'{"tokens":[1,2,3],"count":3,"max_model_len":9}')
 
 
 async def test_the_worker_gets_the_chat_with_its_own_key() -> None:
-    seen: list[Any] = []
+    received: list[Any] = []
 
     async def answer(request: web.Request) -> web.Response:
-        seen.extend([await request.json(), request.headers["authorization"]])
+        received.extend([await request.json(), request.headers["authorization"]])
         return web.json_response({"tokens": [7]})
 
     async with workers(answer) as pool:
         assert await render(pool.rpc, LIKE, CHAT) == [7]
-    assert seen == [CHAT, "Bearer key-of-l0"]
+    assert received == [CHAT, "Bearer key-of-l0"]
 
 
 @pytest.mark.parametrize(
@@ -99,9 +99,9 @@ async def test_a_failing_worker_is_skipped(first: Answer | None, suspected: bool
         assert pool.suspects == (["l0"] if suspected else [])
 
 
-@pytest.mark.parametrize(("stalls", "size", "asked"), [(False, 1, 1), (True, 1, 2), (True, 10**6, 1)])
-async def test_a_render_that_times_out_is_not_tried_on_every_worker(
-    monkeypatch: pytest.MonkeyPatch, stalls: bool, size: int, asked: int
+@pytest.mark.parametrize(("stalls", "size", "workers_tried"), [(False, 1, 1), (True, 1, 2), (True, 10**6, 1)])
+async def test_render_timeout_limits_retries(
+    monkeypatch: pytest.MonkeyPatch, stalls: bool, size: int, workers_tried: int
 ) -> None:
     monkeypatch.setattr(module, "_allowed", lambda data: 2.0)
     done = asyncio.Event()
@@ -118,7 +118,7 @@ async def test_a_render_that_times_out_is_not_tried_on_every_worker(
         with pytest.raises(ClientError) as caught:
             await render(pool.rpc, LIKE, {"messages": "x" * size})
         done.set()
-    assert len(blocked) == asked and caught.value.error is ErrorType.DEADLINE
+    assert len(blocked) == workers_tried and caught.value.error is ErrorType.DEADLINE
 
 
 async def test_the_error_is_retryable_when_all_workers_fail() -> None:

@@ -38,9 +38,9 @@ def read(body, **fields):
 def test_the_table_matches_the_code():
     table = documented_fields()
     assert table["Refused"] == REFUSED.keys() and table["Ignored"] >= IGNORED
-    known = {name for body in READERS for name in body.__struct_fields__}
-    assert table["Served"] - known == {"max_new_tokens", "min_new_tokens", "sampling_seed"}
-    assert known - table["Served"] - table["Refused"] == {"recovery", "modalities", "add_generation_prompt"}
+    declared = {name for body in READERS for name in body.__struct_fields__}
+    assert table["Served"] - declared == {"max_new_tokens", "min_new_tokens", "sampling_seed"}
+    assert declared - table["Served"] - table["Refused"] == {"recovery", "modalities", "add_generation_prompt"}
 
 
 @pytest.mark.parametrize("body", READERS)
@@ -70,7 +70,7 @@ def test_types_are_converted_as_pydantic_converts_them():
     [{"max_tokens": 2.5}, {"stream": 2}, {"stop": 1}, {"temperature": "nan"}, {"logit_bias": {"1": "inf"}}],
     ids=str,
 )
-def test_a_conversion_that_loses_something_is_refused(fields):
+def test_lossy_conversion_is_refused(fields):
     with pytest.raises(ClientError) as caught:
         validate(read(CompletionBody, **fields).answers[0], [1], **FITS)
     assert caught.value.param in fields
@@ -82,26 +82,29 @@ def test_a_context_error_has_the_sentence_that_clients_match(prompt, new):
         validate(read(CompletionBody, max_tokens=new).answers[0], [1] * prompt, **FITS)
 
 
-def test_every_field_that_can_change_the_prompt_reaches_the_template():
-    shown = {"reasoning_effort": 0.0, "reasoning": {"enabled": True}, "task": "title", "tool_choice": "none"}
+def test_prompt_fields_reach_the_template():
+    template_fields = {"reasoning_effort": 0.0, "reasoning": {"enabled": True}, "task": "title", "tool_choice": "none"}
     schema = {"type": "json_schema", "schema": {"title": "T"}}
-    rendering = chat(**shown, response_format=schema, add_generation_prompt=False).rendering
+    rendering = chat(**template_fields, response_format=schema, add_generation_prompt=False).rendering
     named = {"type": "json_schema", "json_schema": {"name": "T", "schema": {"title": "T"}}}
-    assert rendering == {"messages": [USER], **shown, "response_format": named}
+    assert rendering == {"messages": [USER], **template_fields, "response_format": named}
 
 
 def test_tools_of_a_system_message_can_be_called():
-    asked = chat(messages=[{"role": "System", "tools": [TOOL]}, USER], tool_choice="required")
-    assert asked.parsing.tools == [TOOL]
-    assert len(forced_schema(asked)["items"]["anyOf"]) == 1
+    request = chat(messages=[{"role": "System", "tools": [TOOL]}, USER], tool_choice="required")
+    assert request.parsing.tools == [TOOL]
+    assert len(forced_schema(request)["items"]["anyOf"]) == 1
 
 
 def test_a_byte_token_reports_its_own_byte():
-    assert [bytes_of(one)[one.encode("😀").ids[0]] for one in (TOKENIZER, FALLBACK)] == [b"\xf0", b"\xf0"]
+    assert [bytes_of(tokenizer)[tokenizer.encode("😀").ids[0]] for tokenizer in (TOKENIZER, FALLBACK)] == [
+        b"\xf0",
+        b"\xf0",
+    ]
 
 
 @pytest.mark.parametrize(("states", "last"), [([[[1], [2]]], [2]), ([[[1], [2]], [3], [4]], [4])])
-def test_what_only_some_engines_return_is_passed_on(states, last):
+def test_optional_engine_outputs_are_returned(states, last):
     wanted = dict.fromkeys(("return_hidden_states", "return_routed_experts", "return_spec_tokens_details"), True)
     batch = fallback_batch(chat(**wanted), [1], ServedVariant(ENDPOINT, TOKENIZER))
     meta = {"hidden_states": states, "routed_experts": "AAAA", "spec_verify_ct": 3}
@@ -110,5 +113,5 @@ def test_what_only_some_engines_return_is_passed_on(states, last):
     body = encoder.body([choice.choice([5], "x", "length", None)], Usage.of(1, 1))
     assert body["choices"][0]["hidden_states"] == last
     assert (body["sglext"]["routed_experts"], body["sglext"]["spec_tokens_details"]["spec_verify_ct"]) == ("AAAA", 3)
-    frames = [json.loads(one[6:]) for one in encoder.final_frames(Usage.of(1, 1)).split(b"\n\n")[:2]]
+    frames = [json.loads(frame[6:]) for frame in encoder.final_frames(Usage.of(1, 1)).split(b"\n\n")[:2]]
     assert frames[0]["choices"][0]["delta"]["hidden_states"] == last and "sglext" in frames[1]

@@ -21,8 +21,8 @@ PDF = {"type": "document", "source": {"type": "base64", "media_type": "applicati
 CALL = {"type": "tool_use", "id": "t1", "name": "look", "input": {"up": 1}}
 
 
-def text(words):
-    return {"type": "text", "text": words, "cache_control": {"type": "ephemeral"}}
+def text(content):
+    return {"type": "text", "text": content, "cache_control": {"type": "ephemeral"}}
 
 
 def user(*blocks):
@@ -77,11 +77,11 @@ def test_a_final_assistant_message_is_continued():
 
 
 def test_options_reach_the_template_and_the_engine():
-    form = {"type": "json_schema", "schema": {"type": "object"}}
+    output_format = {"type": "json_schema", "schema": {"type": "object"}}
     options = {"temperature": 0.5, "top_p": 0.9, "top_k": 3}
     chat = read(
         thinking={"type": "disabled"},
-        output_config={"effort": "xhigh", "format": form},
+        output_config={"effort": "xhigh", "format": output_format},
         stop_sequences=["X"],
         cache_salt="s",
         max_tokens=2.0,
@@ -121,7 +121,7 @@ def test_tool_choice_selects_among_the_clients_own_tools(choice, names, forced):
         ({"tools": [LOOK, SEARCH], "tool_choice": {"type": "tool", "name": "web_search"}}, "tool_choice"),
     ],
 )
-def test_what_cannot_be_served_is_refused_by_name(fields, param):
+def test_unsupported_input_names_its_field(fields, param):
     with pytest.raises(ClientError) as refused:
         read(**fields)
     assert (refused.value.status, refused.value.param) == (400, param)
@@ -149,7 +149,7 @@ def test_a_resume_at_any_point_continues_the_same_blocks():
         return BlockEncoder(ChoiceParser(options, NoTokenizer(), None, "r", stream_of().job), dict)
 
     calls = [{**CALL, "id": f"call_r_{number}"} for number in range(3)]
-    first, then, done = ({"type": "text", "text": words} for words in ("First", " then", " done"))
+    first, then, done = ({"type": "text", "text": content} for content in ("First", " then", " done"))
     thinking = {"type": "thinking", "thinking": "Hm.", "signature": "unsigned"}
     for cut in range(1, len(output)):
         before = encoder()

@@ -16,13 +16,13 @@ FITS = {"context_length": 100, "vocab_size": 50, "deterministic": False}
 
 def completion(**fields):
     """Return the only choice of a request."""
-    (asked,) = completions(**fields).answers
-    return asked
+    (request,) = completions(**fields).answers
+    return request
 
 
 def native(**fields):
-    (asked,) = natives(**fields).answers
-    return asked
+    (request,) = natives(**fields).answers
+    return request
 
 
 def completions(**fields):
@@ -99,10 +99,10 @@ def test_invalid_json_is_rejected_in_forwarded_fields(value):
 
 
 def test_fields_that_affect_the_output_are_forwarded_or_rejected():
-    encoder = {"type": "json_schema", "json_schema": {"name": "n", "schema": {"type": "integer"}}}
-    asked = completion(response_format=encoder, lora_path="sql", priority=3)
-    assert json.loads(asked.sampling["json_schema"]) == {"type": "integer"}
-    assert asked.extra == {"lora_path": "sql", "priority": 3}
+    response_format = {"type": "json_schema", "json_schema": {"name": "n", "schema": {"type": "integer"}}}
+    request = completion(response_format=response_format, lora_path="sql", priority=3)
+    assert json.loads(request.sampling["json_schema"]) == {"type": "integer"}
+    assert request.extra == {"lora_path": "sql", "priority": 3}
     for bad in ({"type": "xml"}, {"type": "json_schema"}, {"type": "json_schema", "json_schema": {"schema": 1}}):
         with pytest.raises(ClientError) as caught:
             completion(response_format=bad)
@@ -112,14 +112,14 @@ def test_fields_that_affect_the_output_are_forwarded_or_rejected():
 
 
 def test_ids_that_the_gateway_assigns_are_not_forwarded():
-    asked = native(rid="victim", bootstrap_room=7, priority=3, extra_key="k")
-    assert asked.extra == {"priority": 3, "extra_key": "k"}
+    request = native(rid="victim", bootstrap_room=7, priority=3, extra_key="k")
+    assert request.extra == {"priority": 3, "extra_key": "k"}
 
 
 @pytest.mark.parametrize("token", [-1, 50, 10**12])
 def test_ids_outside_the_vocabulary_never_reach_an_engine(token):
-    (asked,) = read_generate(json.dumps({"input_ids": [1, token]}).encode()).answers
-    assert str(token) in refused(validate, asked, [1, token], **FITS).message
+    (request,) = read_generate(json.dumps({"input_ids": [1, token]}).encode()).answers
+    assert str(token) in refused(validate, request, [1, token], **FITS).message
 
 
 @pytest.mark.parametrize("limit", [0, -1, -100])
@@ -131,7 +131,7 @@ def test_a_prompt_over_the_context_is_refused():
     assert refused(validate, completion(), [1] * 200, **FITS).code == "context_length_exceeded"
 
 
-def test_a_prompt_that_fits_but_whose_answer_does_not_is_refused():
+def test_max_tokens_over_the_context_is_refused():
     assert refused(validate, completion(max_tokens=99), [1, 2, 3], **FITS).code == "context_length_exceeded"
 
 
@@ -185,10 +185,10 @@ def test_zero_max_tokens_requires_echo():
 
 def test_each_choice_becomes_a_stream_in_prompt_order():
     batch = completions(prompt=["a", "b"], n=2, best_of=3, seed=7)
-    assert [a.prompt for a in batch.answers] == ["a"] * 3 + ["b"] * 3
-    assert [a.sampling["sampling_seed"] for a in batch.answers] == [7, 8, 9] * 2
+    assert [choice.prompt for choice in batch.answers] == ["a"] * 3 + ["b"] * 3
+    assert [choice.sampling["sampling_seed"] for choice in batch.answers] == [7, 8, 9] * 2
     assert (batch.per_prompt, batch.keep) == (3, 2)
-    assert all(a.extra["return_logprob"] for a in batch.answers), "best_of ranks by log probability"
+    assert all(choice.extra["return_logprob"] for choice in batch.answers), "best_of ranks by log probability"
 
 
 def test_a_native_batch_gives_each_prompt_its_own_fields():
@@ -198,25 +198,25 @@ def test_a_native_batch_gives_each_prompt_its_own_fields():
         return_logprob=[True, False],
         token_ids_logprob=[5],
     )
-    assert [(a.prompt, a.max_new, a.extra["return_logprob"]) for a in batch.answers] == [
+    assert [(choice.prompt, choice.max_new, choice.extra["return_logprob"]) for choice in batch.answers] == [
         ([1], 3, True),
         ([1], 3, True),
         ([2], 4, False),
         ([2], 4, False),
     ]
-    assert all(a.extra["token_ids_logprob"] == [5] for a in batch.answers)
-    assert batch.listed and all("n" not in a.sampling for a in batch.answers)
+    assert all(choice.extra["token_ids_logprob"] == [5] for choice in batch.answers)
+    assert batch.listed and all("n" not in choice.sampling for choice in batch.answers)
     assert natives(input_ids=[[1]]).listed and not natives().listed
 
 
 def test_min_p_is_rejected_in_deterministic_mode():
-    asked = completion(min_p=0.1)
-    assert validate(asked, [1], **FITS).sampling.max_new == 16
-    assert refused(validate, asked, [1], **{**FITS, "deterministic": True}).param == "min_p"
+    request = completion(min_p=0.1)
+    assert validate(request, [1], **FITS).sampling.max_new == 16
+    assert refused(validate, request, [1], **{**FITS, "deterministic": True}).param == "min_p"
 
 
 @pytest.mark.parametrize(
-    ("asked", "contract", "reason"),
+    ("generation", "contract", "reason"),
     [
         (completion(), Contract.CONTINUABLE, "endpoint-not-deterministic"),
         (completion(regex="a+"), Contract.NONE, "grammar"),
@@ -230,11 +230,11 @@ def test_min_p_is_rejected_in_deterministic_mode():
         (native(sampling_params={"stop_regex": "x"}), Contract.NONE, "stop-regex"),
     ],
 )
-def test_what_cannot_be_replayed_is_served_and_labelled(asked, contract, reason):
-    job = validate(asked, [1, 2, 3], **FITS)
+def test_recovery_contract_by_request(generation, contract, reason):
+    job = validate(generation, [1, 2, 3], **FITS)
     assert replayability(job.sampling, deterministic=False) == (contract, reason)
 
 
 def test_stream_interval_is_not_forwarded():
-    (asked,) = read_generate(b'{"input_ids": [1], "sampling_params": {"stream_interval": 200, "top_k": 3}}').answers
-    assert asked.sampling == {"top_k": 3}
+    (request,) = read_generate(b'{"input_ids": [1], "sampling_params": {"stream_interval": 200, "top_k": 3}}').answers
+    assert request.sampling == {"top_k": 3}

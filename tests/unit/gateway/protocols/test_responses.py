@@ -18,28 +18,28 @@ from infctl_daemon.gateway.tokenizer.checksum import crc_of
 
 
 def encoder(**change):
-    given = {"token_ids": True, "include_usage": True, "stream": True, **change}
-    return CompletionResponseEncoder(RequestBatch([asked()], **given), 17, None, "r1")
+    fields = {"token_ids": True, "include_usage": True, "stream": True, **change}
+    return CompletionResponseEncoder(RequestBatch([make_request()], **fields), 17, None, "r1")
 
 
-def asked():
+def make_request():
     return GenerationRequest(model='mo"del', prompt=[1, 2, 3], sampling={}, max_new=9)
 
 
 def job(**change):
-    return GenerationJob(asked(), [1, 2, 3], Sampling(9), (), **change)
+    return GenerationJob(make_request(), [1, 2, 3], Sampling(9), (), **change)
 
 
 def completion(**change):
     return encoder(**change).choice_encoder(0, "r1", job())
 
 
-def native_form(**change):
-    return GenerateResponseEncoder(RequestBatch([asked()], stream=True, **change), "rev")
+def native_encoder(**change):
+    return GenerateResponseEncoder(RequestBatch([make_request()], stream=True, **change), "rev")
 
 
 def native(**change):
-    return native_form().choice_encoder(0, "r1", job(**change))
+    return native_encoder().choice_encoder(0, "r1", job(**change))
 
 
 def blocks(data: bytes) -> list[list[str]]:
@@ -48,7 +48,7 @@ def blocks(data: bytes) -> list[list[str]]:
 
 
 def body_of(block: list[str]) -> dict:
-    (line,) = [one for one in block if one.startswith("data: ")]
+    (line,) = [line for line in block if line.startswith("data: ")]
     return json.loads(line[6:])
 
 
@@ -79,10 +79,12 @@ def test_a_comment_goes_inside_the_data_block_before_the_id():
 
 
 def test_finish_usage_and_done_have_no_id_line():
-    whole = encoder()
-    choice_encoder = whole.choice_encoder(0, "r1", job())
+    response_encoder = encoder()
+    choice_encoder = response_encoder.choice_encoder(0, "r1", job())
     choice_encoder.tokens([5, 6], "ab", b"id: 2-0\n\n", "")
-    finish, usage, done = blocks(choice_encoder.finish("stop", "END", "c") + whole.final_frames(Usage.of(3, 2)))
+    finish, usage, done = blocks(
+        choice_encoder.finish("stop", "END", "c") + response_encoder.final_frames(Usage.of(3, 2))
+    )
     assert not any(line.startswith("id:") for block in (finish, usage, done) for line in block)
     assert body_of(finish)["choices"][0] | {"text": "c", "finish_reason": "stop"} == body_of(finish)["choices"][0]
     assert body_of(usage)["usage"].items() >= {"prompt_tokens": 3, "completion_tokens": 2, "total_tokens": 5}.items()
@@ -91,9 +93,9 @@ def test_finish_usage_and_done_have_no_id_line():
 
 
 def test_a_non_streaming_response_is_complete():
-    whole = encoder().body([completion().choice([5, 6], "abc", "length", None)], Usage.of(3, 2))
-    assert whole["choices"][0]["text"] == "abc" and whole["choices"][0]["token_ids"] == [5, 6]
-    assert whole["usage"].total_tokens == 5
+    body = encoder().body([completion().choice([5, 6], "abc", "length", None)], Usage.of(3, 2))
+    assert body["choices"][0]["text"] == "abc" and body["choices"][0]["token_ids"] == [5, 6]
+    assert body["usage"].total_tokens == 5
 
 
 def test_an_echoed_prompt_comes_once_and_first():
@@ -118,19 +120,19 @@ def test_native_frames_are_cumulative_and_carry_the_streams_id():
     meta = frame["meta_info"]
     assert (meta["id"], meta["prompt_tokens"], meta["completion_tokens"]) == ("r1", 3, 2)
     assert meta["finish_reason"] is None
-    finish, done = blocks(choice_encoder.finish("length", None, "") + native_form().final_frames(Usage.of(3, 2)))
+    finish, done = blocks(choice_encoder.finish("length", None, "") + native_encoder().final_frames(Usage.of(3, 2)))
     assert body_of(finish)["meta_info"]["finish_reason"] == {"type": "length", "length": 2, "ignored_stop": None}
     assert done == ["data: [DONE]"]
 
 
 def test_cached_and_fully_encoded_native_frames_are_equal():
-    quick = native()
-    whole = native_form(listed=True).choice_encoder(0, "r1", job())
+    cached = native()
+    uncached = native_encoder(listed=True).choice_encoder(0, "r1", job())
     for ids, text in ([7], 'a"\\'), ([], "\n"), ([8, 9], "é😀\x01"), ([1], ""):
-        (one,), (other,) = (
-            blocks(choice_encoder.tokens(ids, text, b"id: 1-0\n\n", "note")) for choice_encoder in (quick, whole)
+        (block,), (other,) = (
+            blocks(choice_encoder.tokens(ids, text, b"id: 1-0\n\n", "note")) for choice_encoder in (cached, uncached)
         )
-        assert {**body_of(one), "index": 0} == body_of(other) and one[1:] == other[1:]
+        assert {**body_of(block), "index": 0} == body_of(other) and block[1:] == other[1:]
 
 
 def test_engine_metadata_is_returned_without_its_request_id():
@@ -144,11 +146,11 @@ def test_engine_metadata_is_returned_without_its_request_id():
 
 def test_answers_of_a_native_list_are_numbered():
     frame = body_of(
-        blocks(native_form(listed=True).choice_encoder(3, "r1", job()).tokens([5], "a", b"id: 1-0\n\n", ""))[0]
+        blocks(native_encoder(listed=True).choice_encoder(3, "r1", job()).tokens([5], "a", b"id: 1-0\n\n", ""))[0]
     )
     assert frame["index"] == 3
-    assert native_form(listed=True).body([{"text": "x"}], Usage.of(1, 1)) == [{"text": "x"}]
-    assert native_form().body([{"text": "x"}], Usage.of(1, 1)) == {"text": "x"}
+    assert native_encoder(listed=True).body([{"text": "x"}], Usage.of(1, 1)) == [{"text": "x"}]
+    assert native_encoder().body([{"text": "x"}], Usage.of(1, 1)) == {"text": "x"}
 
 
 @pytest.mark.parametrize("kind", list(ErrorType))

@@ -45,47 +45,49 @@ class Reader:
         return events(self.choice.tokens(ids, self.detokenizer.feed(ids), b"id: 1\n\n", "note"))
 
     def read(self, step):
-        found = [one for at in range(0, len(self.ids), step) for one in self.tokens(self.ids[at : at + step])]
+        received = [
+            event for start in range(0, len(self.ids), step) for event in self.tokens(self.ids[start : start + step])
+        ]
         last = self.choice.finish("stop", None, self.detokenizer.finish(None))
-        return found + events(last + self.encoder.final_frames(USAGE))
+        return received + events(last + self.encoder.final_frames(USAGE))
 
 
 def events(raw):
-    found = re.findall(rb"event: (\S+)\ndata: (.*)\n\n", raw)
-    assert raw == b"".join(b"event: %s\ndata: %s\n\n" % pair for pair in found)
-    return [json.loads(data) for _, data in found]
+    matches = re.findall(rb"event: (\S+)\ndata: (.*)\n\n", raw)
+    assert raw == b"".join(b"event: %s\ndata: %s\n\n" % pair for pair in matches)
+    return [json.loads(data) for _, data in matches]
 
 
-def test_batching_changes_no_event_and_a_reader_starts_after_any(served):
-    whole = Reader(served).read(1)
-    assert "".join(one.get("delta", "") for one in whole) == TEXT
-    for after in range(-1, len(whole)):
+def test_events_do_not_depend_on_batching(served):
+    all_events = Reader(served).read(1)
+    assert "".join(event.get("delta", "") for event in all_events) == TEXT
+    for after in range(-1, len(all_events)):
         for step in (2, 5, 1000):
-            assert Reader(served, after).read(step) == whole[after + 1 :]
+            assert Reader(served, after).read(step) == all_events[after + 1 :]
 
 
 def test_a_failure_keeps_the_partial_output(served):
     reader = Reader(served)
-    seen = reader.tokens(reader.ids[:4])
-    seen += events(reader.encoder.error_frames(ClientError(ErrorType.UNAVAILABLE, "no worker"), USAGE))
-    assert [one["sequence_number"] for one in seen] == list(range(len(seen)))
-    error, failed = seen[-2:]
+    received = reader.tokens(reader.ids[:4])
+    received += events(reader.encoder.error_frames(ClientError(ErrorType.UNAVAILABLE, "no worker"), USAGE))
+    assert [event["sequence_number"] for event in received] == list(range(len(received)))
+    error, failed = received[-2:]
     assert (error["type"], error["error"]["retryable"], failed["response"]["status"]) == ("error", True, "failed")
     (item,) = failed["response"]["output"]
-    assert (item["status"], item["content"][0]["text"]) == ("incomplete", "".join(e.get("delta", "") for e in seen))
+    assert (item["status"], item["content"][0]["text"]) == ("incomplete", "".join(e.get("delta", "") for e in received))
 
 
 def test_a_hand_over_uses_no_sequence_number(served):
     reader = Reader(served)
-    seen = reader.tokens(reader.ids[:4])
+    received = reader.tokens(reader.ids[:4])
     (moved,) = events(reader.encoder.error_frames(ClientError(ErrorType.UNAVAILABLE, "", code="moved"), USAGE))
-    assert moved["sequence_number"] == seen[-1]["sequence_number"]
+    assert moved["sequence_number"] == received[-1]["sequence_number"]
 
 
 def test_a_move_to_another_variant_repeats_no_event(served):
     first = Reader(served)
     second = Reader(served)
-    seen = first.tokens([])
+    received = first.tokens([])
     second.encoder.replace(first.encoder)
     second.choice = second.encoder.choice_encoder(0, "r1", second.job)
-    assert len(seen) == 2 and seen + second.read(1) == Reader(served).read(1)
+    assert len(received) == 2 and received + second.read(1) == Reader(served).read(1)

@@ -29,8 +29,8 @@ def call(name, arguments, call_id="c1"):
     return {"id": call_id, "type": "function", "function": {"name": name, "arguments": arguments}}
 
 
-def turn(content="", **more):
-    return {"role": "assistant", "content": content, **more}
+def turn(content="", **fields):
+    return {"role": "assistant", "content": content, **fields}
 
 
 def result(content, call_id="c1"):
@@ -106,12 +106,12 @@ def test_history(items, messages):
 @pytest.mark.parametrize(
     ("template", "prompt"), [("shows", "A|Hi|B"), ("drops", "A\n\nB|Hi"), ("rejects", "A\n\nB|Hi")]
 )
-async def test_a_later_system_message_reaches_the_model_with_any_template(template, prompt):
+async def test_later_system_message_with_any_template(template, prompt):
     async def post(like, path, body, *args, **options):
         first, *later = body["messages"]
-        kept = [one for one in later if one["role"] != "system" or template == "shows"]
-        text = "|".join(one["content"] for one in (first, *kept))
-        status = 400 if template == "rejects" and kept != later else 200
+        rendered = [message for message in later if message["role"] != "system" or template == "shows"]
+        text = "|".join(message["content"] for message in (first, *rendered))
+        status = 400 if template == "rejects" and rendered != later else 200
         return SimpleNamespace(status=status, body=json.dumps({"tokens": list(text.encode())}).encode(), group="a")
 
     record = SimpleNamespace(context_length=999, sampling_defaults={}, reasoning_parser="", tool_call_parser="")

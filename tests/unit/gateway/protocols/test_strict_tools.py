@@ -20,15 +20,17 @@ FUNCTIONS = [{"name": "look", "parameters": SCHEMA, "strict": True}, {"name": "w
 TOOLS = [{"type": "function", "function": function} for function in FUNCTIONS]
 
 
-def batch_of(request, parser="qwen25", **known):
-    return fallback_batch(request, [1], ServedVariant(replace(ENDPOINT, tool_call_parser=parser, **known), TOKENIZER))
+def batch_of(request, parser="qwen25", **fields):
+    return fallback_batch(request, [1], ServedVariant(replace(ENDPOINT, tool_call_parser=parser, **fields), TOKENIZER))
 
 
 def in_each_api():
-    tools = [{"name": one["name"], "input_schema": SCHEMA, "strict": one.get("strict")} for one in FUNCTIONS]
+    tools = [
+        {"name": function["name"], "input_schema": SCHEMA, "strict": function.get("strict")} for function in FUNCTIONS
+    ]
     choice = {"type": "auto", "disable_parallel_tool_use": True}
     yield chat(tools=TOOLS, parallel_tool_calls=False)
-    yield translated(tools=[{"type": "function", **one} for one in FUNCTIONS], parallel_tool_calls=False)
+    yield translated(tools=[{"type": "function", **function} for function in FUNCTIONS], parallel_tool_calls=False)
     yield read_messages(
         json.dumps({"messages": [USER], "max_tokens": 9, "tools": tools, "tool_choice": choice}).encode()
     )
@@ -74,7 +76,7 @@ def test_client_grammar_wins_over_strict_tools():
         ("", {"tool_choice": "required"}, []),
     ],
 )
-def test_a_request_without_the_tag_is_served_and_names_what_is_not_enforced(parser, fields, ignored):
+def test_unenforced_options_are_listed_as_ignored(parser, fields, ignored):
     batch = batch_of(chat(**{"tools": TOOLS, "parallel_tool_calls": False, **fields}), parser)
     assert "structural_tag" not in batch.answers[0].sampling and batch.ignored == ignored
 

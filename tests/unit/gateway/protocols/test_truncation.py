@@ -31,12 +31,12 @@ async def rendered(items, context=CONTEXT, **fields):
     return bytes(batch.answers[0].prompt).decode().splitlines(keepends=True), len(renderings)
 
 
-def say(role, text):
+def message(role, text):
     return {"role": role, "content": text}
 
 
 def dialogue(turns, size=50):
-    return [say(role, f"{n} ".ljust(size, "x")) for n in range(turns) for role in ("user", "assistant")][:-1]
+    return [message(role, f"{n} ".ljust(size, "x")) for n in range(turns) for role in ("user", "assistant")][:-1]
 
 
 def call(name):
@@ -55,7 +55,9 @@ async def test_a_conversation_that_fits_is_rendered_once_and_whole():
 @pytest.mark.parametrize("turns", [35, 100, 5000])
 async def test_the_oldest_turns_go_and_the_instructions_stay(turns):
     items = dialogue(turns)
-    lines, renderings = await rendered([items[0], say("developer", "Be kind."), *items[1:]], instructions="Be brief.")
+    lines, renderings = await rendered(
+        [items[0], message("developer", "Be kind."), *items[1:]], instructions="Be brief."
+    )
     assert lines[:3] == ["system Be brief.\n", "system Developer instructions:\n", "Be kind.\n"]
     assert lines[3:] == [f"{item['role']} {item['content']}\n" for item in items[3 - len(lines) :]]
     assert lines[3].startswith("user ") and 0.9 * CONTEXT < len("".join(lines)) <= CONTEXT - 100
@@ -63,30 +65,32 @@ async def test_the_oldest_turns_go_and_the_instructions_stay(turns):
 
 
 @pytest.mark.parametrize("size", range(500, 1300, 100))
-async def test_an_agent_keeps_its_task_and_each_call_with_its_output(size):
+async def test_truncation_keeps_the_task_and_whole_calls(size):
     """Some models reuse their call ids in each turn, and a client may put a message between a call and its output."""
-    step = [call("a"), call("b"), output("a", size), say("assistant", "Wait."), output("b", 10)]
-    lines, _ = await rendered([say("user", "Old."), say("assistant", "Done."), say("user", "Task."), *step * 20])
+    step = [call("a"), call("b"), output("a", size), message("assistant", "Wait."), output("b", 10)]
+    lines, _ = await rendered(
+        [message("user", "Old."), message("assistant", "Done."), message("user", "Task."), *step * 20]
+    )
     assert lines[0] == "user Task.\n" and CONTEXT - size - 300 < len("".join(lines)) <= CONTEXT - 100
     assert [line[:6] for line in lines[1:]] == ["assist", "tool a", "assist", "tool b"] * (len(lines) // 4)
 
 
-async def test_the_search_is_bounded_when_bytes_say_nothing_about_tokens():
+async def test_search_is_bounded_with_bad_estimates():
     hidden = {"type": "reasoning", "summary": [{"text": "y" * 25_000}]}  # the template leaves it out
-    lines, renderings = await rendered([*dialogue(256, size=4), hidden, say("user", "So?")])
+    lines, renderings = await rendered([*dialogue(256, size=4), hidden, message("user", "So?")])
     assert lines[-1] == "user So?\n" and 0.9 * CONTEXT < len("".join(lines)) <= CONTEXT - 100
     assert renderings <= 4 + math.log2(512)
 
 
-async def test_a_large_token_limit_takes_at_most_a_quarter_of_the_context():
+async def test_output_reserve_is_at_most_a_quarter():
     lines, _ = await rendered(dialogue(100), max_output_tokens=10**6)
     assert 0.7 * CONTEXT < len("".join(lines)) <= 0.75 * CONTEXT
 
 
 async def test_the_last_message_is_never_cut():
-    assert (await rendered([*dialogue(3)[:-1], say("user", "x" * 3950)]))[0] == ["user " + "x" * 3950 + "\n"]
+    assert (await rendered([*dialogue(3)[:-1], message("user", "x" * 3950)]))[0] == ["user " + "x" * 3950 + "\n"]
     with pytest.raises(ClientError, match="maximum context length"):
-        await rendered([*dialogue(3)[:-1], say("user", "x" * 9000)])
+        await rendered([*dialogue(3)[:-1], message("user", "x" * 9000)])
 
 
 async def test_without_truncation_only_the_input_must_fit():

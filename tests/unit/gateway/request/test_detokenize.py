@@ -29,5 +29,5 @@ def test_only_gpt_oss_keeps_the_token_that_ends_a_call(parser, token, text):
     assert text_ending_in(token, parser, skip_special_tokens=False) == text
 
 
-def test_an_end_token_that_the_file_does_not_mark_as_special_is_trimmed():
+def test_non_special_end_token_is_trimmed():
     assert text_ending_in("<|return|>") == "{}"

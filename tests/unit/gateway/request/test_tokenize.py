@@ -14,11 +14,11 @@ from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER
 async def test_long_texts_do_not_block_the_event_loop() -> None:
     texts = ["the quick brown fox " * 25_000, "and one more"]
     encoding = asyncio.create_task(encode(TOKENIZER, texts, 10**9))
-    turns = 0
+    iterations = 0
     while not encoding.done():
         await asyncio.sleep(0.001)
-        turns += 1
-    assert turns > 10
+        iterations += 1
+    assert iterations > 10
     assert await encoding == [TOKENIZER.encode(text).ids for text in texts]
 
 

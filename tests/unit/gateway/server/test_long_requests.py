@@ -74,7 +74,7 @@ async def test_the_error_names_the_limit(limits, header, named):
         assert response.status == 504 and f"({named})" in (await response.json())["error"]["message"]
 
 
-async def test_a_long_request_outlives_its_first_lease_and_is_taken_over_without_a_deadline():
+async def test_long_request_is_renewed_and_restored():
     async with silent_worker() as (gateway, client):
         headers = {"x-infctl-resume": "on", "idempotency-key": "k"}
         response = await client.post("/v1/completions", json=BODY | {"stream": True, "n": 2}, headers=headers)
@@ -86,16 +86,20 @@ async def test_a_long_request_outlives_its_first_lease_and_is_taken_over_without
         async def stored():
             return read_stored(keys, (await store.txn([], wanted(keys, response.headers["x-infctl-request-id"]))).gets)
 
-        async def journalled(count):
-            found = await stored()
-            return found and len(found.choices[0].tokens) == count and found.choices[-1].complete
+        async def is_journalled(count):
+            stored_request = await stored()
+            return (
+                stored_request
+                and len(stored_request.choices[0].tokens) == count
+                and stored_request.choices[-1].complete
+            )
 
         grow(ended, 3)
         ended.feed(ev.AttemptFinished(ended.state.epoch, ended.state.launch, "stop", 3))
         for count in (200, 400):
             grow(running, 200)
             running.feed(ev.TimerFired("deadline", running.state.epoch))
-            await until(lambda count=count: journalled(count), 10, "its tokens are journalled")
+            await until(lambda count=count: is_journalled(count), 10, "its tokens are journalled")
 
         old = lease.id
         lease.id = (await store.grant(lease.ttl)).id
@@ -103,17 +107,17 @@ async def test_a_long_request_outlives_its_first_lease_and_is_taken_over_without
             await gateway.renewal.renew_due(now)
         await store.revoke(old)
 
-        assert await journalled(400) and await store.get(idempotency_key(gateway.context, ANYONE.name, "k"))
-        found = await stored()
+        assert await is_journalled(400) and await store.get(idempotency_key(gateway.context, ANYONE.name, "k"))
+        stored_request = await stored()
         long_ago = {"started_at": text_of(now_ms() - 3_600_000), "deadline_at": text_of(now_ms() - 3_000_000)}
-        records = [replace_field(one.record, **long_ago) for one in found.choices]
-        taken = (await gateway.takeover._restore(records, found)).client_request.streams[0]
+        records = [replace_field(choice.record, **long_ago) for choice in stored_request.choices]
+        restored = (await gateway.takeover._restore(records, stored_request)).client_request.streams[0]
         assert not records[0].deadline
-        assert taken.state.no_progress == 600 and taken.state.deadline > gateway.context.now()
+        assert restored.state.no_progress == 600 and restored.state.deadline > gateway.context.now()
 
 
 @pytest.mark.parametrize("owner_answers", [True, False])
-async def test_a_relay_waits_for_a_whole_response_while_its_owner_answers(monkeypatch, owner_answers):
+async def test_relay_waits_while_the_owner_answers_probes(monkeypatch, owner_answers):
     probes = 0
 
     async def has(request):

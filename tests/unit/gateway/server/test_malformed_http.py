@@ -32,22 +32,22 @@ async def port() -> AsyncIterator[int]:
         yield address(gateway.context.url)[1]
 
 
-async def said_to(port: int, sent: bytes, answers: int | None) -> bytes:
+async def exchange(port: int, sent: bytes, answers: int | None) -> bytes:
     """What is said to these bytes until the connection is closed; after so many answers, we end our side."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
-    got = b""
+    received = b""
     with contextlib.suppress(ConnectionError):
         writer.write(sent)
         await writer.drain()
         async with asyncio.timeout(10):
             while True:
-                if got.count(b"HTTP/1.") == answers:
+                if received.count(b"HTTP/1.") == answers:
                     writer.write_eof()
                 if not (data := await reader.read(65536)):
                     break
-                got += data
+                received += data
     writer.close()
-    return got
+    return received
 
 
 @pytest.mark.parametrize(
@@ -61,11 +61,9 @@ async def said_to(port: int, sent: bytes, answers: int | None) -> bytes:
     ],
     ids=["pipelined", "after blank lines", "half a head", "half a body", "half a chunk"],
 )
-async def test_whole_requests_are_answered_in_order_and_half_ones_are_let_go(
-    port: int, sent: bytes, answers: list[int]
-) -> None:
-    said = await said_to(port, sent, len(answers))
-    assert [int(status) for status in re.findall(rb"HTTP/1.1 (\d+)", said)] == answers
+async def test_pipelined_and_incomplete_requests(port: int, sent: bytes, answers: list[int]) -> None:
+    received = await exchange(port, sent, len(answers))
+    assert [int(status) for status in re.findall(rb"HTTP/1.1 (\d+)", received)] == answers
 
 
 @pytest.mark.parametrize(
@@ -93,23 +91,21 @@ async def test_whole_requests_are_answered_in_order_and_half_ones_are_let_go(
          "two lengths", "length and chunks", "no chunk", "endless chunk size", "not gzip", "nul in a header",
          "odd expectation", "tls", "http/2", "unknown version", "nothing but nuls"],
 )  # fmt: skip
-async def test_what_cannot_be_read_is_refused_in_few_words_and_repeated_nowhere(
-    port: int, sent: bytes, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_malformed_http_is_refused_without_echo(port: int, sent: bytes, caplog: pytest.LogCaptureFixture) -> None:
     with structlog.testing.capture_logs() as lines, caplog.at_level(logging.DEBUG):
-        said = await said_to(port, sent, None)
-    head, _, body = said.rpartition(b"\r\n\r\n")
+        received = await exchange(port, sent, None)
+    head, _, body = received.rpartition(b"\r\n\r\n")
     assert re.findall(rb"HTTP/1.[01] (\d+)", head)[-1] == b"400"
     error = json.loads(body)["error"]
     assert (error["type"], error["code"], error["retryable"]) == ("invalid_request", "malformed_http", False)
-    assert len(body) < 300 and b"between" not in said
+    assert len(body) < 300 and b"between" not in received
     assert {line["log_level"] for line in lines} <= {"debug"}
     assert "between" not in caplog.text + str(lines) and len(str(lines)) < 1000
 
 
-async def test_whoever_loses_its_client_at_the_very_first_moment_is_cancelled() -> None:
+async def test_immediate_disconnect_cancels_the_handler() -> None:
     """Or an engine would go on for nobody."""
-    said: list[str] = []
+    outcomes: list[str] = []
 
     async def work(request: web.Request) -> web.Response:
         assert request.transport is not None
@@ -117,7 +113,7 @@ async def test_whoever_loses_its_client_at_the_very_first_moment_is_cancelled() 
         try:
             await asyncio.sleep(60)
         except asyncio.CancelledError:
-            said.append("cancelled")
+            outcomes.append("cancelled")
             raise
         return web.Response()
 
@@ -125,6 +121,6 @@ async def test_whoever_loses_its_client_at_the_very_first_moment_is_cancelled() 
     app.router.add_post("/v1/completions", work)
     listener = Listener(app, ConnectionLimiter(9, 10.0), None, 75.0)
     _, port = address(await listener.open(("127.0.0.1", 0), "--listen"))
-    assert await said_to(port, POST + b"content-length: 0\r\n\r\n", None) == b""
-    await until(lambda: said == ["cancelled"], 10, "the handler is cancelled")
+    assert await exchange(port, POST + b"content-length: 0\r\n\r\n", None) == b""
+    await until(lambda: outcomes == ["cancelled"], 10, "the handler is cancelled")
     await listener.close()

@@ -75,11 +75,11 @@ def key(name):
 )
 async def test_a_name_reaches_only_a_model_that_the_key_may_use(serving, settings, caller, expected):
     async with serving(**settings) as client:
-        found = {}
+        outcomes = {}
         for name in expected:
             response = await client.post("/tokenize", json={"model": name, "prompt": "a"}, headers=key(caller))
-            found[name] = (await response.json()).get("max_model_len", response.status)
-        assert found == expected
+            outcomes[name] = (await response.json()).get("max_model_len", response.status)
+        assert outcomes == expected
 
 
 async def test_a_key_sees_only_its_models_and_no_secret(serving):
@@ -100,27 +100,27 @@ async def test_a_key_sees_only_its_models_and_no_secret(serving):
 )
 async def test_only_configured_origins_may_read_responses(serving, origins, allowed, preflight):
     page = {"origin": PAGE}
-    asking = {"access-control-request-method": "POST", "access-control-request-headers": "x-api-key"}
+    preflight_headers = {"access-control-request-method": "POST", "access-control-request-headers": "x-api-key"}
     body = {"model": "best", "prompt": [1], "stream": True}
     async with serving(cors_origins=frozenset(origins)) as client:
         responses = [
-            await client.options("/v1/completions", headers=page | asking),
+            await client.options("/v1/completions", headers=page | preflight_headers),
             await client.get("/v1/models", headers=page),
             await client.get("/v1/models", headers=page | key("all")),
             await client.post("/v1/completions", json=body, headers=page | key("all")),
         ]
-        assert [one.status for one in responses] == [preflight, 401, 200, 200]
-        for one in responses:
-            assert one.headers.get("access-control-allow-origin") == allowed
-            assert ("access-control-allow-credentials" in one.headers) == (allowed == PAGE)
+        assert [response.status for response in responses] == [preflight, 401, 200, 200]
+        for response in responses:
+            assert response.headers.get("access-control-allow-origin") == allowed
+            assert ("access-control-allow-credentials" in response.headers) == (allowed == PAGE)
         if allowed:
             assert responses[0].headers["access-control-allow-headers"] == "x-api-key"
             assert "x-infctl-request-id" in responses[-1].headers["access-control-expose-headers"]
 
 
 def test_origins_are_spelled_as_browsers_send_them():
-    given = [" HTTPS://Chat.example.com:443/", "http://[::1]:3000", "http://localhost:8080", "*"]
-    assert list(map(origin, given)) == [PAGE, *given[1:]]
+    spellings = [" HTTPS://Chat.example.com:443/", "http://[::1]:3000", "http://localhost:8080", "*"]
+    assert list(map(origin, spellings)) == [PAGE, *spellings[1:]]
     for wrong in ("chat.example.com", "https://*.example.com", f"{PAGE}/app", "null"):
         with pytest.raises(ValueError, match="expected an origin"):
             origin(wrong)
@@ -133,8 +133,8 @@ async def test_every_route_of_the_installed_sglang_is_served_or_explained():
     route = r'^ *@(?:app|router)\.\w+\(\s*(?:os\.environ\.get\("\w+", )?"(/[^"]*)"'
     unnamed = partial(re.sub, r"\{.*?\}", "{}")
     files = [path for path in sources if path.stem in ("http_server", "v1_loads", "elastic_ep")]
-    theirs = {path for file in files for path in re.findall(route, file.read_text(), re.MULTILINE)}
+    sglang_routes = {path for file in files for path in re.findall(route, file.read_text(), re.MULTILINE)}
     async with in_process() as gateway:
-        ours = {unnamed(resource.canonical) for resource in gateway.client_app.router.resources()}
-    assert len(theirs) > 60 and set(map(unnamed, theirs)) - ours == set()
-    assert all(re.search("; .*(use|send) ", why) for why in UNSERVED.values())
+        gateway_routes = {unnamed(resource.canonical) for resource in gateway.client_app.router.resources()}
+    assert len(sglang_routes) > 60 and set(map(unnamed, sglang_routes)) - gateway_routes == set()
+    assert all(re.search("; .*(use|send) ", reason) for reason in UNSERVED.values())

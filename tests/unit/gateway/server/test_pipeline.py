@@ -23,7 +23,7 @@ async def serve(gateway):
     return await gateway.pipeline.serve(request, "generate", read_generate(request[BODY]), ResolvedModel("m", "m"))
 
 
-async def test_a_request_that_waited_for_room_does_not_start_at_a_gateway_that_is_stopping() -> None:
+async def test_queued_request_is_refused_during_shutdown() -> None:
     async with with_engine(web.Application(), endpoint("a"), TOKENIZER) as gateway:
 
         async def enter(*args):
@@ -35,20 +35,20 @@ async def test_a_request_that_waited_for_room_does_not_start_at_a_gateway_that_i
         assert not gateway.table.dispatched
 
 
-async def test_no_worker_goes_on_for_a_client_that_cannot_be_answered(monkeypatch: pytest.MonkeyPatch) -> None:
-    heard: dict[str, str] = {}
+async def test_internal_error_aborts_the_engine_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    rids: dict[str, str] = {}
 
-    async def hear(request: web.Request) -> web.StreamResponse:
-        heard[request.path] = (await request.json())["rid"]
+    async def record_rid(request: web.Request) -> web.StreamResponse:
+        rids[request.path] = (await request.json())["rid"]
         return web.Response()
 
     engine = web.Application()
-    engine.router.add_post("/generate", hear)
-    engine.router.add_post("/abort_request", hear)
+    engine.router.add_post("/generate", record_rid)
+    engine.router.add_post("/abort_request", record_rid)
     monkeypatch.setattr(module, "recovery_header", lambda *args: 1 / 0)
     async with with_engine(engine, endpoint("a"), TOKENIZER) as gateway:
         with pytest.raises(ZeroDivisionError):
             await serve(gateway)
         await until(lambda: not gateway.registry.streams, 10, "its stream is over")
-        await until(lambda: "/abort_request" in heard, 10, "it is called back")
-        assert len(set(heard.values())) == 1, "by the name under which it was asked, if that got through"
+        await until(lambda: "/abort_request" in rids, 10, "it is called back")
+        assert len(set(rids.values())) == 1, "by the name under which it was asked, if that got through"

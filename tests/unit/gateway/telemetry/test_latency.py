@@ -7,17 +7,17 @@ import pytest
 from infctl_daemon.gateway.telemetry.latency import SAMPLES, WINDOW, LatencyStats, LatencyTracker, quantile
 
 
-def test_the_times_are_those_of_the_last_minute() -> None:
+def test_latencies_cover_the_last_minute() -> None:
     tracker = LatencyTracker()
     for n in range(10):
         tracker.first_token(n, "a-1", 0.1 * (n + 1), now=0.0)
         tracker.ended(n, "a-1", 11, now=1.0)
-    pace = tracker.latencies({}, now=2.0)["a-1"]
-    assert (pace.ttft_ms, pace.ttft_p95_ms, pace.itl_ms) == (600.0, 1000.0, 100.0)
+    stats = tracker.latencies({}, now=2.0)["a-1"]
+    assert (stats.ttft_ms, stats.ttft_p95_ms, stats.itl_ms) == (600.0, 1000.0, 100.0)
     assert tracker.latencies({}, now=2.0 + WINDOW) == {}
 
 
-def test_tokens_count_while_they_come_and_once_they_ended() -> None:
+def test_throughput_counts_running_and_ended_attempts() -> None:
     tracker = LatencyTracker()
     tracker.first_token("x", "a-1", 0.1, now=10.0)
     assert tracker.latencies({"a-1": {}}, now=10.0)["a-1"].tokens_per_s == 0.0
@@ -27,7 +27,7 @@ def test_tokens_count_while_they_come_and_once_they_ended() -> None:
     assert tracker.latencies({}, now=18.0)["a-1"].tokens_per_s == 0.0
 
 
-def test_who_never_spoke_and_who_said_one_token_have_no_spacing() -> None:
+def test_itl_needs_two_tokens() -> None:
     tracker = LatencyTracker()
     tracker.ended("silent", "a-1", 0, now=1.0)
     assert tracker.latencies({}, now=1.0) == {}
@@ -36,19 +36,19 @@ def test_who_never_spoke_and_who_said_one_token_have_no_spacing() -> None:
     assert tracker.latencies({}, now=1.0) == {"a-1": LatencyStats(0.0, 200.0, 200.0, None)}
 
 
-def test_what_is_kept_is_bounded() -> None:
+def test_samples_are_bounded() -> None:
     tracker = LatencyTracker()
     for n in range(10 * SAMPLES):
         tracker.first_token(n, f"a-{n % 4}", 0.1, now=float(n))
         tracker.ended(n, f"a-{n % 4}", 5, now=n + 0.5)
         tracker.latencies({}, now=n + 0.5)
     assert not tracker._first_token_at
-    assert all(len(one.ttfts) <= SAMPLES and len(one.totals) < 10 for one in tracker._launches.values())
+    assert all(len(samples.ttfts) <= SAMPLES and len(samples.totals) < 10 for samples in tracker._launches.values())
 
 
-@pytest.mark.parametrize(("share", "found"), [(0.0, 1.0), (0.5, 3.0), (0.95, 4.0), (1.0, 4.0)])
-def test_a_quantile_is_one_of_the_values(share: float, found: float) -> None:
-    assert quantile([4.0, 1.0, 3.0, 2.0], share) == found
+@pytest.mark.parametrize(("share", "expected"), [(0.0, 1.0), (0.5, 3.0), (0.95, 4.0), (1.0, 4.0)])
+def test_a_quantile_is_one_of_the_values(share: float, expected: float) -> None:
+    assert quantile([4.0, 1.0, 3.0, 2.0], share) == expected
     assert quantile([], share) is None
 
 

@@ -32,7 +32,7 @@ from tests.unit.gateway.delivery.test_readers import context, observe, say, stre
         (None, "", "other"),
     ],
 )
-def test_a_notice_names_the_fault_and_without_one_the_connection_does(seen: Break, noticed: str, word: str) -> None:
+def test_fault_cause_prefers_the_notice(seen: Break, noticed: str, word: str) -> None:
     assert cause_of(seen, noticed) == word
 
 
@@ -46,7 +46,7 @@ def test_a_notice_names_the_fault_and_without_one_the_connection_does(seen: Brea
         (ev.NothingLeft, "completed", "resumed", [(1, 0, 0, 0)]),
     ],
 )
-async def test_a_stream_that_moves_when_it_ends_is_counted_as_it_ended(
+async def test_migration_outcome_follows_the_streams_end(
     then: Any, ended: str, moved: str, cost: list[tuple[int, ...]]
 ) -> None:
     """`cost`: of one fault, how many went on and how many did not, with how many tokens, and who could not have."""
@@ -64,31 +64,33 @@ async def test_a_stream_that_moves_when_it_ends_is_counted_as_it_ended(
             stream.feed(then)
         stream.feed(ev.AbortSettled(stream.state.epoch))
         await asyncio.sleep(0)
-    book = stream.context.metrics
-    assert {labels: value for labels, value in book.rows(ENDED).items() if value} == {(ended,): 1}
-    assert {labels: value for labels, value in book.rows(MIGRATIONS).items() if value} == {("process", moved): 1}
+    metric_store = stream.context.metrics
+    assert {labels: value for labels, value in metric_store.rows(ENDED).items() if value} == {(ended,): 1}
+    assert {labels: value for labels, value in metric_store.rows(MIGRATIONS).items() if value} == {
+        ("process", moved): 1
+    }
     assert lines[0]["event"] == "stream.migrating" and lines[0]["failure_reason"] == "abort-500"
     assert "sesame" not in str(lines)
     costs = [damage_of(event) for _, event in metrics.impacts.events()]
-    assert [(one.went_on, one.ended, one.lost, one.bound) for one in costs if one] == cost
+    assert [(impact.went_on, impact.ended, impact.lost, impact.bound) for impact in costs if impact] == cost
 
 
-async def test_a_faults_impact_is_written_at_once_and_again_when_it_changes(monkeypatch) -> None:
+async def test_fault_impact_is_rewritten_on_change(monkeypatch) -> None:
     monkeypatch.setattr("infctl_daemon.gateway.telemetry.fault_impact.POLL_INTERVAL", 0.05)
     table = SimpleNamespace(record=lambda launch: None, dispatched={})
     impacts = FaultImpactTracker(context(now=asyncio.get_running_loop().time), table)
-    told = asyncio.Queue[tuple[str, EventRecord]]()
-    telling = asyncio.create_task(impacts.run(lambda event, record: told.put_nowait((event, record))))
-    seen = []
+    writes = asyncio.Queue[tuple[str, EventRecord]]()
+    writer = asyncio.create_task(impacts.run(lambda event, record: writes.put_nowait((event, record))))
+    events = []
     for _ in range(2):
         impacts.resumed("a-1", "process-exited", 0.02, 7)
-        seen.append(await asyncio.wait_for(told.get(), 60))
+        events.append(await asyncio.wait_for(writes.get(), 60))
     impacts.noticed("a-1", "process-exited", 1000.0, "f1")
-    seen.append(await asyncio.wait_for(told.get(), 60))
+    events.append(await asyncio.wait_for(writes.get(), 60))
     table.dispatched["a-1"] = 1, 4000.0  # a request went there, and nobody says so
-    seen.append(await asyncio.wait_for(told.get(), 60))
-    telling.cancel()
-    assert len({event for event, _ in seen}) == 1, "one event for a fault"
-    costs = [damage for _, event in seen if (damage := damage_of(event))]
-    assert [one.went_on for one in costs] == [1, 2, 2, 2]
-    assert [one.late for one in costs] == [None, None, 0.0, 3.0]
+    events.append(await asyncio.wait_for(writes.get(), 60))
+    writer.cancel()
+    assert len({event for event, _ in events}) == 1, "one event for a fault"
+    costs = [damage for _, event in events if (damage := damage_of(event))]
+    assert [impact.went_on for impact in costs] == [1, 2, 2, 2]
+    assert [impact.late for impact in costs] == [None, None, 0.0, 3.0]

@@ -40,7 +40,7 @@ from tests.unit.gateway.tokenizer.test_detokenizer import TOKENIZER
 PARENT = TraceParent("0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331", True)
 
 
-def test_a_header_is_read_as_the_standard_has_it() -> None:
+def test_traceparent_parsing() -> None:
     assert read_traceparent(str(PARENT)) == PARENT
     assert read_traceparent(str(PARENT).replace("00-", "cc-", 1) + "-more") == PARENT, "of a later version"
     assert read_traceparent(str(PARENT), "congo=t61") == TraceParent(PARENT.trace, PARENT.span, True, "congo=t61")
@@ -50,21 +50,21 @@ def test_a_header_is_read_as_the_standard_has_it() -> None:
 
 
 @given(st.text(), st.text())
-def test_whatever_a_client_sends_no_line_of_a_request_can_come_of_it(header: str, state: str) -> None:
-    found = read_traceparent(header, state)
-    assert found is None or not {"\r", "\n"} & set(f"{found}{found.state}")
+def test_traceparent_cannot_inject_headers(header: str, state: str) -> None:
+    parent = read_traceparent(header, state)
+    assert parent is None or not {"\r", "\n"} & set(f"{parent}{parent.state}")
     assert not {"\r", "\n"} & set(read_traceparent(str(PARENT), state).state)  # type: ignore[union-attr]
 
 
-def test_a_share_of_traces_is_kept_and_always_the_same_ones() -> None:
-    named = [trace_of(f"r{n}") for n in range(4000)]
-    few, more = ({one for one in named if in_share(one, ratio)} for ratio in (0.1, 0.3))
+def test_sampling_by_ratio_is_stable() -> None:
+    traces = [trace_of(f"r{n}") for n in range(4000)]
+    few, more = ({trace for trace in traces if in_share(trace, ratio)} for ratio in (0.1, 0.3))
     assert few < more and 300 < len(few) < 500
-    assert all(in_share(one, 1.0) and not in_share(one, 0.0) for one in named)
+    assert all(in_share(trace, 1.0) and not in_share(trace, 0.0) for trace in traces)
 
 
 @pytest.mark.parametrize("on", [False, True])
-async def test_an_engine_is_told_the_clients_trace(on: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_trace_context_reaches_the_engine(on: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """Without traces of our own the engine's spans are below the client's, else below the attempt's."""
     heads: asyncio.Queue[dict[str, str]] = asyncio.Queue()
 
@@ -74,21 +74,21 @@ async def test_an_engine_is_told_the_clients_trace(on: bool, monkeypatch: pytest
 
     app = web.Application()
     app.router.add_post("/generate", generate)
-    told: list[Span] = []
+    exported: list[Span] = []
     if on:
-        exporter = SimpleNamespace(take=lambda trace, spans: told.extend(spans))
+        exporter = SimpleNamespace(take=lambda trace, spans: exported.extend(spans))
         monkeypatch.setattr(Gateway, "_make_tracer", lambda gateway: Tracer(exporter, 0.0, gateway.table))
     async with with_engine(app, endpoint("a"), TOKENIZER) as gateway:
         caller = RequestContext(trace=TraceParent(PARENT.trace, PARENT.span, True, "congo=t61"))
         job = GenerationJob(ASKED, PROMPT, Sampling(99), ())
-        order = SimpleNamespace(
+        prepared = SimpleNamespace(
             journal="off",
             blocker="off",
             batch=SimpleNamespace(stream=True),
             arrived_at=gateway.context.now(),
             served=gateway.variants.of("m")[0],
         )
-        stream = gateway.dispatcher.admit("r1", job, (Contract.NONE, ""), caller, order)
+        stream = gateway.dispatcher.admit("r1", job, (Contract.NONE, ""), caller, prepared)
         stream.feed(ev.Started())
         async with asyncio.timeout(20):
             head = await heads.get()
@@ -96,14 +96,14 @@ async def test_an_engine_is_told_the_clients_trace(on: bool, monkeypatch: pytest
         stream.feed(ev.AbortSettled(stream.state.epoch))
     span = attempt_span(stream, Epoch(1, 1)) if on else PARENT.span
     assert (head["traceparent"], head["tracestate"]) == (f"00-{PARENT.trace}-{span}-01", "congo=t61")
-    assert [one.id for one in told if one.name == "attempt"] == ([span] if on else [])
+    assert [exported_span.id for exported_span in exported if exported_span.name == "attempt"] == ([span] if on else [])
 
 
 def span(number: int) -> Span:
     return Span("stream", f"{number + 1:016x}", "", 1000.0 * number, 1000.0 * number + 5)
 
 
-async def test_a_collector_that_is_away_is_told_of_once_and_found_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_collector_outage_is_logged_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(otlp, "EVERY", 10.0)
     async with Collector() as collector:
         collector.refusing = True
@@ -116,10 +116,12 @@ async def test_a_collector_that_is_away_is_told_of_once_and_found_again(monkeypa
             exporter.take(PARENT.trace, [span(3)])
             await exporter.close()
         assert [line["event"] for line in lines] == ["traces.lost", "traces.sent"]
-        assert [(got.id, got.start, got.end) for got in collector.spans] == [(f"{4:016x}", 3.0, 3.005)]
+        assert [(exported.id, exported.start, exported.end) for exported in collector.spans] == [
+            (f"{4:016x}", 3.0, 3.005)
+        ]
 
 
-async def test_what_waits_is_bounded_and_a_collector_that_hangs_keeps_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_hung_collector_drops_spans_without_blocking(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(otlp, "LAST_WORDS", 0.1)
     monkeypatch.setattr(otlp, "MOST_WAITING", 3 * otlp.BATCH)
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_TIMEOUT", "1")
@@ -149,7 +151,7 @@ def flags(endpoint: str | None = None, ratio: float | None = None) -> Namespace:
     return Namespace(traces_endpoint=endpoint, traces_ratio=ratio)
 
 
-def test_where_traces_go(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_trace_endpoint_settings(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in (BASE_VARIABLE, TRACES_VARIABLE):
         monkeypatch.delenv(name, raising=False)
     assert find_traces(flags(), None) is None, "off unless somebody asks"
@@ -167,11 +169,11 @@ def test_where_traces_go(monkeypatch: pytest.MonkeyPatch) -> None:
         find_traces(flags(ratio=2.0), None)
 
 
-def test_who_wants_traces_without_opentelemetry_is_told_what_to_install(
+def test_missing_opentelemetry_has_a_hint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(trace_options, "find_spec", lambda name: None)
     (tmp_path / "gateway.yaml").write_text("endpoints: ['f:1']\ntraces: {endpoint: 'http://c:4318'}\n")
     assert main(["check-config", str(tmp_path / "gateway.yaml")]) == 2
-    said = capsys.readouterr().err
-    assert "OpenTelemetry is not installed" in said and "otel extra" in said
+    stderr = capsys.readouterr().err
+    assert "OpenTelemetry is not installed" in stderr and "otel extra" in stderr

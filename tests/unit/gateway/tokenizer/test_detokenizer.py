@@ -38,11 +38,11 @@ def test_a_batch_decodes_like_single_ids(text, cut, broken):
     ids = ids_of(text)
     if broken:
         ids = [*ids[:20], *ids_of("😀")[:2], *ids[20:]]  # no character ends there
-    quick, slow = (Detokenizer(TOKENIZER, ids_of("say: "), stops=["STOP"]) for _ in range(2))
-    assert quick.feed(ids[:cut]) == "".join(slow.feed([token]) for token in ids[:cut])
+    batched, stepwise = (Detokenizer(TOKENIZER, ids_of("say: "), stops=["STOP"]) for _ in range(2))
+    assert batched.feed(ids[:cut]) == "".join(stepwise.feed([token]) for token in ids[:cut])
     for token in ids[cut:]:
-        assert quick.feed([token]) == slow.feed([token])
-    assert quick.finish(None) == slow.finish(None) and quick.text == slow.text
+        assert batched.feed([token]) == stepwise.feed([token])
+    assert batched.finish(None) == stepwise.finish(None) and batched.text == stepwise.text
 
 
 def mixed_tokenizer() -> Tokenizer:
@@ -63,11 +63,11 @@ SOME_IDS = st.lists(st.sampled_from([*ids_of("ab 😀é"), *range(256, 265)]), m
 @example([ids_of("é"), [260] * 5, ids_of("éa")], True)  # the context begins in the middle of a character
 @given(st.lists(SOME_IDS, max_size=4), st.booleans())
 def test_table_lookup_matches_the_library(batches, skip):
-    quick, slow = (Detokenizer(MIXED, ids_of("x"), skip_special_tokens=skip) for _ in range(2))
+    batched, stepwise = (Detokenizer(MIXED, ids_of("x"), skip_special_tokens=skip) for _ in range(2))
     for ids in batches:
-        assert quick.feed(ids) == "".join(slow.feed([token]) for token in ids)
-    quick.finish(None)
-    assert quick.text == MIXED.decode([token for ids in batches for token in ids], skip_special_tokens=skip)
+        assert batched.feed(ids) == "".join(stepwise.feed([token]) for token in ids)
+    batched.finish(None)
+    assert batched.text == MIXED.decode([token for ids in batches for token in ids], skip_special_tokens=skip)
 
 
 def test_every_byte_token_maps_to_its_byte():
@@ -78,7 +78,7 @@ def test_every_byte_token_maps_to_its_byte():
 
 
 @pytest.mark.parametrize("prompt", [ids_of("hello\ufffd"), ids_of("hello😀")[:-1]])
-def test_a_partial_character_in_the_prompt_does_not_leak_into_the_output(prompt):
+def test_partial_prompt_character_does_not_leak(prompt):
     detok = Detokenizer(TOKENIZER, prompt)
     assert [detok.feed([token]) for token in ids_of("abé")[:-1]] == ["a", "b", ""]
     assert detok.finish(None) == "\ufffd"
@@ -93,13 +93,13 @@ def test_half_an_emoji_is_never_shown():
 
 def test_a_stop_string_is_held_back_and_cut():
     detok = Detokenizer(TOKENIZER, ids_of("x"), stops=["STOP"])
-    shown = "".join(detok.feed([token]) for token in ids_of("go STxx STOP"))
-    assert shown == "go STxx "
+    emitted = "".join(detok.feed([token]) for token in ids_of("go STxx STOP"))
+    assert emitted == "go STxx "
     assert detok.finish("STOP") == ""
     assert detok.text == "go STxx "
 
 
-def test_what_looked_like_a_stop_string_comes_out_at_the_end():
+def test_partial_stop_string_is_emitted_at_the_end():
     detok = Detokenizer(TOKENIZER, ids_of("x"), stops=["STOP"])
     assert detok.feed(ids_of("a STO")) == "a "
     assert detok.finish(None) == "STO"
@@ -135,29 +135,30 @@ def test_an_empty_tail_adds_nothing(text):
 def test_a_run_of_tokens_without_text_is_not_quadratic():
     """The library decodes them all again at each step, and a client can force them with `logit_bias`."""
     detok = Detokenizer(TOKENIZER, ids_of("prompt "))
-    (half, *_), asked = ids_of("é"), 0
+    half = ids_of("é")[0]
+    steps = 0
     detok.feed((half,))
     stream = detok._stream
 
     class Counted:
         def step(self, tokenizer, ids):
-            nonlocal asked
-            asked += 1
+            nonlocal steps
+            steps += 1
             return stream.step(tokenizer, ids)
 
     detok._stream = Counted()
     for _ in range(3999):
         detok.feed((half,))
-    assert 0 < asked < 200
+    assert 0 < steps < 200
     assert detok.text + detok.finish(None) == TOKENIZER.decode([half] * 4000)
 
 
 @pytest.mark.parametrize(
-    ("said", "stop"), [("a STOP", "STOP"), ("a STO", ""), ("STOP and on", ""), ("a😀", "😀"), ("", "")]
+    ("output", "stop"), [("a STOP", "STOP"), ("a STO", ""), ("STOP and on", ""), ("a😀", "😀"), ("", "")]
 )
-def test_stopped_finds_the_stop_string_that_the_last_token_completed(said, stop):
-    assert Detokenizer(TOKENIZER, [], stops=["STOP", "😀"]).stopped(ids_of(said)) == stop
-    assert Detokenizer(TOKENIZER, []).stopped(ids_of(said)) == ""
+def test_stopped_finds_the_stop_string(output, stop):
+    assert Detokenizer(TOKENIZER, [], stops=["STOP", "😀"]).stopped(ids_of(output)) == stop
+    assert Detokenizer(TOKENIZER, []).stopped(ids_of(output)) == ""
 
 
 def fallback_tokenizer() -> Tokenizer:
@@ -177,7 +178,7 @@ SPELT = st.text(alphabet="a▁é漢😀", min_size=1, max_size=24)
 @example("😀😀", "漢字", 0, 1)
 @example("漢😀", "漢" * 24, 2, 40)
 @given(SPELT, SPELT, st.integers(0, 3), st.sampled_from([1, 2, 40]))
-def test_byte_fallback_output_is_whole_wherever_the_prompt_is_cut(prompt, answer, early, size):
+def test_byte_fallback_with_a_cut_prompt(prompt, answer, early, size):
     before = FALLBACK.encode("a" + prompt).ids
     ids = FALLBACK.encode(answer).ids
     early = min(early, len(FALLBACK.encode(answer[0]).ids) - 1)  # bytes of the first character that are in the prompt

@@ -11,10 +11,10 @@ from tokenizers import Tokenizer, models, pre_tokenizers, trainers
 
 from infctl_daemon.gateway.tokenizer.token_count import exceeds
 
-DICE = random.Random(1)
-WORDS = ["".join(DICE.choices("abcdefgh", k=DICE.randint(2, 40))) for _ in range(200)]
+RNG = random.Random(1)
+WORDS = ["".join(RNG.choices("abcdefgh", k=RNG.randint(2, 40))) for _ in range(200)]
 TEXTS = {
-    "words": " ".join(DICE.choices(WORDS, k=8000)),
+    "words": " ".join(RNG.choices(WORDS, k=8000)),
     "spaces": " " * 300_000,
     "special tokens": "<|reserved_special_token_10|>" * 5000,
     "dense at the end": " " * 200_000 + "7" * 20_000,
@@ -24,19 +24,19 @@ TEXTS = {
 
 @pytest.fixture(scope="module")
 def tokenizer() -> Tokenizer:
-    made = Tokenizer(models.BPE())
-    made.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=True)
+    tokenizer = Tokenizer(models.BPE())
+    tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=True)
     trainer = trainers.BpeTrainer(
         initial_alphabet=pre_tokenizers.ByteLevel.alphabet(),
         special_tokens=["<|reserved_special_token_10|>"],
         show_progress=False,
     )
-    made.train_from_iterator([*WORDS, " " * 64], trainer)
-    return made
+    tokenizer.train_from_iterator([*WORDS, " " * 64], trainer)
+    return tokenizer
 
 
 @pytest.mark.parametrize("name", TEXTS)
-async def test_a_text_at_the_limit_passes_and_a_fifth_more_does_not(tokenizer: Tokenizer, name: str) -> None:
+async def test_exceeds_only_above_the_limit(tokenizer: Tokenizer, name: str) -> None:
     tokens = len(tokenizer.encode(TEXTS[name]))
     assert not await exceeds(tokenizer, TEXTS[name], tokens)
     assert await exceeds(tokenizer, TEXTS[name], int(tokens / 1.2))
@@ -49,6 +49,6 @@ async def test_little_of_a_huge_text_is_encoded(tokenizer: Tokenizer) -> None:
         encoded.extend(texts)
         return tokenizer.encode_batch_fast(texts, **options)
 
-    text = " ".join(DICE.choices(WORDS, k=400_000))
+    text = " ".join(RNG.choices(WORDS, k=400_000))
     assert await exceeds(SimpleNamespace(encode_batch_fast=encode), text, 131_072)
     assert sum(map(len, encoded)) < len(text) / 10

@@ -50,10 +50,10 @@ class Scene:
         self.key = new_key()
         self.runs = []
 
-    async def post(self, path, body, **more):
-        response = await self.http.post(f"/v1/tool-executions/{path}", json=body, **more)
-        found = await response.json()
-        return found["error"]["code"] if response.status != 200 else found
+    async def post(self, path, body, **options):
+        response = await self.http.post(f"/v1/tool-executions/{path}", json=body, **options)
+        document = await response.json()
+        return document["error"]["code"] if response.status != 200 else document
 
     async def leases(self):
         listed = await self.store.range(self.gateway.context.keys.tool_calls)
@@ -85,8 +85,8 @@ async def scene_with(**settings):
 
 @pytest.fixture
 async def scene():
-    async with scene_with() as made:
-        yield made
+    async with scene_with() as scene:
+        yield scene
 
 
 async def test_concurrent_callers_share_one_run(scene, monkeypatch):
@@ -110,7 +110,7 @@ async def test_concurrent_callers_share_one_run(scene, monkeypatch):
     assert await callers == [True] * 5 and scene.runs == [scene.key]
 
 
-async def test_the_call_of_any_client_is_the_same_call(scene):
+async def test_call_formats_share_one_execution(scene):
     key = scene.key
     function = {"name": "pay", "arguments": '{ "invoice": 1 }'}
     calls = (
@@ -158,7 +158,7 @@ async def test_after_a_lost_executor(scene, first, options, result, runs):
     assert len(scene.runs) == runs
 
 
-async def test_a_failure_is_final_but_an_exception_leaves_the_outcome_unknown(scene):
+async def test_failure_is_final_and_exception_is_unknown(scene):
     for pay in (scene.tool(ToolFailed("declined")), scene.tool(idempotent=True)):
         with pytest.raises(ToolFailed, match="declined"):
             await pay(scene.key, invoice=1)
@@ -255,7 +255,7 @@ async def test_bad_requests_claim_nothing(scene):
     assert (await scene.store.range("/")).kvs == ()
 
 
-async def test_each_principal_has_its_own_ledger_and_no_rate_limit_on_it(tmp_path):
+async def test_ledger_is_per_principal_and_not_rate_limited(tmp_path):
     names = ("amy", "amy2")
     keys = [{"name": n, "sha256": hashlib.sha256(n.encode()).hexdigest(), "requestsPerMinute": 1} for n in names]
     (tmp_path / "keys.yaml").write_text(json.dumps({"keys": keys}))
