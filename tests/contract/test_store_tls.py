@@ -72,7 +72,8 @@ async def test_calls_and_watches_work_over_mutual_tls(authority: Authority, bina
 async def test_tls_failures_have_reasons_and_hints(
     authority: Authority, foreign: Authority, binary: EtcdBinary, tmp_path: Path
 ) -> None:
-    client, foreign_client = authority.files("client"), foreign.files("client", ca=authority.folder / "ca.pem")
+    client = authority.files("client")
+    foreign_client = foreign.files("client", ca=authority.folder / "ca.pem")
     cases = [
         # server's certificate, our files, what it is called, in the message, in the hint
         ("old", client, "StoreCertificateExpired", "server has expired", "renew"),

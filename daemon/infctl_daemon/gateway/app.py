@@ -318,7 +318,8 @@ class Gateway:
         )
         registry.observers.append(self._drain)
 
-        self._peer_key, self._peer_tls = PeerKey(store, context.keys), PeerTls(access.peer_tls, self._log)
+        self._peer_key = PeerKey(store, context.keys)
+        self._peer_tls = PeerTls(access.peer_tls, self._log)
         limiter = ConnectionLimiter(bounds.most, bounds.head, self._peer_tls.server, slow_client=bounds.slow_client)
         peers = Peers(
             context, requests, responder, self.journal, self._peer_key, self._make_session(), limiter, self._peer_tls
@@ -475,15 +476,8 @@ class Gateway:
 
     def offer(self) -> tuple[Offer, list[int]]:
         """Return what a successor may take: the sockets of every fixed port."""
-        sockets = [
-            (address, descriptor)
-            for port, address in self._ports.values()
-            if address.port
-            for descriptor in port.descriptors
-        ]
-        return Offer([address for address, _ in sockets], len(self.table.endpoints())), [
-            descriptor for _, descriptor in sockets
-        ]
+        addresses = {fd: address for port, address in self._ports.values() if address.port for fd in port.descriptors}
+        return Offer(list(addresses.values()), len(self.table.endpoints())), list(addresses)
 
     async def release(self, successor: str) -> Released:
         """Leave the ports and the name to a successor, and stay reachable for gateways and operators.

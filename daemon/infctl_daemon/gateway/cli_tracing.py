@@ -47,7 +47,8 @@ def add_trace_options(parser: argparse.ArgumentParser) -> None:
 
 def find_traces(arguments: argparse.Namespace, config: GatewayConfig | None) -> TraceSettings | None:
     """Merge the file, environment and flags; return None if tracing is off. Raises ConfigError."""
-    endpoint, origin = arguments.traces_endpoint, "--traces-endpoint"
+    endpoint = arguments.traces_endpoint
+    origin = "--traces-endpoint"
     if endpoint is None:
         endpoint, origin = _read_environment()
     if not endpoint and config is not None:
@@ -78,16 +79,17 @@ def trace_values(arguments: argparse.Namespace) -> list[Value]:
 
 
 def _read_environment() -> tuple[str, str]:
-    return next(
-        ((value, name) for name in (TRACES_VARIABLE, BASE_VARIABLE) if (value := os.environ.get(name, "").strip())),
-        ("", BASE_VARIABLE),
-    )
+    for name in (TRACES_VARIABLE, BASE_VARIABLE):
+        if endpoint := os.environ.get(name, "").strip():
+            return endpoint, name
+    return "", BASE_VARIABLE
 
 
 def _full_url(endpoint: str, origin: str) -> str:
     """Return the full URL. Only the traces-specific variable holds one; the rest give a base. Raises ConfigError."""
     try:
         url = urlsplit(endpoint)
+        # reading `port` raises ValueError if it is not a valid number
         is_valid = url.scheme in ("http", "https") and url.hostname and (url.port or True)
     except ValueError:
         is_valid = False

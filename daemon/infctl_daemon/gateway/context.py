@@ -70,11 +70,9 @@ class GatewayContext:
         cap = self.limits.request_deadline
         if requested and (not cap or requested <= cap):
             return min(requested, MAX_TIMEOUT_SECONDS), "x-infctl-deadline"
-        return (
-            (min(cap, MAX_TIMEOUT_SECONDS), CAP)
-            if cap
-            else (min(self.limits.no_progress, MAX_TIMEOUT_SECONDS), NO_PROGRESS)
-        )
+        if cap:
+            return min(cap, MAX_TIMEOUT_SECONDS), CAP
+        return min(self.limits.no_progress, MAX_TIMEOUT_SECONDS), NO_PROGRESS
 
     def spawn(self, work: Coroutine[Any, Any, Any]) -> None:
         """Run `work` in the background."""

@@ -28,9 +28,12 @@ def cors_headers(request: web.Request) -> dict[str, str]:
     if not (origins := request.app.get(ORIGINS)):
         return {}
     headers = {"vary": "origin", "access-control-expose-headers": EXPOSED_HEADERS}
-    if (origin := request.headers.get("origin", "*")) != "*" and origin in origins:
+    origin = request.headers.get("origin", "*")
+    if origin != "*" and origin in origins:
         return headers | {"access-control-allow-origin": origin, "access-control-allow-credentials": "true"}
-    return headers | {"access-control-allow-origin": "*"} if "*" in origins else {"vary": "origin"}
+    if "*" in origins:
+        return headers | {"access-control-allow-origin": "*"}
+    return {"vary": "origin"}
 
 
 def is_preflight(request: web.Request) -> bool:

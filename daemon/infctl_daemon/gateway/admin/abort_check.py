@@ -94,13 +94,7 @@ class AbortCheck:
                     if requests > claimed:
                         claimed += await self._count_peer_streams(launch)
                     if fresh(first_timestamps, timestamps) and requests <= claimed:
-                        now, step = self._context.now(), self._latency.step(launch)
-                        for aborted_at in self._abort_times[launch][:timed_aborts]:
-                            self.times.add(now - aborted_at)
-                            self._context.metrics.add(CANCEL_TO_IDLE, now - aborted_at)
-                            if step:
-                                self._context.metrics.count(WASTED, by=int((now - aborted_at) / step))
-                        del self._abort_times[launch][:timed_aborts]
+                        self._record_idle(launch, timed_aborts)
                         first_timestamps = ()
                     if not first_timestamps:
                         first_timestamps = timestamps
@@ -112,14 +106,24 @@ class AbortCheck:
         finally:
             self._abort_times.pop(launch, None)
 
+    def _record_idle(self, launch: str, aborts: int) -> None:
+        """Measure and forget the launch's oldest `aborts`, which have taken effect."""
+        now = self._context.now()
+        step = self._latency.step(launch)
+        for aborted_at in self._abort_times[launch][:aborts]:
+            self.times.add(now - aborted_at)
+            self._context.metrics.add(CANCEL_TO_IDLE, now - aborted_at)
+            if step:
+                self._context.metrics.count(WASTED, by=int((now - aborted_at) / step))
+        del self._abort_times[launch][:aborts]
+
     async def _count_requests(self, launch: str) -> tuple[int, tuple[float, ...]] | None:
         """Return the engine's running and waiting requests and its schedulers' timestamps, or None on an error."""
         loads = await self._engines.loads(launch, POLL_TIMEOUT)
         if not loads:
             return None
-        return sum(load.num_running_reqs + load.num_waiting_reqs for load in loads), tuple(
-            load.timestamp for load in loads
-        )
+        requests = sum(load.num_running_reqs + load.num_waiting_reqs for load in loads)
+        return requests, tuple(load.timestamp for load in loads)
 
     async def _count_peer_streams(self, launch: str) -> int:
         """Return the other gateways' streams on the launch; a huge number if etcd fails, to avoid a false alarm."""

@@ -96,10 +96,8 @@ class GatewayDrain(StreamObserver):
                     self._pending.pop(name, None)
                 case ("intents", name) if value is not None:
                     intent = decode(Intent, value)
-                    if intent.target == f"gateway/{self._name}" and intent.kind in (
-                        IntentKind.DRAIN,
-                        IntentKind.UNDRAIN,
-                    ):
+                    is_target = intent.target == f"gateway/{self._name}"
+                    if is_target and intent.kind in (IntentKind.DRAIN, IntentKind.UNDRAIN):
                         self._pending.setdefault(name, _PendingIntent(intent, lease))
                         self._wake.set()
                 case ("intents", name, "status", self._name) if value is not None and name in self._pending:
@@ -132,12 +130,12 @@ class GatewayDrain(StreamObserver):
         for pending in drains:
             if self._context.now() - self._busy_at >= QUIET_SECONDS:
                 await self._write_status(pending, State.DONE, "drained", "")
-            elif now_ms() >= _deadline_ms(pending):
-                await self._write_status(
-                    pending, *((State.FAILED, "timeout", progress) if in_flight else (State.DONE, "drained", ""))
-                )
-            else:
+            elif now_ms() < _deadline_ms(pending):
                 await self._write_status(pending, State.RUNNING, "", progress)
+            elif in_flight:
+                await self._write_status(pending, State.FAILED, "timeout", progress)
+            else:
+                await self._write_status(pending, State.DONE, "drained", "")
 
     async def _find_expiry_reason(self, pending: _PendingIntent) -> str:
         """Return why an intent that is not in effect must not be executed any more, or "". Raises StoreError."""
@@ -189,4 +187,6 @@ class GatewayDrain(StreamObserver):
 def _deadline_ms(pending: _PendingIntent) -> float:
     seconds = pending.intent.parameters.get("deadline_s")
     began_ms = pending.status.began_ms if pending.status else now_ms()
-    return began_ms + 1000.0 * (min(seconds, 86400.0) if isinstance(seconds, int | float) and seconds > 0 else 0.0)
+    if isinstance(seconds, int | float) and seconds > 0:
+        return began_ms + 1000.0 * min(seconds, 86400.0)
+    return began_ms

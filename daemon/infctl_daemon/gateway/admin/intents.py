@@ -100,7 +100,8 @@ class StreamIntentRunner:
                     self._start_intent(name, intent)
             case ("intents", name, "status", executor) if value is not None:
                 open_intent = self._open_intents.get(name)
-                if executor == self._context.name or (open_intent is not None and open_intent.executors == [executor]):
+                is_only_executor = open_intent is not None and open_intent.executors == [executor]
+                if executor == self._context.name or is_only_executor:
                     self._open_intents.pop(name, None)
 
     def recheck(self, stream: str) -> None:
@@ -152,11 +153,12 @@ class StreamIntentRunner:
         """Return the current intent and its verdict, or None if nothing is left to do. Raises StoreError."""
         keys = self._keys
         reply = await self._store.txn([], [Get(keys.intent(name)), Get(keys.intent_status(name, self._context.name))])
-        if not reply.gets[0]:
+        intent_kvs, status_kvs = reply.gets
+        if not intent_kvs:
             return None
         try:
-            intent = decode(Intent, reply.gets[0][0].value)
-            reported_state = decode(IntentStatus, reply.gets[1][0].value).state if reply.gets[1] else ""
+            intent = decode(Intent, intent_kvs[0].value)
+            reported_state = decode(IntentStatus, status_kvs[0].value).state if status_kvs else ""
             terms = {stream.id: stream.state.epoch.term for stream in self._find_streams(intent)}
             if terms:
                 stored = await self._request_store.txn([], [Get(keys.stream(stream)) for stream in terms])
@@ -253,8 +255,10 @@ class StreamIntentRunner:
             if stream.placement.launch != old_launch and stream.state.phase is not Phase.FAILED
         )
         notes = [f"{refusal.reason}: {refusal.message}" for refusal in refusals[:1]]
-        notes += [f"{len(refusals)} of {len(streams)} not migrated"] if refusals and len(streams) > 1 else []
-        notes += [f"{len(moving) - moved} did not arrive"] if moved < len(moving) else []
+        if refusals and len(streams) > 1:
+            notes.append(f"{len(refusals)} of {len(streams)} not migrated")
+        if moved < len(moving):
+            notes.append(f"{len(moving) - moved} did not arrive")
         if len(streams) == moved == 1:
             notes.append(f"to group/{streams[0].placement.group} at token {streams[0].state.committed}")
         message = "; ".join(notes)

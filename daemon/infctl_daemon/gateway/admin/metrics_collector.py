@@ -41,11 +41,12 @@ class GatewayMetricsCollector:
         rows: dict[Metric, Rows] = {metric: {(): value} for metric, value in self._read_unlabelled(usage).items()}
         rows |= self._read_labelled() | _read_models(usage)
         for metric in of.GATEWAY:
-            if metric not in (of.GROUP_SLOWDOWN, of.GROUP_STREAMS, of.GROUP_ATTEMPTS):
-                yield (
-                    metric,
-                    {**metric.began(), **rows[metric]} if metric in rows else context.metrics.rows(metric),
-                )
+            if metric in (of.GROUP_SLOWDOWN, of.GROUP_STREAMS, of.GROUP_ATTEMPTS):
+                continue
+            if metric in rows:
+                yield metric, {**metric.began(), **rows[metric]}
+            else:
+                yield metric, context.metrics.rows(metric)
         yield from self._read_groups()
 
     def _read_unlabelled(self, usage: list[GroupUsage]) -> dict[Metric, float]:
@@ -100,20 +101,11 @@ class GatewayMetricsCollector:
         """Yield the metrics of the groups in the routing table."""
         table = self._status.table
         records = sorted(table.records(), key=lambda record: record.group)
+        launches = {(record.pool, record.group): record.launch for record in records}.items()
         stragglers = table.speeds.stragglers()
-        yield (
-            of.GROUP_SLOWDOWN,
-            {
-                (record.pool, record.group): stragglers[record.launch]
-                for record in records
-                if record.launch in stragglers
-            },
-        )
-        yield of.GROUP_STREAMS, {(record.pool, record.group): table.load.get(record.launch, 0) for record in records}
-        yield (
-            of.GROUP_ATTEMPTS,
-            {(record.pool, record.group): table.dispatched.get(record.launch, (0, 0.0))[0] for record in records},
-        )
+        yield of.GROUP_SLOWDOWN, {labels: stragglers[launch] for labels, launch in launches if launch in stragglers}
+        yield of.GROUP_STREAMS, {labels: table.load.get(launch, 0) for labels, launch in launches}
+        yield of.GROUP_ATTEMPTS, {labels: table.dispatched.get(launch, (0, 0.0))[0] for labels, launch in launches}
 
 
 def _read_models(usage: list[GroupUsage]) -> dict[Metric, Rows]:

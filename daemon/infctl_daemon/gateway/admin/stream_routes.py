@@ -94,11 +94,9 @@ class StreamRoutes:
         if streams := self.registry.find(target_id):
             return streams
         client_request = self.requests.find(target_id)
-        return (
-            []
-            if client_request is None
-            else [stream for stream in client_request.streams if target_id in (stream.id, client_request.id)]
-        )
+        if client_request is None:
+            return []
+        return [stream for stream in client_request.streams if target_id in (stream.id, client_request.id)]
 
     def _wants_content(self, request: web.Request) -> bool:
         """Return whether content is requested. Raises ClientError if the caller may not read it."""

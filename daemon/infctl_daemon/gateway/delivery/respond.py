@@ -98,8 +98,9 @@ class Responder:
             headers = {**headers, "x-infctl-position": ".".join(map(str, positions))}
         if background and stream:
             choices[0].tokens((), "", 0, 0, "")  # the first event has the id, so it must not wait for a token
-        for source in client_request.streams if stream and not client_request.batch.stream else ():
-            source.feed(ev.OutputSeen())
+        if stream and not client_request.batch.stream:
+            for source in client_request.streams:
+                source.feed(ev.OutputSeen())
         client_request.responses.append(writer)
         try:
             for source, choice, position in zip(
@@ -223,7 +224,8 @@ class ResumeOptions:
 def resume_options(request: web.Request) -> ResumeOptions:
     """Parse the options of a reconnect. Raises ClientError."""
     wants_ids(request.headers, default=True)  # reject a bad value before the client counts as a reader
-    stream, rewind = (bool_param(request, name, default=name == "stream") for name in ("stream", "rewind"))
+    stream = bool_param(request, "stream", default=True)
+    rewind = bool_param(request, "rewind", default=False)
     return ResumeOptions(stream, request.headers.get("last-event-id", ""), rewind, starting_after(request))
 
 

@@ -18,7 +18,8 @@ from infctl_daemon.gateway.streams.request_registry import ClientRequest
 
 async def snapshot(client_request: ClientRequest) -> dict[str, Any]:
     """Return the response object. It has no output until the stream has ended. Raises ClientError."""
-    (stream,), encoder = client_request.streams, cast("ResponsesEncoder", client_request.encoder())
+    (stream,) = client_request.streams
+    encoder = cast("ResponsesEncoder", client_request.encoder())
     if not stream.finish_reason and stream.error is None:
         return encoder.running
     writer = ResponseWriter(encoder, replace(client_request.batch, stream=False))

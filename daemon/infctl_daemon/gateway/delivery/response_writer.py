@@ -152,7 +152,8 @@ class ChoiceWriter(Subscriber):
         """Take the pending frame, if any, as a sequence of buffers."""
         try:
             if self._pending is not None:
-                (ids, text, self.position, self.crc, note), self._pending = self._pending, None
+                ids, text, self.position, self.crc, note = self._pending
+                self._pending = None
                 return (self.choice_encoder.tokens(ids, text, *self._writer.frame_end(self, note)),)
         except Exception as error:
             self._writer.on_error(error)

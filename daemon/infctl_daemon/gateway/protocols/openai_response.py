@@ -129,7 +129,8 @@ class ExtendedChoiceEncoder:
         return frames.replace(b"}]}\n", b'}],"usage":%b}\n' % encode(usage))  # JSON has no raw line breaks
 
     def choice(self, ids: Sequence[int], text: str, reason: str, matched: str | int | None) -> dict[str, Any]:
-        self.ids, job = list(ids), self.job
+        self.ids = list(ids)
+        job = self.job
         finish = finish_reason(job, ids, reason, matched)
         available = {
             "prompt_token_ids": job.prompt_ids,

@@ -179,7 +179,6 @@ def multiply(request: GenerationRequest, n: int) -> list[GenerationRequest]:
     seed = request.sampling.get("sampling_seed")
     if n == 1 or type(seed) is not int:
         return [request] * n
-    seeds = [
-        choice_seed - 2**64 if seed < 2**63 <= choice_seed else choice_seed for choice_seed in range(seed, seed + n)
-    ]  # signed 64 bits
+    # seeds wrap around as signed 64-bit integers
+    seeds = [number - 2**64 if seed < 2**63 <= number else number for number in range(seed, seed + n)]
     return [replace(request, sampling={**request.sampling, "sampling_seed": choice_seed}) for choice_seed in seeds]

@@ -48,7 +48,8 @@ def _check_source(field: str, source: str, hosts: AllowedHosts) -> str:
     if (head := _DATA.match(source)) and _BASE64.fullmatch(source, head.end()):
         return source
     # Bare base64 can also be a path (a JPEG begins with `/9j/`), which the engine would try first.
-    if _BASE64.fullmatch(source) and len(source) % 4 == 0 and (source[0] != "/" or source.startswith("/9j/")):
+    is_absolute_path = source.startswith("/") and not source.startswith("/9j/")
+    if _BASE64.fullmatch(source) and len(source) % 4 == 0 and not is_absolute_path:
         return f"data:{MEDIA_FIELDS[field]};base64,{source}"
     message = f"{field} must be base64, a base64 data: URL or an http(s) URL; local files are not allowed"
     raise invalid(message, field, code="media_not_allowed")

@@ -21,9 +21,9 @@ _STRONGEST_FIRST = (Contract.EXACT, Contract.CONTINUABLE, Contract.RESTART_ONLY,
 
 
 def weakest(contracts: list[RecoveryContract]) -> RecoveryContract:
-    return (
-        max(contracts, key=lambda contract: _STRONGEST_FIRST.index(contract[0])) if len(contracts) > 1 else contracts[0]
-    )
+    if len(contracts) > 1:
+        return max(contracts, key=lambda contract: _STRONGEST_FIRST.index(contract[0]))
+    return contracts[0]
 
 
 @dataclass(slots=True)

@@ -46,7 +46,8 @@ def validate(
     max_new = room if request.max_new is None else request.max_new
     if not request.limit_given:
         max_new = min(max_new, room)  # a default limit is clamped instead of rejected
-    if max_new < (minimum := 0 if request.may_be_empty else 1):
+    minimum = 0 if request.may_be_empty else 1
+    if max_new < minimum:
         raise invalid(f"max_tokens must be at least {minimum}", "max_tokens")
     if max_new + tokens > context_length:
         raise context_exceeded(
@@ -59,12 +60,10 @@ def validate(
     if request.extra:
         _check_logprobs(request.extra, vocab_size, len(prompt_ids))
     # SGLang trims a `stop_regex` from the text only if it occurs there literally.
-    stops = (
-        strings_of(request.sampling.get("stop")) + strings_of(request.sampling.get("stop_regex"))[:MAX_STOP_PATTERNS]
-    )
-    return GenerationJob(
-        request, prompt_ids, sampling, stops, Logprobs() if request.extra.get("return_logprob") else None
-    )
+    patterns = strings_of(request.sampling.get("stop_regex"))[:MAX_STOP_PATTERNS]
+    stops = strings_of(request.sampling.get("stop")) + patterns
+    logprobs = Logprobs() if request.extra.get("return_logprob") else None
+    return GenerationJob(request, prompt_ids, sampling, stops, logprobs)
 
 
 def strings_of(field: Any) -> tuple[str, ...]:
@@ -88,9 +87,8 @@ def validate_all(
         # Ids outside the vocabulary can never match, and an engine uses stop ids as indices.
         valid_stops = {"stop_token_ids": [token for token in stop_ids if 0 <= token < record.vocab_size]}
         answers = [replace(answer, sampling=answer.sampling | valid_stops) for answer in answers]
-    wants_seed = (len(answers) > 1 and record.deterministic) or (
-        seed_requests and answers[0].sampling.get("temperature") != 0
-    )
+    would_be_identical = len(answers) > 1 and record.deterministic
+    wants_seed = would_be_identical or (seed_requests and answers[0].sampling.get("temperature") != 0)
     if wants_seed and answers[0].sampling.get("sampling_seed") is None:
         seeded = replace(answers[0], sampling={**answers[0].sampling, "sampling_seed": base_seed})
         answers = multiply(seeded, len(answers))
@@ -108,7 +106,8 @@ def validate_all(
             GenerationJob(request, prompt_ids, sampling, first.stops, None if first.logprobs is None else Logprobs())
         )
     for job in jobs:
-        job.eos_ids, job.image_tokens = record.eos_ids, job.request.image_tokens
+        job.eos_ids = record.eos_ids
+        job.image_tokens = job.request.image_tokens
     return jobs
 
 
@@ -162,7 +161,9 @@ def _validate_sampling(request: GenerationRequest, max_new: int, vocab_size: int
     for name, number in params.items():
         if name not in _NUMBERS or number is None:
             continue
-        if not (type(number) is float and isfinite(number)) and (type(number) is not int or number.bit_length() > 64):
+        is_float = type(number) is float and isfinite(number)
+        is_integer = type(number) is int and number.bit_length() <= 64
+        if not (is_float or is_integer):
             raise invalid(f"{name} must be a number", name)
         if name in ("temperature", "top_p", "min_p") and number < 0:
             raise invalid(f"{name} must not be negative", name)

@@ -67,9 +67,8 @@ class ModelRoutes:
         for model in models:
             replicas = [endpoint for endpoint in endpoints if endpoint.model == model]
             card = {"id": model, "object": "model", "created": 0, "owned_by": "infctl", "root": model, "parent": None}
-            cards.append(
-                card := card | {"max_model_len": min((endpoint.context_length for endpoint in replicas), default=None)}
-            )
+            card |= {"max_model_len": min((endpoint.context_length for endpoint in replicas), default=None)}
+            cards.append(card)
             own_aliases = [alias for alias, targets in aliases.items() if model in targets and alias not in listed]
             listed.update(own_aliases)
             cards += [card | {"id": alias} for alias in own_aliases]

@@ -72,7 +72,8 @@ class Pipeline:
         """Generate every choice of a parsed request. Raises ClientError."""
         caller = context_of(request, parsed.recovery)
         arrived_at = request.get(DEADLINE_START, self.context.now())
-        (timeout, setting), size = self.context.timeout(caller.options.deadline), len(request[BODY])
+        timeout, setting = self.context.timeout(caller.options.deadline)
+        size = len(request[BODY])
 
         async def for_variant(served: ServedVariant) -> PreparedRequest:
             check_route(api, served.record)
@@ -251,18 +252,17 @@ class Pipeline:
         try:
             prepared = await variants.for_variant(variant)
         except ClientError as error:
-            for stream in client_request.streams if client_request.unstarted else ():
-                stream.feed(ev.NoWorker(stream.state.epoch, error.error, error.message))
+            if client_request.unstarted:
+                for stream in client_request.streams:
+                    stream.feed(ev.NoWorker(stream.state.epoch, error.error, error.message))
             return
         finally:
             variants.switching = False
         if prepared is None or not client_request.unstarted:
             return
         variants.current = prepared
-        client_request.batch, client_request.encoder = (
-            prepared.batch,
-            self._make_encoder_factory(client_request.id, created, prepared),
-        )
+        client_request.batch = prepared.batch
+        client_request.encoder = self._make_encoder_factory(client_request.id, created, prepared)
         for stream, job, contract in zip(client_request.streams, prepared.jobs, prepared.contracts, strict=True):
             stream.job = job
             stream.detok = detokenizer_of(job, prepared.served)

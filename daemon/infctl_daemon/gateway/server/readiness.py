@@ -21,13 +21,14 @@ def readiness(table: RoutingWatcher, now: float, *, leaving: str = "") -> tuple[
     """
     groups = sorted(endpoint.group for endpoint in complete(table.endpoints()))
     is_loaded = table.ready.is_set()
-    reason = (
-        None
-        if groups
-        else ("no group is ready, or only one half of a pair" if is_loaded else "routing table not loaded yet")
-    )
-    if not groups and table.source == "snapshot":
+    if groups:
+        reason = None
+    elif table.source == "snapshot":
         reason = "from snapshot: no worker in it has answered a probe"
+    elif is_loaded:
+        reason = "no group is ready, or only one half of a pair"
+    else:
+        reason = "routing table not loaded yet"
     body = {
         "ready": bool(is_loaded and groups and not leaving),
         "groups": groups,

@@ -89,7 +89,8 @@ class ResponsesRoutes:
             reference = reference_of(item)
             path = f"input[{number}].id"
             if reference is not None and reference not in stored_items:
-                check_at_most(reads := reads + 1, MAX_REFERENCED, "references to separate conversations", "input")
+                reads += 1
+                check_at_most(reads, MAX_REFERENCED, "references to separate conversations", "input")
                 record = await self._load_finished_response(response_of_item(reference), principal, path)
                 stored_items |= {
                     str(stored["id"]): stored

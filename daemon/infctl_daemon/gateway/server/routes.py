@@ -202,7 +202,11 @@ class ClientRoutes:
     async def ready(self, request: web.Request) -> web.Response:
         """Return 200 once the routing table is loaded and a group is ready, else 503 with what is missing."""
         context = self.context
-        leaving = "gateway is shutting down" if context.stopping else "gateway is drained" if context.drained else ""
+        leaving = ""
+        if context.stopping:
+            leaving = "gateway is shutting down"
+        elif context.drained:
+            leaving = "gateway is drained"
         return json_response(*readiness(self.table, context.now(), leaving=leaving))
 
     async def cancel(self, request: web.Request) -> web.Response:

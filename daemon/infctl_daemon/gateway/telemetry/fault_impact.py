@@ -60,7 +60,10 @@ class FaultImpactTracker:
         """Record the end of a launch from the routing table, with or without streams."""
         # a broken connection may turn out to be a planned stop
         if (fault := self._faults.get(launch) or self._touch_fault(launch, cause)) is not None:
-            fault.cause, fault.fault_id, fault.at_ms, fault.dirty = cause, fault_id, at_ms or fault.at_ms, True
+            fault.cause = cause
+            fault.fault_id = fault_id
+            fault.at_ms = at_ms or fault.at_ms
+            fault.dirty = True
             self._changed.set()
 
     def resumed(self, launch: str, cause: str, gap: float, tokens: int) -> None:

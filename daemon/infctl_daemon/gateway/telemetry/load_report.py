@@ -47,10 +47,9 @@ class LoadReport(StreamObserver):
         attempt = stream.attempt
         choice = stream.placement.routing
         if attempt is not None and not attempt.base and choice is not None:  # a replay's hits are not recorded
-            for metric, tokens in (
-                (PROMPT_TOKENS, choice.tokens), (PREDICTED_TOKENS, choice.cached), (CACHED_TOKENS, stream.job.cached)
-            ):  # fmt: skip
-                self.context.metrics.count(metric, by=tokens)
+            self.context.metrics.count(PROMPT_TOKENS, by=choice.tokens)
+            self.context.metrics.count(PREDICTED_TOKENS, by=choice.cached)
+            self.context.metrics.count(CACHED_TOKENS, by=stream.job.cached)
             if (record := self.table.of_group(choice.group)) is not None:
                 self.hits.add(record.launch, choice.tokens, choice.cached, stream.job.cached, self.context.now())
 

@@ -87,11 +87,8 @@ def spans_of(stream: Stream, table: RoutingTable) -> list[Span]:
     # after a takeover, the earlier spans belong to the previous gateway
     term = attempts[0].epoch.term if attempts else state.epoch.term
     is_first_owner = not stream.chain
-    arrived = (
-        (state.deadline - stream.allowed) * 1000.0 + clock_offset
-        if is_first_owner
-        else (attempts[0].began_ms if attempts else now)
-    )
+    sent = attempts[0].began_ms if attempts else now
+    arrived = (state.deadline - stream.allowed) * 1000.0 + clock_offset if is_first_owner else sent
     root_id = stream_span(stream, term)
     parent = stream.caller.trace.span if stream.caller.trace is not None else ""
     failed = str(stream.error[0]) if stream.error is not None else ""
@@ -111,7 +108,6 @@ def spans_of(stream: Stream, table: RoutingTable) -> list[Span]:
     if is_first_owner:
         admitted = max(arrived, stream.started_ms)
         spans.append(Span("queue", span_of(root_id, "queue"), root_id, arrived, admitted))
-        sent = attempts[0].began_ms if attempts else now
         spans.append(
             Span("route", span_of(root_id, "route"), root_id, admitted, sent, failed="" if attempts else failed)
         )
@@ -188,13 +184,13 @@ def _migration_spans(
     """Return the spans from `lost` to the next attempt; `later` is None if no worker was found."""
     lost_span_id = attempt_span(stream, lost.epoch)
     span_id = span_of(lost_span_id, "migration")
-    sent = later.began_ms if later is not None else now
-    end = (later.first_token_ms or later.left_ms or now) if later is not None else now
-    failure = (
-        ""
-        if later is not None and later.first_token_ms
-        else (_kind_of(later.left) if later is not None else "") or failed
-    )
+    if later is None:
+        sent = end = now
+        failure = failed
+    else:
+        sent = later.began_ms
+        end = later.first_token_ms or later.left_ms or now
+        failure = "" if later.first_token_ms else _kind_of(later.left) or failed
     attributes: SpanAttributes = {"infctl.failure_reason": _kind_of(lost.left), "infctl.from": lost.group}
     if later is not None:
         attributes |= {"infctl.to": later.group, "infctl.position": later.start}

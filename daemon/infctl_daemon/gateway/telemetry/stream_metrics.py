@@ -99,7 +99,8 @@ class StreamMetrics(StreamObserver):
         self._metrics.count(of.REPLAYED, by=stream.job.prompt_tokens + (attempt.base if attempt else 0))
         if (move := self._moves.pop(stream.id, None)) is None:
             return
-        (kind, fault), seconds = self._classify_fault(move), self._context.now() - move.since
+        kind, fault = self._classify_fault(move)
+        seconds = self._context.now() - move.since
         self._metrics.count(of.MIGRATIONS, kind, "resumed")
         self._metrics.add(of.MIGRATION, seconds, kind)
         silence = attempts[-1].silence if attempts else None
@@ -126,7 +127,8 @@ class StreamMetrics(StreamObserver):
         self._metrics.count(of.ENDED, outcome)
         if (move := self._moves.pop(stream.id, None)) is not None:
             kind, fault = self._classify_fault(move)
-            outcome = "failed" if state.phase is Phase.FAILED and state.owned else outcome
+            if state.phase is Phase.FAILED and state.owned:
+                outcome = "failed"
             # a stream that completed while migrating had nothing left to generate
             self._metrics.count(of.MIGRATIONS, kind, "resumed" if outcome == "completed" else outcome)
             if outcome == "completed":
@@ -164,7 +166,8 @@ class StreamMetrics(StreamObserver):
         state = stream.state
         table = self._table
         launch = event.launch or stream.placement.launch
-        notice, record = (table.faulted(launch), table.record(launch)) if launch else (None, None)
+        notice = table.faulted(launch) if launch else None
+        record = table.record(launch) if launch else None
         fields = {
             "request_id": request_of(stream.id) or stream.id,
             "stream": stream.id,

@@ -7,6 +7,7 @@ from U+0100 on (GPT-2's `encoder.py`, which `tokenizers` follows). A byte-fallba
 from __future__ import annotations
 
 import re
+from bisect import bisect_right
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
@@ -19,6 +20,7 @@ _BYTE_OF: Final = {
     chr(0x100 + _UNPRINTABLE.index(byte) if byte in _UNPRINTABLE else byte): byte for byte in range(0x100)
 }
 _FALLBACK: Final = re.compile(r"<0x([0-9A-F]{2})>")
+_LEAD_BYTES: Final = (b"\xc0", b"\xe0", b"\xf0")  # UTF-8 characters of 2, 3 and 4 bytes begin at these
 MAX_CHARACTER_IDS: Final = 4  # maximum ids per character
 
 
@@ -79,7 +81,8 @@ def partial_character(tokenizer: Tokenizer, ids: Sequence[int]) -> int:
     if not last or not all(_FALLBACK.fullmatch(tokenizer.id_to_token(token) or "") for token in last):
         return 0
     lead = bytes_of(tokenizer)[last[0]]
-    return len(last) if len(last) < 1 + (lead >= b"\xc0") + (lead >= b"\xe0") + (lead >= b"\xf0") else 0
+    character_length = 1 + bisect_right(_LEAD_BYTES, lead)
+    return len(last) if len(last) < character_length else 0
 
 
 @lru_cache(maxsize=8)

@@ -189,11 +189,14 @@ class Detokenizer:
         self._is_stream_behind = False
         self._repeated_length = 0
         if text.endswith("\ufffd"):  # after a partial character, the library repeats the context
-            context_ids, self._batched_ids, self._repeated_length = [], context_ids, len(text)
+            self._batched_ids = context_ids
+            self._repeated_length = len(text)
+            context_ids = []
         self._stream = DecodeStream(ids=context_ids, skip_special_tokens=self._skip_special)
 
     def _step(self, token: int) -> str | None:
         self._batched_ids.append(token)
+        # Each step decodes the whole silent run again. Beyond 64 ids, batches grow with it to keep the cost linear.
         if len(self._batched_ids) * 8 < self._silent_ids - 64:
             return None
         assert self._stream is not None
@@ -202,7 +205,9 @@ class Detokenizer:
         self._silent_ids = 0 if piece else self._silent_ids + len(self._batched_ids)
         self._batched_ids = []
         if piece and self._repeated_length:
-            piece, self._repeated_length = piece[self._repeated_length :], max(0, self._repeated_length - len(piece))
+            repeated = self._repeated_length
+            self._repeated_length = max(0, repeated - len(piece))
+            piece = piece[repeated:]
         return piece
 
     def finish(self, matched: str | int | None) -> str:

@@ -17,7 +17,8 @@ from tokenizers import Tokenizer
 LONG = 20_000  # characters; shorter text is faster to encode than to hand to a thread
 CERTAINTY = 1e12
 PIECE_TOKENS = 128  # in a piece of a text that is exactly at the limit
-SHORTEST_PIECE, LONGEST_PIECE = 1024, 8192  # characters
+SHORTEST_PIECE = 1024  # characters
+LONGEST_PIECE = 8192
 LEAD_IN = 128  # characters before a piece that are encoded with it, so that a token cut in two counts once
 SLACK_TOKENS = 4  # tokens that a cut may still add
 BATCH_PIECES = 8
@@ -48,9 +49,10 @@ async def exceeds(tokenizer: Tokenizer, text: str, limit: int) -> bool:
         for tokens in counts:
             # If the text fits, the remaining pieces have at most this mean, and `evidence` does not grow on average.
             mean = (limit + 1 - counted) / (len(starts) - pieces_done)
-            counted = counted + tokens
-            pieces_done = pieces_done + 1
-            if counted > limit or (evidence := evidence * (1 + tokens / mean) / 2) >= CERTAINTY:
+            counted += tokens
+            pieces_done += 1
+            evidence = evidence * (1 + tokens / mean) / 2
+            if counted > limit or evidence >= CERTAINTY:
                 return True
         estimate = counted * len(starts) / pieces_done
         if len(text) <= ORDINARY_TOKEN_LENGTH * limit and estimate * (1 + 2 / pieces_done**0.5) <= limit:

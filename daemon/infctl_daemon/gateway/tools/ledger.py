@@ -202,7 +202,9 @@ class ToolLedger:
         except LeaseLost:
             self.space.lease_lost()
             return None
-        if unused_lease := ((current.lease if current else 0) if reply.succeeded else lease):
+        previous_lease = current.lease if current else 0
+        unused_lease = previous_lease if reply.succeeded else lease
+        if unused_lease:
             with contextlib.suppress(StoreError):  # it also expires
                 await self.store.revoke(unused_lease, timeout=1.0)
         written = ToolEntry(key, principal, Stored(record, stored.unknown, reply.revision), lease)

@@ -26,7 +26,8 @@ from infctl_daemon.gateway.tools.ledger import ToolLedger
 
 PATH = "/v1/tool-executions/{key}"
 MAX_WAIT = 60.0
-MAX_ARGUMENTS_LENGTH, MAX_ERROR_LENGTH = 2048, 1024  # characters
+MAX_ARGUMENTS_LENGTH = 2048  # characters that are stored
+MAX_ERROR_LENGTH = 1024
 
 BodyParser = Callable[[web.Request, Callable[[bytes], Any]], Awaitable[Any]]
 ClaimId = Annotated[str, Meta(min_length=16, max_length=128)]
@@ -53,9 +54,9 @@ class ToolResultBody(Struct, forbid_unknown_fields=True):
     error: str = ""
 
 
-_claim_decoder, _renew_decoder, _result_decoder = (
-    msgspec.json.Decoder(body) for body in (ToolClaimBody, ToolRenewBody, ToolResultBody)
-)
+_claim_decoder = msgspec.json.Decoder(ToolClaimBody)
+_renew_decoder = msgspec.json.Decoder(ToolRenewBody)
+_result_decoder = msgspec.json.Decoder(ToolResultBody)
 
 
 @dataclass(eq=False)
@@ -112,7 +113,9 @@ def _read_claim(raw: bytes) -> tuple[Claim, str, int]:
     digest = hashlib.sha256(canonical).hexdigest()
     claim = Claim(body.claim_id or os.urandom(16).hex(), body.name, digest, body.idempotent, body.compensate)
     text = canonical.decode()
-    return claim, text if len(text) <= MAX_ARGUMENTS_LENGTH else f"{text[:MAX_ARGUMENTS_LENGTH]}…", body.lease_seconds
+    if len(text) > MAX_ARGUMENTS_LENGTH:
+        text = f"{text[:MAX_ARGUMENTS_LENGTH]}…"
+    return claim, text, body.lease_seconds
 
 
 def _read_key(request: web.Request) -> ToolKey:

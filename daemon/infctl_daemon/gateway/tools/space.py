@@ -49,7 +49,8 @@ class LedgerSpace:
         if self._lease_uses >= KEYS_PER_LEASE // 2 or time.time() >= self._rotate_at:
             now = time.time()
             self._lease = (await self._store.grant(self.settings.retention + 3 * self._period)).id
-            self._lease_uses, self._rotate_at = 0, now + self._period
+            self._lease_uses = 0
+            self._rotate_at = now + self._period
         self._lease_uses += 1
         return self._lease
 

@@ -324,7 +324,8 @@ async def test_reused_descriptor_gets_no_output():
 async def test_paused_gateway_holds_output():
     async with open_relay() as relay:
         before = relay.received_bytes
-        relay.last_seen.awake_until, relay.last_seen.on_wake = 0.0, lambda: relay.stream.held(lambda: None)
+        relay.last_seen.awake_until = 0.0
+        relay.last_seen.on_wake = lambda: relay.stream.held(lambda: None)
         await relay.send_tokens([70])
         assert relay.received_bytes == before and relay.stream.tokens == relay.ids
 

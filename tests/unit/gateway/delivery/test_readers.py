@@ -136,7 +136,8 @@ class Reader:
 )
 def test_resume_at_any_position_is_exact(kind, text, cut, back, whole, stops, slow):
     ids = ids_of(text)
-    cut, back = min(cut, len(ids)), min(max(cut, back), len(ids))
+    back = min(max(cut, back), len(ids))
+    cut = min(cut, len(ids))
     stream = stream_of(stops)
     unbroken = Reader(kind)
     first = Reader(kind)

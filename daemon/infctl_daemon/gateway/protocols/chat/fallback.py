@@ -92,7 +92,8 @@ def _template_arguments(rendering: dict[str, Any]) -> dict[str, Any]:
         rendering.get("reasoning_effort"),
     )
     wants_thinking = True if reasoning.get("enabled") or reasoning.get("enable") else None
-    if (effort := next((effort_field for effort_field in efforts if effort_field is not None), None)) is not None:
+    effort = next((field for field in efforts if field is not None), None)
+    if effort is not None:
         wants_thinking = effort not in ("none", "off", "no_think")
     if isinstance(thinking, dict) and (thinking.get("type") or wants_thinking is None):
         wants_thinking = thinking.get("type") != "disabled"

@@ -36,8 +36,10 @@ def url_of(part: dict[str, Any]) -> str | None:
 
 def content_of(parts: Sequence[str | dict[str, Any]]) -> str | list[dict[str, Any]]:
     """Return a message's content for these texts and image parts. One text stays a string."""
-    if len(parts) <= 1 and isinstance(only := parts[0] if parts else "", str):
-        return only
+    if not parts:
+        return ""
+    if len(parts) == 1 and isinstance(parts[0], str):
+        return parts[0]
     return [{"type": "text", "text": part} if isinstance(part, str) else part for part in parts]
 
 

@@ -48,15 +48,15 @@ def _split_text(rendering: dict[str, Any]) -> tuple[str, str]:
                 _collect_strings([part for part in parts if part["type"] != "text"], optional, optional)
                 for text in [part["text"] for part in parts if part["type"] == "text"]:
                     cut = max(0, text.rfind("</think>")) if message["role"] == "assistant" else 0
-                    optional += [text[:cut]] if cut else []
+                    if cut:
+                        optional.append(text[:cut])
                     certain.append(text[cut:])
             elif name != "role":
                 _collect_strings({name: value}, optional, optional)
     for name, value in rendering.items():
         if name != "messages":
-            may_be_omitted = name == "response_format" or (
-                name == "tools" and rendering.get("tool_choice") not in _ALL_TOOLS
-            )
+            has_hidden_tools = name == "tools" and rendering.get("tool_choice") not in _ALL_TOOLS
+            may_be_omitted = name == "response_format" or has_hidden_tools
             _collect_strings(value, optional if may_be_omitted else certain, optional)
     return " ".join(certain), " ".join(optional)
 

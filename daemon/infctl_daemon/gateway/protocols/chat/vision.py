@@ -68,7 +68,8 @@ class ImageRenderer:
         check_at_most(chat.n * sum(map(len, data_urls)), MAX_MEDIA_BYTES, "bytes of images across all choices", "n")
         ids, rendering = await self._render_prompt(chat, vision, len(images))
         starts = [position for position, token in enumerate(ids) if token == vision.first_id]
-        starts = starts if len(starts) == len(images) else [0] * len(images)
+        if len(starts) != len(images):
+            starts = [0] * len(images)
         prompt_images = [
             PromptImage(position, await self._count_image_tokens(vision, image, number), image.key)
             for number, (position, image) in enumerate(zip(starts, images, strict=True), 1)
@@ -165,7 +166,8 @@ class ImageRenderer:
         """Return the engine's length of a prompt. Raises _ImageRefused and ClientError."""
         body = {"input_ids": ids, "sampling_params": {"max_new_tokens": _TOO_MANY_TOKENS}}
         reply = await self._post("/generate", {**body, "image_data": [image]} if image else body)
-        if (match := _TOKEN_COUNT.search(message := engine_message(reply.body))) is None:
+        message = engine_message(reply.body)
+        if (match := _TOKEN_COUNT.search(message)) is None:
             raise _ImageRefused(message)
         return int(match[1] or match[2])
 
@@ -185,4 +187,5 @@ def _find_inserted(before: list[int], after: list[int]) -> list[int]:
         return sum(takewhile(bool, map(int.__eq__, left, right)))
 
     start = count_shared(before, after)
-    return after[start : len(after) - count_shared(before[start:][::-1], after[start:][::-1])]
+    end = len(after) - count_shared(before[start:][::-1], after[start:][::-1])
+    return after[start:end]

@@ -128,9 +128,8 @@ class _Logprobs:
         if self._top and logprob is not None:
             top = {}
             for alternative in alternatives:
-                top.setdefault(
-                    self._token_text(alternative[1]), alternative[0]
-                )  # keep the likelier of two with equal text
+                # keep the likelier of two with equal text
+                top.setdefault(self._token_text(alternative[1]), alternative[0])
             top.setdefault(text, logprob)
         lists["top_logprobs"].append(top)
 

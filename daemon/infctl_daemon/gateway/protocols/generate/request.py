@@ -138,10 +138,10 @@ def _fields_for(extra: dict[str, Any], number: int, total: int) -> dict[str, Any
     fields = dict(extra)
     for name in _PER_PROMPT:
         value = extra.get(name)
-        if not isinstance(value, list) or (
-            name == "token_ids_logprob" and not any(isinstance(ids, list) for ids in value)
-        ):
+        if not isinstance(value, list):
             continue
+        if name == "token_ids_logprob" and not any(isinstance(ids, list) for ids in value):
+            continue  # a flat list of ids applies to every prompt
         fields[name] = for_prompt(value, name, number, total)
     return fields
 
@@ -160,9 +160,8 @@ def _build_request(
     if stop_ids := sampling.pop("stop_token_ids", None):
         sampling["stop_token_ids"] = _convert(stop_ids, list[int], "stop_token_ids")
     is_beam_search = _convert(sampling.get("beam_width", 1), int, "beam_width") > 1
-    n = (
-        1 if is_beam_search else check_count(sampling.pop("n", None))
-    )  # a beam search returns its best `n` in one response
+    # a beam search returns its best `n` in one response
+    n = 1 if is_beam_search else check_count(sampling.pop("n", None))
     max_new = sampling.pop("max_new_tokens", None if limit_given else DEFAULT_NEW_TOKENS)
     return GenerationRequest(model, prompt, sampling, max_new, extra, limit_given, may_be_empty=True), n
 

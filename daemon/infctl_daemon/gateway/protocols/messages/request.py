@@ -116,7 +116,8 @@ async def render_messages(
     """Render the chat. A `max_tokens` beyond the context means no limit: agents send one that suits Claude's."""
     unlimited = dataclasses.replace(chat, generation=replace(chat.generation, max_new=None))
     batch = await render_batch(unlimited, size, served, rpc, pin)
-    (generation,), limit = batch.answers, chat.generation.max_new or 0
+    (generation,) = batch.answers
+    limit = chat.generation.max_new or 0
     if generation.prompt_tokens + limit + ANSWER_RESERVE <= served.record.context_length:
         generation.max_new = limit
     return batch
@@ -131,8 +132,10 @@ def _chat_body(parsed: CountTokensBody) -> ChatBody:
         chat.continue_final_message = True
     if (choice := parsed.tool_choice) is not None:
         _check_choice(choice, parsed.tools or [])
-        named = {"type": "function", "function": {"name": choice.name}}
-        chat.tool_choice = named if choice.type == "tool" else "required" if choice.type == "any" else choice.type
+        if choice.type == "tool":
+            chat.tool_choice = {"type": "function", "function": {"name": choice.name}}
+        else:
+            chat.tool_choice = "required" if choice.type == "any" else choice.type
         chat.parallel_tool_calls = not choice.disable_parallel_tool_use
     if parsed.thinking is not None:
         enabled = parsed.thinking.type != "disabled"

@@ -30,9 +30,8 @@ _REASONING_MARK = "infctl:"
 def reference_of(item: Item) -> str | None:
     """Return the id that an item refers to, or None if it is no reference."""
     kind = item.get("type")
-    return (
-        str(item.get("id")) if kind == "item_reference" or (kind is None and set(item) - {"type"} == {"id"}) else None
-    )
+    is_bare_id = kind is None and set(item) - {"type"} == {"id"}
+    return str(item.get("id")) if kind == "item_reference" or is_bare_id else None
 
 
 def tools_in(items: list[Item]) -> list[dict[str, Any]]:

@@ -80,11 +80,10 @@ class ResponsesEncoder(ResponseEncoder):
     def choice_encoder(self, number: int, stream: str, job: GenerationJob) -> ItemsEncoder:
         self._job = job
         arguments = (self._parser(stream, job), self._options, stream, self.running, self._after)
-        self._items = (
-            TokenItemsEncoder(detokenizer_of(job, self._served), *arguments)
-            if self._batch.numbered
-            else ItemsEncoder(*arguments)
-        )
+        if self._batch.numbered:
+            self._items: ItemsEncoder = TokenItemsEncoder(detokenizer_of(job, self._served), *arguments)
+        else:
+            self._items = ItemsEncoder(*arguments)
         return self._items
 
     def final_frames(self, usage: Usage) -> bytes:
@@ -174,9 +173,9 @@ class ItemsEncoder(PartsEncoder):
 
     def event(self, name: str, /, **fields: Any) -> bytes:
         self.sequence_number += 1
-        return (
-            event(name, **fields, sequence_number=self.sequence_number) if self.sequence_number > self._after else b""
-        )
+        if self.sequence_number <= self._after:
+            return b""
+        return event(name, **fields, sequence_number=self.sequence_number)
 
     def start(self) -> bytes:
         """Encode the first events, unless that was done."""

@@ -74,9 +74,8 @@ def _definition(tool: Tool) -> dict[str, Any]:
         return {key: tool[key] for key in ("description", "parameters", "strict") if tool.get(key) is not None}
     description = str(tool.get("description") or "")
     input_format = tool.get("format")
-    if (
-        isinstance(input_format, dict) and input_format.get("type") == "grammar"
-    ):  # it cannot be enforced inside the model's call format
+    # a grammar cannot be enforced inside the model's call format
+    if isinstance(input_format, dict) and input_format.get("type") == "grammar":
         description += (
             f"\n\nThe input must match this {input_format.get('syntax')} grammar:\n{input_format.get('definition')}"
         )

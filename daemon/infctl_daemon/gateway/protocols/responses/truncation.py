@@ -38,7 +38,10 @@ async def render_truncated(
     messages = chat.rendering["messages"]
     cuts, sizes = await asyncio.to_thread(_find_cuts, chat.rendering)
     best: RequestBatch | None = None
-    low, high, index, estimates = 0, len(cuts), 0, ESTIMATES  # the first cut that fits is in low..high
+    low = 0  # the first cut that fits is in low..high
+    high = len(cuts)
+    index = 0
+    estimates = ESTIMATES
     while low < high:
         shorter = replace(chat, rendering={**chat.rendering, "messages": _cut_messages(messages, cuts[index])})
         is_last_cut = index == len(cuts) - 1
@@ -58,7 +61,8 @@ async def render_truncated(
             low = index + 1
         if tokens and estimates:
             estimates -= 1
-            index = bisect_left(sizes, -sizes[index] * room / tokens, key=lambda size: -size)
+            fitting_size = sizes[index] * room / tokens
+            index = bisect_left(sizes, -fitting_size, key=lambda size: -size)  # the sizes descend
             index = max(low, min(index, high - 1))
         else:
             index = (low + high) // 2
@@ -82,10 +86,8 @@ def _find_cuts(rendering: dict[str, Any]) -> tuple[list[int], list[int]]:
     total = len(msgspec.json.encode(rendering))
     cuts = [0]
     sizes = [total]
-    user_bytes, last_output = (
-        0,
-        -1,
-    )  # the size of the last user message; the index of the last output of an earlier call
+    user_bytes = 0  # of the last user message, which a cut within its turn keeps
+    last_output = -1  # the index of the last output of an earlier call
     for index, message in enumerate(messages):
         if message["role"] == "user":
             user_bytes = 0
