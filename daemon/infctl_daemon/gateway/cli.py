@@ -20,14 +20,12 @@ from infctl.domain.routing.admission import AdmissionLimits
 from infctl.ports.request_store import RequestStoreAddress, RequestStoreCredentials
 from infctl_daemon.gateway.cli_access import add_access_options, find_access
 from infctl_daemon.gateway.cli_tracing import TraceSettings, add_trace_options, find_traces
-from infctl_daemon.gateway.delivery.response_writer import KEEP_ALIVE
 from infctl_daemon.gateway.journal.budget import BudgetSettings
 from infctl_daemon.gateway.journal.token_log import JournalSettings
 from infctl_daemon.gateway.request.images import ImageLimits
 from infctl_daemon.gateway.request.media import AllowedHosts
 from infctl_daemon.gateway.request.options import JournalMode
 from infctl_daemon.gateway.resume.response_store import ResponseSettings
-from infctl_daemon.gateway.routing.snapshot import MAX_AGE, STATE_DIR
 from infctl_daemon.gateway.tools.space import ToolSettings
 from infctl_daemon.runtime import log
 from infctl_daemon.runtime.etcd_options import EtcdTarget, add_etcd_options, find_etcd
@@ -36,8 +34,6 @@ if TYPE_CHECKING:
     from infctl.config.daemons.gateway import GatewayConfig
 
 MAX_WORKERS = 32
-STOP_GRACE = 5.0
-RESTART_GRACE = 900.0
 HANDOVER_SOCKET = "INFCTL_HANDOVER_SOCKET"  # set by the systemd unit
 COMMANDS = """\
 commands:
@@ -160,46 +156,44 @@ class GatewaySettings:
 
 def find_settings(arguments: argparse.Namespace) -> GatewaySettings:
     """Merge the file, environment and flags; later sources win. Raises ConfigError."""
-    config: GatewayConfig | None = None
-    if arguments.config:
-        # imported late: pydantic takes 0.1 s to load, and a start without a file does not need it
-        from infctl.config.daemons.gateway import GatewayConfig
-        from infctl.config.daemons.load import load_config
-
-        config = load_config(GatewayConfig, arguments.config)
-        if not arguments.log_level:
-            log.set_level(config.log_level)
-    listen = address(arguments.listen or (config.listen if config else "127.0.0.1:8080"), "--listen")
-    admin = address(arguments.admin or (config.admin if config else "127.0.0.1:8081"), "--admin")
-    access_log = arguments.access_log or (config.access_log if config else "")
+    config = _read_config(arguments.config)
+    if arguments.config and not arguments.log_level:
+        log.set_level(config.log_level)
+    journal = config.journal
+    tools = config.tools
+    listen = address(arguments.listen or config.listen, "--listen")
+    admin = address(arguments.admin or config.admin, "--admin")
+    access_log = arguments.access_log or config.access_log
     return GatewaySettings(
         etcd=find_etcd(arguments, config),
-        request_store=config.request_store.load() if config else None,
-        cluster=arguments.cluster or (config.cluster if config else "default"),
-        name=arguments.name or (config.name if config and config.name else f"{socket.gethostname()}-{listen[1]}"),
+        request_store=config.request_store.load(),
+        cluster=arguments.cluster or config.cluster,
+        name=arguments.name or config.name or f"{socket.gethostname()}-{listen[1]}",
         listen=listen,
         admin=admin,
         access=find_access(arguments, config, listen[0], admin[0]),
-        peer=peer_address(arguments.peer or (config.peer if config else "127.0.0.1:0")),
-        journal=journalled(config),
-        storage=BudgetSettings(**config.storage.model_dump()) if config else BudgetSettings(),
-        responses=stored_responses(config),
-        tools=tool_ledger(config),
+        peer=peer_address(arguments.peer or config.peer),
+        journal=JournalSettings(
+            JournalMode(journal.mode), journal.interval_seconds, journal.quota_bytes, journal.compact
+        ),
+        storage=BudgetSettings(**config.storage.model_dump()),
+        responses=ResponseSettings(config.responses.retention_seconds, config.responses.max_bytes),
+        tools=ToolSettings(tools.retention_seconds, tools.max_executions, tools.max_result_bytes),
         share_port=shares_port(arguments, config),
-        stop_grace=config.stop_grace_seconds if config else STOP_GRACE,
-        restart_grace=config.restart_grace_seconds if config else RESTART_GRACE,
+        stop_grace=config.stop_grace_seconds,
+        restart_grace=config.restart_grace_seconds,
         replace=arguments.replace or bool(os.environ.get(HANDOVER_SOCKET)),
-        limits=config.limits if config else Limits(),
-        admission=config.admission.to_bounds() if config else AdmissionLimits(),
-        max_body=config.max_body_bytes if config else None,
+        limits=config.limits,
+        admission=config.admission.to_bounds(),
+        max_body=config.max_body_bytes,
         media_hosts=media_hosts(arguments, config),
-        images=ImageLimits(**config.images.model_dump(by_alias=False)) if config else ImageLimits(),
-        keep_alive=config.keep_alive_seconds if config else KEEP_ALIVE,
-        always_ids=(arguments.stream_ids or (config.stream_ids if config else "always")) == "always",
-        default_model=arguments.default_model or (config.default_model if config else ""),
-        accept_any_model=arguments.accept_any_model or (config is not None and config.accept_any_model),
+        images=ImageLimits(**config.images.model_dump(by_alias=False)),
+        keep_alive=config.keep_alive_seconds,
+        always_ids=(arguments.stream_ids or config.stream_ids) == "always",
+        default_model=arguments.default_model or config.default_model,
+        accept_any_model=arguments.accept_any_model or config.accept_any_model,
         cors_origins=cors_origins(arguments, config),
-        state_dir=Path(arguments.state_dir or (config.state_dir if config else STATE_DIR)).absolute(),
+        state_dir=Path(arguments.state_dir or config.state_dir).absolute(),
         snapshot_max_age=max_age(arguments, config),
         traces=find_traces(arguments, config),
         access_log=Path(access_log).expanduser().absolute() if access_log else None,
@@ -207,53 +201,60 @@ def find_settings(arguments: argparse.Namespace) -> GatewaySettings:
     )
 
 
-def count_workers(arguments: argparse.Namespace, config: GatewayConfig | None) -> int:
+def _read_config(path: str | None) -> GatewayConfig:
+    """Return the file's settings, or the defaults if there is none. Raises ConfigError."""
+    # imported late: pydantic is slow to load, and a worker gets its settings from the supervisor
+    from infctl.config.daemons.gateway import GatewayConfig
+    from infctl.config.daemons.load import load_config
+
+    return load_config(GatewayConfig, path) if path else GatewayConfig()
+
+
+def count_workers(arguments: argparse.Namespace, config: GatewayConfig) -> int:
     """Raises ConfigError."""
-    workers: int | None = arguments.workers
-    if workers is None:
-        workers = config.workers if config else 1
+    workers: int = config.workers if arguments.workers is None else arguments.workers
     if not 1 <= workers <= MAX_WORKERS:
         raise ConfigError(f"--workers: expected 1 to {MAX_WORKERS}, got {workers}")
-    peer = arguments.peer or (config and config.peer)
-    if peer and address(peer, "--peer")[1] + workers - 1 > 65535:
+    peer = arguments.peer or config.peer
+    if address(peer, "--peer")[1] + workers - 1 > 65535:
         raise ConfigError(f"--peer: {workers} workers need as many ports from {peer} on", hint="choose a lower port")
     return workers
 
 
-def max_age(arguments: argparse.Namespace, config: GatewayConfig | None) -> float:
+def max_age(arguments: argparse.Namespace, config: GatewayConfig) -> float:
     """Return the maximum age of a snapshot. Raises ConfigError."""
     seconds: float | None = arguments.snapshot_max_age
     if seconds is None:
-        return config.snapshot_max_age_seconds if config else MAX_AGE
+        return config.snapshot_max_age_seconds
     if not 0 <= seconds < float("inf"):
         raise ConfigError(f"--snapshot-max-age: expected 0 or more seconds, got {seconds:g}")
     return seconds
 
 
-def media_hosts(arguments: argparse.Namespace, config: GatewayConfig | None) -> list[str] | None:
+def media_hosts(arguments: argparse.Namespace, config: GatewayConfig) -> list[str] | None:
     """Return the allow-list for media URLs, or None if it is not set. Raises ConfigError."""
     if arguments.media_url_hosts is None:
-        return config.media_url_hosts if config else None
+        return config.media_url_hosts
     try:
         return [host_pattern(host.strip()) for host in arguments.media_url_hosts.split(",") if host.strip()]
     except ValueError as error:
         raise ConfigError(f"--media-url-hosts: {error}") from None
 
 
-def cors_origins(arguments: argparse.Namespace, config: GatewayConfig | None) -> frozenset[str]:
+def cors_origins(arguments: argparse.Namespace, config: GatewayConfig) -> frozenset[str]:
     """Return the origins that browsers may call from. Raises ConfigError."""
     if arguments.cors_origins is None:
-        return frozenset(config.cors_origins if config else ())
+        return frozenset(config.cors_origins)
     try:
         return frozenset(origin(text) for text in arguments.cors_origins.split(",") if text.strip())
     except ValueError as error:
         raise ConfigError(f"--cors-origins: {error}") from None
 
 
-def shares_port(arguments: argparse.Namespace, config: GatewayConfig | None) -> bool:
+def shares_port(arguments: argparse.Namespace, config: GatewayConfig) -> bool:
     """Return whether the client port is shared. Raises ConfigError without a name, since the default has the port."""
-    shared = arguments.share_port or (config is not None and config.share_port)
-    if shared and not (arguments.name or (config and config.name)):
+    shared = arguments.share_port or config.share_port
+    if shared and not (arguments.name or config.name):
         raise ConfigError("--share-port: each gateway needs a unique name", hint="add --name")
     return shared
 
@@ -266,25 +267,6 @@ def peer_address(text: str) -> tuple[str, int]:
             f"--peer: {text} is a wildcard, which other gateways cannot reach", hint="use this host's address"
         )
     return host, port
-
-
-def journalled(config: GatewayConfig | None) -> JournalSettings:
-    if config is None:
-        return JournalSettings()
-    journal = config.journal
-    return JournalSettings(JournalMode(journal.mode), journal.interval_seconds, journal.quota_bytes, journal.compact)
-
-
-def stored_responses(config: GatewayConfig | None) -> ResponseSettings:
-    if config is None:
-        return ResponseSettings()
-    return ResponseSettings(config.responses.retention_seconds, config.responses.max_bytes)
-
-
-def tool_ledger(config: GatewayConfig | None) -> ToolSettings:
-    if config is None:
-        return ToolSettings()
-    return ToolSettings(config.tools.retention_seconds, config.tools.max_executions, config.tools.max_result_bytes)
 
 
 def address(text: str, flag: str) -> tuple[str, int]:

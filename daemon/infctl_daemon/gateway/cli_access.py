@@ -39,9 +39,9 @@ def add_access_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def find_access(arguments: argparse.Namespace, config: GatewayConfig | None, listen: str, admin: str) -> Access:
+def find_access(arguments: argparse.Namespace, config: GatewayConfig, listen: str, admin: str) -> Access:
     """Apply flags over the file, for listeners on these hosts. TLS files are replaced as a set. Raises ConfigError."""
-    access = config.access if config else Access()
+    access = config.access
     tls_paths = [arguments.tls_client_ca or "", arguments.tls_cert or "", arguments.tls_key or "", ""]
     return check_access(
         replace(

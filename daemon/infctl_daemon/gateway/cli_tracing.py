@@ -45,18 +45,18 @@ def add_trace_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def find_traces(arguments: argparse.Namespace, config: GatewayConfig | None) -> TraceSettings | None:
+def find_traces(arguments: argparse.Namespace, config: GatewayConfig) -> TraceSettings | None:
     """Merge the file, environment and flags; return None if tracing is off. Raises ConfigError."""
     endpoint = arguments.traces_endpoint
     origin = "--traces-endpoint"
     if endpoint is None:
         endpoint, origin = _read_environment()
-    if not endpoint and config is not None:
+    if not endpoint:
         endpoint = config.traces.endpoint
         origin = "traces.endpoint"
     ratio = arguments.traces_ratio
     if ratio is None:
-        ratio = config.traces.ratio if config is not None else 1.0
+        ratio = config.traces.ratio
     if not 0 <= ratio <= 1:
         raise ConfigError(f"--traces-ratio: expected a number from 0 to 1, got {ratio:g}")
     if endpoint in ("", OFF):

@@ -23,8 +23,6 @@ from infctl_daemon.gateway.routing.served_names import PoolHistory
 from infctl_daemon.proc.state_file import write_durably
 
 log = structlog.get_logger()
-STATE_DIR = "/var/lib/infctl/gateway"
-MAX_AGE = 900.0
 SPACING = 1.0
 REFRESH = 60.0  # even without changes, so that its age shows when etcd last responded
 MAX_BYTES = 256 * 1024 * 1024

@@ -14,6 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from structlog.testing import capture_logs
 
+from infctl.config.daemons.gateway import GatewayConfig
 from infctl.domain.errors import ConfigError
 from infctl.domain.ids import Epoch
 from infctl.domain.model import Contract
@@ -154,19 +155,19 @@ def flags(endpoint: str | None = None, ratio: float | None = None) -> Namespace:
 def test_trace_endpoint_settings(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in (BASE_VARIABLE, TRACES_VARIABLE):
         monkeypatch.delenv(name, raising=False)
-    assert find_traces(flags(), None) is None, "off unless somebody asks"
-    assert find_traces(flags("http://c:4318"), None) == TraceSettings("http://c:4318/v1/traces", 1.0)
+    assert find_traces(flags(), GatewayConfig()) is None, "off unless somebody asks"
+    assert find_traces(flags("http://c:4318"), GatewayConfig()) == TraceSettings("http://c:4318/v1/traces", 1.0)
     monkeypatch.setenv(BASE_VARIABLE, "http://base:4318/")
-    assert find_traces(flags(ratio=0.5), None) == TraceSettings("http://base:4318/v1/traces", 0.5)
+    assert find_traces(flags(ratio=0.5), GatewayConfig()) == TraceSettings("http://base:4318/v1/traces", 0.5)
     monkeypatch.setenv(TRACES_VARIABLE, "http://own/elsewhere")
-    assert find_traces(flags(), None) == TraceSettings("http://own/elsewhere", 1.0)
-    assert find_traces(flags("off"), None) is None
+    assert find_traces(flags(), GatewayConfig()) == TraceSettings("http://own/elsewhere", 1.0)
+    assert find_traces(flags("off"), GatewayConfig()) is None
     for wrong in ("collector:4318", "ftp://c", "http://", "http://c:x", "http://me:secret@c:1"):
         with pytest.raises(ConfigError) as raised:
-            find_traces(flags(wrong), None)
+            find_traces(flags(wrong), GatewayConfig())
         assert raised.value.hint
     with pytest.raises(ConfigError, match="from 0 to 1"):
-        find_traces(flags(ratio=2.0), None)
+        find_traces(flags(ratio=2.0), GatewayConfig())
 
 
 def test_missing_opentelemetry_has_a_hint(
