@@ -13,9 +13,10 @@ from infctl_daemon.gateway.errors import ClientError
 FULL_RETRY_AFTER = 60
 
 
-def ledger_full(reason: str) -> ClientError:
-    message = f"the tool ledger is full: {reason}"
-    return ClientError(ErrorType.OVERLOADED, message, code="tool_ledger_full", retry_after=FULL_RETRY_AFTER)
+class LedgerFull(ClientError):
+    def __init__(self, reason: str) -> None:
+        message = f"the tool ledger is full: {reason}"
+        super().__init__(ErrorType.OVERLOADED, message, code="tool_ledger_full", retry_after=FULL_RETRY_AFTER)
 
 
 @contextmanager

@@ -25,7 +25,7 @@ from infctl.store.tool_records import LEASE, RECORD, ToolData, ToolEntry, ToolRe
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.journal.budget import KEY_BYTES, BudgetExceeded
 from infctl_daemon.gateway.journal.wait import wait_for_change
-from infctl_daemon.gateway.tools.errors import ledger_full
+from infctl_daemon.gateway.tools.errors import LedgerFull
 from infctl_daemon.gateway.tools.space import LedgerSpace
 
 MAX_TRIES = 5  # of a write that loses a race
@@ -69,7 +69,7 @@ class ToolLedger:
                 return current, reading.data
             compares, ops = ([], []) if current else await self._admit(key, principal, reading)
             if not self.space.budget.has_room(principal, RECORD_BYTES + len(arguments), started=bool(current)):
-                raise ledger_full(BudgetExceeded(principal).message)
+                raise LedgerFull(BudgetExceeded(principal).message)
             now = now_text()
             data = ToolData(arguments=arguments)
             record = ToolRecord(
@@ -158,10 +158,9 @@ class ToolLedger:
         if reading.restarted:
             message = f"the request of {key} was restarted; run the calls of the new response instead"
             raise ClientError(ErrorType.CONFLICT, message, code="tool_call_superseded")
-        if isinstance(room := await self.space.reserve(principal, reading.counts), str):
-            raise ledger_full(room)
-        compares = [room[0], Compare.absent(self.keys.tool_restart(key.request, principal))]
-        ops: list[Op] = [room[1]]
+        reservation = await self.space.reserve(principal, reading.counts)
+        compares = [reservation.has_room, Compare.absent(self.keys.tool_restart(key.request, principal))]
+        ops: list[Op] = [reservation.increment]
         if self.checks_runs:
             run_key = self.keys.tool_run(key.request, principal)
             value = encode(ToolRun(request=key.request))
@@ -171,7 +170,7 @@ class ToolLedger:
             elif (claimed := decode(ToolRun, run.value).request) != key.request:
                 message = f"request {claimed} had the same idempotency key, and its tool calls were claimed"
                 raise ClientError(ErrorType.CONFLICT, message, code="tool_call_superseded")
-            ops.append(Put(run_key, value, room[1].lease))
+            ops.append(Put(run_key, value, reservation.increment.lease))
         return compares, ops
 
     async def _write(

@@ -23,7 +23,7 @@ from infctl_daemon.gateway.errors import ClientError, invalid
 from infctl_daemon.gateway.journal.budget import KEY_BYTES, BudgetExceeded
 from infctl_daemon.gateway.request.generation import RequestBatch
 from infctl_daemon.gateway.streams.request_registry import ClientRequest
-from infctl_daemon.gateway.tools.errors import ledger_errors, ledger_full
+from infctl_daemon.gateway.tools.errors import LedgerFull, ledger_errors
 from infctl_daemon.gateway.tools.space import LedgerSpace
 
 REPLACES = "x-infctl-replaces"
@@ -66,20 +66,19 @@ class RewindGuard:
             return
         earlier = request_of(earlier) or earlier
         if not self.space.budget.has_room(principal, 2 * KEY_BYTES, started=True):
-            raise ledger_full(BudgetExceeded(principal).message)
+            raise LedgerFull(BudgetExceeded(principal).message)
         self.space.charge(principal, 2 * KEY_BYTES)
-        with ledger_errors(), contextlib.suppress(StoreDenied):
+        with ledger_errors(), contextlib.suppress(StoreDenied, LedgerFull):  # claims then fail anyway
             counts = (await self.store.range(self.keys.tool_counts(principal))).kvs
-            if not isinstance(room := await self.space.reserve(principal, counts), str):  # if full, claims fail anyway
-                calls = self.keys.tool_calls_of(earlier, principal)
-                count = room[1]
-                unclaimed = Compare(calls, Target.CREATE, Relation.EQUAL, 0, prefix=True)
-                mark = Put(self.keys.tool_restart(earlier, principal), encode(Record()), count.lease)
-                try:
-                    await self.store.txn([unclaimed], [mark, count])
-                except LeaseLost:
-                    self.space.lease_lost()
-                    raise
+            reservation = await self.space.reserve(principal, counts)
+            calls = self.keys.tool_calls_of(earlier, principal)
+            unclaimed = Compare(calls, Target.CREATE, Relation.EQUAL, 0, prefix=True)
+            mark = Put(self.keys.tool_restart(earlier, principal), encode(Record()), reservation.increment.lease)
+            try:
+                await self.store.txn([unclaimed], [mark, reservation.increment])
+            except LeaseLost:
+                self.space.lease_lost()
+                raise
         if claimed := await self._list_claimed(earlier, principal):
             raise _refusal(claimed[0], "restarted")
 

@@ -16,6 +16,7 @@ from infctl.store.codec import Record, encode
 from infctl.store.keys import Keys
 from infctl_daemon.gateway.journal.budget import StorageBudget
 from infctl_daemon.gateway.journal.leases import KEYS_PER_LEASE
+from infctl_daemon.gateway.tools.errors import LedgerFull
 
 PERIODS = 24  # per retention
 
@@ -27,6 +28,14 @@ class ToolSettings:
     retention: float = 86400.0
     max_executions: int = 100_000
     max_result_bytes: int = 64 << 10
+
+
+@dataclass(frozen=True, slots=True)
+class Reservation:
+    """The condition and the write that count a new record, for the transaction that creates it."""
+
+    has_room: Compare
+    increment: Put
 
 
 class LedgerSpace:
@@ -61,14 +70,12 @@ class LedgerSpace:
     def lease_lost(self) -> None:
         self._rotate_at = 0.0
 
-    async def reserve(self, principal: str, counts: Sequence[KeyValue]) -> tuple[Compare, Put] | str:
-        """Return the condition and the write that count a new record, or why there is no room. Raises StoreError.
-
-        `counts` are the keys under `Keys.tool_counts`.
-        """
+    async def reserve(self, principal: str, counts: Sequence[KeyValue]) -> Reservation:
+        """`counts` are the keys under `Keys.tool_counts`. Raises LedgerFull and StoreError."""
         limit = self.settings.max_executions
         if sum(kv.version for kv in counts) >= limit:
-            return f"{principal} has {limit} recorded executions (tools.maxExecutions)"
+            raise LedgerFull(f"{principal} has {limit} recorded executions (tools.maxExecutions)")
         key = f"{self._keys.tool_counts(principal)}{int(time.time() // self._period * self._period)}"
         room = limit - sum(kv.version for kv in counts if kv.key != key)
-        return Compare(key, Target.VERSION, Relation.LESS, room), Put(key, encode(Record()), await self.lease())
+        lease = await self.lease()
+        return Reservation(Compare(key, Target.VERSION, Relation.LESS, room), Put(key, encode(Record()), lease))
