@@ -206,8 +206,9 @@ class Gateway:
             self.blocks, self.journal, leases.expiring, self.settings.journal, self.expiring_lease.ttl
         )
         self.records = RecordPublisher(
-            context, self.table, self.journal, self.etcd_writer, self.token_log, leases, self._held_against
-        )
+            context=context, table=self.table, journal=self.journal, etcd_writer=self.etcd_writer,
+            token_log=self.token_log, leases=leases, held_against=self._held_against,
+        )  # fmt: skip
         self.renewal = JournalRenewal(context, self.request_store, self.requests, leases.expiring, self.token_log)
         self.ownership = OwnershipCheck(context, self.registry, self.last_seen, self.journal, self.own_lease)
         self.table.on_replaced = lambda message: self.records.announce("store.replaced", "store", "", message, {})
@@ -250,9 +251,12 @@ class Gateway:
         router = Router(table, self.replays, self.requests, slot_queue)
         self.migrator = Migrator(table, registry, router, self.admission, self.replays)
         self._peer_state = PeerState(context, table, self.admission, self.replays, self.store)
-        shared = (context, table, registry, router, self.admission, self.replays, self.breakers, self.engines)
         pairs = PairCanary(context, table, self.engines, self.records, self._make_session(tls=self._engine_ssl))
-        self.detector = FailureDetector(*shared, self.records, self.ownership, self.last_seen, pairs)
+        self.detector = FailureDetector(
+            context=context, table=table, registry=registry, router=router, admission=self.admission,
+            replays=self.replays, breakers=self.breakers, engines=self.engines, records=self.records,
+            ownership=self.ownership, last_seen=self.last_seen, pairs=pairs,
+        )  # fmt: skip
         self.rpc = WorkerRpc(
             table, self._make_session(0, 64, self._engine_ssl), router.any_worker, self.detector.quarantine.on_failure
         )
@@ -264,8 +268,11 @@ class Gateway:
         self._launches = LaunchWatch(context=context, table=table, store=self.store)
         self.replays.has_one_engine = self._launches.has_one_engine
         self.dispatcher = Dispatcher(
-            *shared, self.detector, self.poller, self.pool, self.last_seen, self._engine_ssl, trace_of, self._launches
-        )
+            context=context, table=table, registry=registry, router=router, admission=self.admission,
+            replays=self.replays, breakers=self.breakers, engines=self.engines, failures=self.detector,
+            poller=self.poller, pool=self.pool, last_seen=self.last_seen, engine_tls=self._engine_ssl,
+            trace_of=trace_of, launches=self._launches,
+        )  # fmt: skip
         self.stream_info = StreamInfoCache(self.token_log)
         self.stream_metrics = StreamMetrics(context, table)
         self.load = LoadReport(context, table, registry, self.detector.prefills, pairs.unpaired)
@@ -306,13 +313,15 @@ class Gateway:
         space = LedgerSpace(store, context.keys, settings.tools, self._etcd_budget)
         guard = RewindGuard(store, context.keys, space)
         responder = Responder(
-            context, requests, self.poller, self.tracer, settings.keep_alive, settings.always_ids, guard
-        )
+            context=context, requests=requests, poller=self.poller, tracer=self.tracer, keep_alive=settings.keep_alive,
+            always_ids=settings.always_ids, guard=guard,
+        )  # fmt: skip
         aborts = AbortCheck(context, table, self.engines, self.records, self.load.latency, store)
         canceller = RemoteCanceller(context, self.engines, store, self.request_store)
         self._intents = StreamIntentRunner(
-            context, table, registry, self.records, store, self.request_store, self.migrator, aborts, canceller
-        )
+            context=context, table=table, registry=registry, records=self.records, store=store,
+            request_store=self.request_store, migrator=self.migrator, aborts=aborts, canceller=canceller,
+        )  # fmt: skip
         self._drain = GatewayDrain(
             context, store, registry, self.records, lambda: self.admission.stats()["waiting"], self._apply_drain_intent
         )
@@ -322,23 +331,26 @@ class Gateway:
         self._peer_tls = PeerTls(access.peer_tls, self._log)
         limiter = ConnectionLimiter(bounds.most, bounds.head, self._peer_tls.server, slow_client=bounds.slow_client)
         peers = Peers(
-            context, requests, responder, self.journal, self._peer_key, self._make_session(), limiter, self._peer_tls
-        )
+            context=context, requests=requests, responder=responder, journal=self.journal, key=self._peer_key,
+            http=self._make_session(), limiter=limiter, tls=self._peer_tls,
+        )  # fmt: skip
         self._peer_port = Listener(peers.app(), limiter, self._peer_tls.server, bounds.idle)
 
         self.restorer = Restorer(
-            context, registry, requests, self.dispatcher, self.replays, self.token_log, self.variants, self.rpc
-        )
+            context=context, registry=registry, requests=requests, dispatcher=self.dispatcher, replays=self.replays,
+            token_log=self.token_log, variants=self.variants, rpc=self.rpc,
+        )  # fmt: skip
         self.takeover = Takeover(
-            context, store, self.request_store, requests, responder, self.restorer, peers, self._leases,
-            self._intents.recheck, guard,
+            context=context, store=store, request_store=self.request_store, requests=requests, responder=responder,
+            restorer=self.restorer, peers=peers, leases=self._leases, taken=self._intents.recheck, guard=guard,
         )  # fmt: skip
         keys = IdempotencyKeys(
             context, self.request_store, self.takeover, self._leases.expiring, lambda: self.admission.bounds.wait
         )
         self.pipeline = Pipeline(
-            context, table, self.variants, self.rpc, self.admission, self.dispatcher, self.replays, requests,
-            self.token_log, self.records, keys, responder, guard,
+            context=context, table=table, variants=self.variants, rpc=self.rpc, admission=self.admission,
+            dispatcher=self.dispatcher, replays=self.replays, requests=requests, token_log=self.token_log,
+            records=self.records, idempotency=keys, responder=responder, guard=guard,
         )  # fmt: skip
         self.response_store = ResponseStore(context, self.blocks, settings.responses)
         responses = self.responses = StoredResponses(
@@ -357,31 +369,32 @@ class Gateway:
         launch_queue = LaunchQueue(context=context, launches=self._launches, pipeline=self.pipeline)
         self.admission.count_awaiting_launch = launch_queue.__len__
         routes = ClientRoutes(
-            context,
-            table,
-            registry,
-            auth,
-            self.pipeline,
-            launch_queue,
-            self.takeover,
-            canceller,
-            settings.max_body,
-            settings.media_hosts,
-            ImageLoader(settings.images, settings.media_hosts or (), self._make_session(256, 32)),
-            ModelNames(table, settings.default_model, settings.accept_any_model),
-            ResponsesRoutes(responses, launch_queue),
-            ToolRoutes(ToolLedger(store, context.keys, space, checks_runs=self._valkey is not None)),
-            usage,
-            self._shedder,
+            context=context,
+            table=table,
+            registry=registry,
+            auth=auth,
+            pipeline=self.pipeline,
+            launch_queue=launch_queue,
+            takeover=self.takeover,
+            canceller=canceller,
+            max_body=settings.max_body,
+            media_hosts=settings.media_hosts,
+            images=ImageLoader(settings.images, settings.media_hosts or (), self._make_session(256, 32)),
+            names=ModelNames(table, settings.default_model, settings.accept_any_model),
+            responses=ResponsesRoutes(responses, launch_queue),
+            tools=ToolRoutes(ToolLedger(store, context.keys, space, checks_runs=self._valkey is not None)),
+            usage=usage,
+            shedder=self._shedder,
         )
         self.client_app = routes.app()
         allow_origins(self.client_app, settings.cors_origins)
         self._client_port = Listener(self.client_app, auth.limiter, auth.tls, bounds.idle)
 
         self.status = GatewayStatus(
-            context, table, registry, self.admission, self.replays, self.breakers, self.journal, self.own_lease,
-            self._compactor, auth.limiter, self.load, aborts, usage, self._poison,
-            self.etcd_writer, self.expiring_lease,
+            context=context, table=table, registry=registry, admission=self.admission, replays=self.replays,
+            breakers=self.breakers, journal=self.journal, lease=self.own_lease, compactor=self._compactor,
+            clients=auth.limiter, load=self.load, aborts=aborts, usage=usage, poison=self._poison,
+            etcd_writer=self.etcd_writer, journal_lease=self.expiring_lease,
         )  # fmt: skip
         self.collector = GatewayMetricsCollector(self.status, self.stream_metrics)
         streams = StreamRoutes(context, registry, requests, self.stream_info, self.records, access.knows_operators)
