@@ -21,8 +21,8 @@ from infctl.domain.routing.policies.cache_aware import CacheState, cache_aware
 from infctl.domain.routing.selection import NoRoute, choose
 from infctl.domain.routing.trial import PROBED_GROUPS, TrafficShare, is_probe_due
 from infctl_daemon.gateway.recent_counts import RecentCounts
-from infctl_daemon.gateway.telemetry.cache_hits import CacheHits
 from infctl_daemon.gateway.telemetry.latency import LatencyTracker
+from infctl_daemon.gateway.telemetry.load_report import CacheHits
 from tests.support.fakes.model_cluster import TICK
 
 SLOTS = 32

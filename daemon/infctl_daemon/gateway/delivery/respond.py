@@ -6,6 +6,8 @@ all in its own API's format.
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -25,7 +27,6 @@ from infctl_daemon.gateway.context import GatewayContext
 from infctl_daemon.gateway.cors import cors_headers
 from infctl_daemon.gateway.delivery.disconnect_queue import DisconnectQueue
 from infctl_daemon.gateway.delivery.event_id import EventId, fits, read_event_id
-from infctl_daemon.gateway.delivery.position_waiter import caught_up
 from infctl_daemon.gateway.delivery.response_snapshot import snapshot
 from infctl_daemon.gateway.delivery.response_writer import ResponseWriter
 from infctl_daemon.gateway.delivery.sse_response import OPEN_RESPONSE, SseResponse
@@ -33,6 +34,7 @@ from infctl_daemon.gateway.errors import ClientError, invalid, json_response
 from infctl_daemon.gateway.metrics import RETURNS
 from infctl_daemon.gateway.protocols.responses.response import ResponsesEncoder
 from infctl_daemon.gateway.request.options import wants_ids
+from infctl_daemon.gateway.streams.ports import Subscriber
 from infctl_daemon.gateway.streams.request_registry import ClientRequest, RequestRegistry
 from infctl_daemon.gateway.streams.stream import Stream
 from infctl_daemon.gateway.telemetry.tracer import Tracer
@@ -249,6 +251,46 @@ def _is_event_certain(client_request: ClientRequest, sequence_number: int) -> bo
     items = cast("ResponsesEncoder", client_request.encoder()).choice_encoder(0, stream.id, stream.job)
     items.tokens(stream.tokens[: stream.regenerated_from], "", b"", "")
     return sequence_number <= items.sequence_number
+
+
+class PositionWaiter(Subscriber):
+    """A subscriber that writes nothing. `reached` is set when the stream reaches `position` or ends."""
+
+    def __init__(self, stream: Stream, position: int) -> None:
+        self.reached = asyncio.Event()
+        self._stream = stream
+        self.position = position
+        stream.close_fast_path()
+        stream.subscribers.append(self)
+
+    def tokens(self, ids: Sequence[int], text: str, position: int, crc: int, note: str) -> None:
+        if note:
+            self._stream.note = note  # leave it for subscribers that have a client
+        if position >= self.position:
+            self.reached.set()
+
+    def finish(self, reason: str, matched: str | int | None, text: str) -> None:
+        self.reached.set()
+
+    def fail(self, error: ErrorType, message: str, code: str | None = None) -> None:
+        self.reached.set()
+
+    def disconnect(self) -> None:
+        self.reached.set()
+
+
+async def caught_up(behind: Sequence[tuple[Stream, int]], seconds: float) -> None:
+    """Wait up to `seconds` until each stream has reached its position or ended."""
+    waiters = [PositionWaiter(stream, position) for stream, position in behind]
+    try:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                for waiter in waiters:
+                    await waiter.reached.wait()
+    finally:
+        for (stream, _), waiter in zip(behind, waiters, strict=True):
+            if waiter in stream.subscribers:
+                stream.subscribers.remove(waiter)
 
 
 async def _matches_event_id(client_request: ClientRequest, event_id: EventId) -> bool:

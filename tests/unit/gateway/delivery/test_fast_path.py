@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from infctl.domain.ids import Epoch
 from infctl.domain.parsing.output import ParserOptions
 from infctl.domain.request import events as ev
-from infctl_daemon.gateway.delivery.position_waiter import PositionWaiter
+from infctl_daemon.gateway.delivery.respond import PositionWaiter
 from infctl_daemon.gateway.delivery.response_writer import ResponseWriter
 from infctl_daemon.gateway.protocols.chat.parsed_response import ParsedChatResponseEncoder
 from infctl_daemon.gateway.streams.attempt import Attempt

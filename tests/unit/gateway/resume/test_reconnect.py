@@ -24,7 +24,7 @@ from infctl.store.records import StreamRecord
 from infctl.store.stamp import ms_of, now_ms, text_of
 from infctl_daemon.gateway.auth.principal import ANYONE
 from infctl_daemon.gateway.delivery import respond
-from infctl_daemon.gateway.delivery.position_waiter import caught_up
+from infctl_daemon.gateway.delivery.respond import caught_up
 from infctl_daemon.gateway.errors import ClientError
 from infctl_daemon.gateway.protocols.completions.request import read_completion
 from infctl_daemon.gateway.request.logprobs import PER_ENTRY, Logprobs

@@ -13,10 +13,31 @@ from infctl.domain.parsing.output import OutputParser, ParserOptions
 from infctl.domain.parsing.reasoning import FORMATS
 from infctl.domain.parsing.tool_formats import call_id
 from infctl.domain.tools.key import ToolKey
-from infctl_daemon.gateway.protocols.chat.reasoning_tokens import ReasoningTokenCounter
 from infctl_daemon.gateway.protocols.chat.remote_parse import WorkerCall, parse_remotely
 from infctl_daemon.gateway.request.generation import GenerationJob
 from infctl_engine.protocol import whole_deltas
+
+
+class ReasoningTokenCounter:
+    """Counts as SGLang does: up to and including the closing delimiter, whose token ids are `closing`."""
+
+    __slots__ = ("_closing", "_recent", "count", "has_ended")
+
+    def __init__(self, closing: Sequence[int]) -> None:
+        self._closing = list(closing)
+        self._recent: list[int] = []
+        self.count = 0
+        self.has_ended = not closing
+
+    def take(self, ids: Sequence[int]) -> None:
+        """Count the ids that belong to the reasoning."""
+        size = len(self._closing)
+        for token in ids:
+            if self.has_ended:
+                return
+            self.count += 1
+            self._recent = [*self._recent, token][-size:]
+            self.has_ended = self._recent == self._closing
 
 
 class ChoiceParser:
