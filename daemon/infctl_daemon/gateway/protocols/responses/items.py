@@ -81,7 +81,7 @@ def _translate_item(item: Item, path: str) -> list[Message]:
         return [_tool_message(item, path)]
     if kind in _CLIENT_CALLS or kind in _HOSTED_CALLS:
         arguments = item.get("arguments") or {name: item[name] for name in _ARGUMENT_FIELDS if name in item}
-        call = _call_message(item, str(item.get("name") or kind.removesuffix("_call_message")), arguments, path)
+        call = _call_message(item, str(item.get("name") or kind.removesuffix("_call")), arguments, path)
         return [call, _tool_message(item, path)] if kind in _HOSTED_CALLS else [call]
     if kind in ("additional_tools", "mcp_list_tools"):
         return []  # they list tools, and are no part of the conversation
