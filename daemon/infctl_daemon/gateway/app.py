@@ -147,7 +147,7 @@ class Gateway:
         self._build_ports()
         self.has_table = self.table.ready
 
-    def _session(
+    def _make_session(
         self, limit: int = 0, limit_per_host: int = 0, tls: ssl.SSLContext | None = None
     ) -> aiohttp.ClientSession:
         """Return a separate connection pool, so that slow requests cannot starve heartbeats.
@@ -166,7 +166,7 @@ class Gateway:
         ca = self.settings.access.engine_ca
         self._engine_tls = ClientTls(TlsFiles(ca=ca), self._log, "engines") if ca else None
         self._engine_ssl = self._engine_tls.context if self._engine_tls else None
-        http = self._session(256, tls=self._engine_ssl)
+        http = self._make_session(256, tls=self._engine_ssl)
         self._snapshot = SnapshotFile(settings.state_file("snapshot.json"), settings.cluster, settings.snapshot_max_age)
         table = self.table = RoutingWatcher(
             self.store, context.keys, tokenizers, 2 * context.limits.lease_ttl, self._snapshot
@@ -176,7 +176,7 @@ class Gateway:
         table.open_circuits = self.breakers.open_circuits
         table.daemons = self._daemons = DaemonProbe(http, settings.etcd.tls, ca)
         self._lease_grace = LeaseGrace(table, http, context.limits.probe, table.daemons)
-        self.kv_feeds = KvFeeds(context, table, DaemonProbe(self._session(), settings.etcd.tls, ca))
+        self.kv_feeds = KvFeeds(context, table, DaemonProbe(self._make_session(), settings.etcd.tls, ca))
         self.engines = EngineClient(table, http)
         self.variants = Variants(table)
         self.last_seen = LastSeen(context.now)
@@ -206,8 +206,9 @@ class Gateway:
             self.blocks, self.journal, leases.expiring, self.settings.journal, self.expiring_lease.ttl
         )
         self.records = RecordPublisher(
-            context, self.table, self.journal, self.etcd_writer, self.token_log, leases, self._held_against
-        )
+            context=context, table=self.table, journal=self.journal, etcd_writer=self.etcd_writer,
+            token_log=self.token_log, leases=leases, held_against=self._held_against,
+        )  # fmt: skip
         self.renewal = JournalRenewal(context, self.request_store, self.requests, leases.expiring, self.token_log)
         self.ownership = OwnershipCheck(context, self.registry, self.last_seen, self.journal, self.own_lease)
         self.table.on_replaced = lambda message: self.records.announce("store.replaced", "store", "", message, {})
@@ -250,22 +251,28 @@ class Gateway:
         router = Router(table, self.replays, self.requests, slot_queue)
         self.migrator = Migrator(table, registry, router, self.admission, self.replays)
         self._peer_state = PeerState(context, table, self.admission, self.replays, self.store)
-        shared = (context, table, registry, router, self.admission, self.replays, self.breakers, self.engines)
-        pairs = PairCanary(context, table, self.engines, self.records, self._session(tls=self._engine_ssl))
-        self.detector = FailureDetector(*shared, self.records, self.ownership, self.last_seen, pairs)
+        pairs = PairCanary(context, table, self.engines, self.records, self._make_session(tls=self._engine_ssl))
+        self.detector = FailureDetector(
+            context=context, table=table, registry=registry, router=router, admission=self.admission,
+            replays=self.replays, breakers=self.breakers, engines=self.engines, records=self.records,
+            ownership=self.ownership, last_seen=self.last_seen, pairs=pairs,
+        )  # fmt: skip
         self.rpc = WorkerRpc(
-            table, self._session(0, 64, self._engine_ssl), router.any_worker, self.detector.quarantine.on_failure
+            table, self._make_session(0, 64, self._engine_ssl), router.any_worker, self.detector.quarantine.on_failure
         )
         self._stragglers = StragglerMonitor(
             context=context, table=table, engines=self.engines, registry=registry, router=router, migrator=self.migrator
         )
-        self.tracer = self._tracer()
+        self.tracer = self._make_tracer()
         trace_of = self.tracer.context_for if self.tracer else lambda stream, epoch: stream.caller.trace
         self._launches = LaunchWatch(context=context, table=table, store=self.store)
         self.replays.has_one_engine = self._launches.has_one_engine
         self.dispatcher = Dispatcher(
-            *shared, self.detector, self.poller, self.pool, self.last_seen, self._engine_ssl, trace_of, self._launches
-        )
+            context=context, table=table, registry=registry, router=router, admission=self.admission,
+            replays=self.replays, breakers=self.breakers, engines=self.engines, failures=self.detector,
+            poller=self.poller, pool=self.pool, last_seen=self.last_seen, engine_tls=self._engine_ssl,
+            trace_of=trace_of, launches=self._launches,
+        )  # fmt: skip
         self.stream_info = StreamInfoCache(self.token_log)
         self.stream_metrics = StreamMetrics(context, table)
         self.load = LoadReport(context, table, registry, self.detector.prefills, pairs.unpaired)
@@ -278,14 +285,14 @@ class Gateway:
             dispatcher=self.dispatcher,
             load=self.load,
         )
-        table.on_fault = self._fault
+        table.on_fault = self._on_fault
         # Telemetry comes first: the others forget a stream when it closes.
         registry.observers = [self.records, self.stream_info, self.stream_metrics, self.load, self._poison]
         registry.observers += [self.tracer] if self.tracer else []
         registry.observers += [PublishWatcher(context, table, self._daemons, registry, self.records, self.tracer)]
         registry.observers += [self.requests, self.token_log, self.detector, self.dispatcher, self._probes]
 
-    def _tracer(self) -> Tracer | None:
+    def _make_tracer(self) -> Tracer | None:
         if (traces := self.settings.traces) is None:
             return None
         from infctl_daemon.runtime.otlp import OtlpExporter  # an optional dependency
@@ -306,38 +313,44 @@ class Gateway:
         space = LedgerSpace(store, context.keys, settings.tools, self._etcd_budget)
         guard = RewindGuard(store, context.keys, space)
         responder = Responder(
-            context, requests, self.poller, self.tracer, settings.keep_alive, settings.always_ids, guard
-        )
+            context=context, requests=requests, poller=self.poller, tracer=self.tracer, keep_alive=settings.keep_alive,
+            always_ids=settings.always_ids, guard=guard,
+        )  # fmt: skip
         aborts = AbortCheck(context, table, self.engines, self.records, self.load.latency, store)
         canceller = RemoteCanceller(context, self.engines, store, self.request_store)
         self._intents = StreamIntentRunner(
-            context, table, registry, self.records, store, self.request_store, self.migrator, aborts, canceller
-        )
+            context=context, table=table, registry=registry, records=self.records, store=store,
+            request_store=self.request_store, migrator=self.migrator, aborts=aborts, canceller=canceller,
+        )  # fmt: skip
         self._drain = GatewayDrain(
             context, store, registry, self.records, lambda: self.admission.stats()["waiting"], self._apply_drain_intent
         )
         registry.observers.append(self._drain)
 
-        self._peer_key, self._peer_tls = PeerKey(store, context.keys), PeerTls(access.peer_tls, self._log)
+        self._peer_key = PeerKey(store, context.keys)
+        self._peer_tls = PeerTls(access.peer_tls, self._log)
         limiter = ConnectionLimiter(bounds.most, bounds.head, self._peer_tls.server, slow_client=bounds.slow_client)
         peers = Peers(
-            context, requests, responder, self.journal, self._peer_key, self._session(), limiter, self._peer_tls
-        )
+            context=context, requests=requests, responder=responder, journal=self.journal, key=self._peer_key,
+            http=self._make_session(), limiter=limiter, tls=self._peer_tls,
+        )  # fmt: skip
         self._peer_port = Listener(peers.app(), limiter, self._peer_tls.server, bounds.idle)
 
         self.restorer = Restorer(
-            context, registry, requests, self.dispatcher, self.replays, self.token_log, self.variants, self.rpc
-        )
+            context=context, registry=registry, requests=requests, dispatcher=self.dispatcher, replays=self.replays,
+            token_log=self.token_log, variants=self.variants, rpc=self.rpc,
+        )  # fmt: skip
         self.takeover = Takeover(
-            context, store, self.request_store, requests, responder, self.restorer, peers, self._leases,
-            self._intents.recheck, guard,
+            context=context, store=store, request_store=self.request_store, requests=requests, responder=responder,
+            restorer=self.restorer, peers=peers, leases=self._leases, taken=self._intents.recheck, guard=guard,
         )  # fmt: skip
         keys = IdempotencyKeys(
             context, self.request_store, self.takeover, self._leases.expiring, lambda: self.admission.bounds.wait
         )
         self.pipeline = Pipeline(
-            context, table, self.variants, self.rpc, self.admission, self.dispatcher, self.replays, requests,
-            self.token_log, self.records, keys, responder, guard,
+            context=context, table=table, variants=self.variants, rpc=self.rpc, admission=self.admission,
+            dispatcher=self.dispatcher, replays=self.replays, requests=requests, token_log=self.token_log,
+            records=self.records, idempotency=keys, responder=responder, guard=guard,
         )  # fmt: skip
         self.response_store = ResponseStore(context, self.blocks, settings.responses)
         responses = self.responses = StoredResponses(
@@ -356,31 +369,32 @@ class Gateway:
         launch_queue = LaunchQueue(context=context, launches=self._launches, pipeline=self.pipeline)
         self.admission.count_awaiting_launch = launch_queue.__len__
         routes = ClientRoutes(
-            context,
-            table,
-            registry,
-            auth,
-            self.pipeline,
-            launch_queue,
-            self.takeover,
-            canceller,
-            settings.max_body,
-            settings.media_hosts,
-            ImageLoader(settings.images, settings.media_hosts or (), self._session(256, 32)),
-            ModelNames(table, settings.default_model, settings.accept_any_model),
-            ResponsesRoutes(responses, launch_queue),
-            ToolRoutes(ToolLedger(store, context.keys, space, checks_runs=self._valkey is not None)),
-            usage,
-            self._shedder,
+            context=context,
+            table=table,
+            registry=registry,
+            auth=auth,
+            pipeline=self.pipeline,
+            launch_queue=launch_queue,
+            takeover=self.takeover,
+            canceller=canceller,
+            max_body=settings.max_body,
+            media_hosts=settings.media_hosts,
+            images=ImageLoader(settings.images, settings.media_hosts or (), self._make_session(256, 32)),
+            names=ModelNames(table, settings.default_model, settings.accept_any_model),
+            responses=ResponsesRoutes(responses, launch_queue),
+            tools=ToolRoutes(ToolLedger(store, context.keys, space, checks_runs=self._valkey is not None)),
+            usage=usage,
+            shedder=self._shedder,
         )
         self.client_app = routes.app()
         allow_origins(self.client_app, settings.cors_origins)
         self._client_port = Listener(self.client_app, auth.limiter, auth.tls, bounds.idle)
 
         self.status = GatewayStatus(
-            context, table, registry, self.admission, self.replays, self.breakers, self.journal, self.own_lease,
-            self._compactor, auth.limiter, self.load, aborts, usage, self._poison,
-            self.etcd_writer, self.expiring_lease,
+            context=context, table=table, registry=registry, admission=self.admission, replays=self.replays,
+            breakers=self.breakers, journal=self.journal, lease=self.own_lease, compactor=self._compactor,
+            clients=auth.limiter, load=self.load, aborts=aborts, usage=usage, poison=self._poison,
+            etcd_writer=self.etcd_writer, journal_lease=self.expiring_lease,
         )  # fmt: skip
         self.collector = GatewayMetricsCollector(self.status, self.stream_metrics)
         streams = StreamRoutes(context, registry, requests, self.stream_info, self.records, access.knows_operators)
@@ -405,7 +419,7 @@ class Gateway:
     def _held_against(self, stream: Stream) -> tuple[int, int]:
         return self.replays.held_against(stream)
 
-    def _fault(self, notice: FaultNotice) -> None:
+    def _on_fault(self, notice: FaultNotice) -> None:
         if self.table.record(notice.launch) is not None:
             self.stream_metrics.noticed(notice)
         self.detector.fault(notice)
@@ -437,9 +451,9 @@ class Gateway:
         self.table.endpoints_changed.set()  # publishes our record
 
     async def _listen(self, flag: str, address: Address, inherited: Sequence[socket.socket] = ()) -> None:
-        at = (address.host, address.port)
+        host_port = (address.host, address.port)
         context = self.context
-        url = await self._ports[flag][0].open(at, flag, share=address.share, inherited=inherited)
+        url = await self._ports[flag][0].open(host_port, flag, share=address.share, inherited=inherited)
         setattr(context, {"--listen": "url", "--peer": "peer", "--admin": "admin"}[flag], url)
 
     async def warm_up(self, routable: int) -> None:
@@ -475,8 +489,8 @@ class Gateway:
 
     def offer(self) -> tuple[Offer, list[int]]:
         """Return what a successor may take: the sockets of every fixed port."""
-        held = [(address, one) for port, address in self._ports.values() if address.port for one in port.descriptors]
-        return Offer([address for address, _ in held], len(self.table.endpoints())), [one for _, one in held]
+        addresses = {fd: address for port, address in self._ports.values() if address.port for fd in port.descriptors}
+        return Offer(list(addresses.values()), len(self.table.endpoints())), list(addresses)
 
     async def release(self, successor: str) -> Released:
         """Leave the ports and the name to a successor, and stay reachable for gateways and operators.
@@ -509,7 +523,9 @@ class Gateway:
         await self._client_port.connections_closed()
         await streams_ended(self.registry)
 
-    async def _once_open(self, run: Callable[[], Coroutine[Any, Any, None]], *, until_replaced: bool = False) -> None:
+    async def _run_once_open(
+        self, run: Callable[[], Coroutine[Any, Any, None]], *, until_replaced: bool = False
+    ) -> None:
         """Run work that acts under the gateway's name, which may still be a predecessor's before `open`."""
         await self._opened.wait()
         async with asyncio.TaskGroup() as group:
@@ -531,10 +547,10 @@ class Gateway:
         once_per_gateway = (self._drain.run, SnapshotWriter(self.table, self._snapshot).run)
         return [
             *(component.run() for component in components if component is not None),
-            self._once_open(lambda: self.status.publish(self._peer_state)),
-            self._once_open(self._intents.run),
-            self._once_open(self._probes.run),
-            *(self._once_open(run, until_replaced=True) for run in once_per_gateway if self.settings.worker <= 1),
+            self._run_once_open(lambda: self.status.publish(self._peer_state)),
+            self._run_once_open(self._intents.run),
+            self._run_once_open(self._probes.run),
+            *(self._run_once_open(run, until_replaced=True) for run in once_per_gateway if self.settings.worker <= 1),
             self._shedder.run(),
             self._launches.run(),
             self.stream_metrics.impacts.run(self._write_impact),

@@ -16,6 +16,7 @@ from infctl.store.codec import Record, encode
 from infctl.store.keys import Keys
 from infctl_daemon.gateway.journal.budget import StorageBudget
 from infctl_daemon.gateway.journal.leases import KEYS_PER_LEASE
+from infctl_daemon.gateway.tools.errors import LedgerFull
 
 PERIODS = 24  # per retention
 
@@ -29,6 +30,14 @@ class ToolSettings:
     max_result_bytes: int = 64 << 10
 
 
+@dataclass(frozen=True, slots=True)
+class Reservation:
+    """The condition and the write that count a new record, for the transaction that creates it."""
+
+    has_room: Compare
+    increment: Put
+
+
 class LedgerSpace:
     def __init__(self, store: Store, keys: Keys, settings: ToolSettings, budget: StorageBudget) -> None:
         self.settings = settings
@@ -37,8 +46,8 @@ class LedgerSpace:
         self._keys = keys
         self._period = settings.retention / PERIODS
         self._lease = 0
-        self._uses = 0
-        self._until = 0.0
+        self._lease_uses = 0
+        self._rotate_at = 0.0
 
     def covers(self, request: str) -> bool:
         """Return whether every record of this request must still exist. Clocks may differ by a period."""
@@ -46,11 +55,12 @@ class LedgerSpace:
 
     async def lease(self) -> int:
         """Return a lease that outlasts `covers` for any request that it accepts now. Raises StoreError."""
-        if self._uses >= KEYS_PER_LEASE // 2 or time.time() >= self._until:
+        if self._lease_uses >= KEYS_PER_LEASE // 2 or time.time() >= self._rotate_at:
             now = time.time()
             self._lease = (await self._store.grant(self.settings.retention + 3 * self._period)).id
-            self._uses, self._until = 0, now + self._period
-        self._uses += 1
+            self._lease_uses = 0
+            self._rotate_at = now + self._period
+        self._lease_uses += 1
         return self._lease
 
     def charge(self, principal: str, size: int) -> None:
@@ -58,16 +68,14 @@ class LedgerSpace:
         self.budget.charge(principal, size, (time.time() // self._period + PERIODS + 4) * self._period)
 
     def lease_lost(self) -> None:
-        self._until = 0.0
+        self._rotate_at = 0.0
 
-    async def reserve(self, principal: str, counts: Sequence[KeyValue]) -> tuple[Compare, Put] | str:
-        """Return the condition and the write that count a new record, or why there is no room. Raises StoreError.
-
-        `counts` are the keys under `Keys.tool_counts`.
-        """
+    async def reserve(self, principal: str, counts: Sequence[KeyValue]) -> Reservation:
+        """`counts` are the keys under `Keys.tool_counts`. Raises LedgerFull and StoreError."""
         limit = self.settings.max_executions
         if sum(kv.version for kv in counts) >= limit:
-            return f"{principal} has {limit} recorded executions (tools.maxExecutions)"
+            raise LedgerFull(f"{principal} has {limit} recorded executions (tools.maxExecutions)")
         key = f"{self._keys.tool_counts(principal)}{int(time.time() // self._period * self._period)}"
         room = limit - sum(kv.version for kv in counts if kv.key != key)
-        return Compare(key, Target.VERSION, Relation.LESS, room), Put(key, encode(Record()), await self.lease())
+        lease = await self.lease()
+        return Reservation(Compare(key, Target.VERSION, Relation.LESS, room), Put(key, encode(Record()), lease))

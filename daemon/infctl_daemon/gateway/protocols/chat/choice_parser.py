@@ -13,10 +13,31 @@ from infctl.domain.parsing.output import OutputParser, ParserOptions
 from infctl.domain.parsing.reasoning import FORMATS
 from infctl.domain.parsing.tool_formats import call_id
 from infctl.domain.tools.key import ToolKey
-from infctl_daemon.gateway.protocols.chat.reasoning_tokens import ReasoningTokenCounter
 from infctl_daemon.gateway.protocols.chat.remote_parse import WorkerCall, parse_remotely
 from infctl_daemon.gateway.request.generation import GenerationJob
 from infctl_engine.protocol import whole_deltas
+
+
+class ReasoningTokenCounter:
+    """Counts as SGLang does: up to and including the closing delimiter, whose token ids are `closing`."""
+
+    __slots__ = ("_closing", "_recent", "count", "has_ended")
+
+    def __init__(self, closing: Sequence[int]) -> None:
+        self._closing = list(closing)
+        self._recent: list[int] = []
+        self.count = 0
+        self.has_ended = not closing
+
+    def take(self, ids: Sequence[int]) -> None:
+        """Count the ids that belong to the reasoning."""
+        size = len(self._closing)
+        for token in ids:
+            if self.has_ended:
+                return
+            self.count += 1
+            self._recent = [*self._recent, token][-size:]
+            self.has_ended = self._recent == self._closing
 
 
 class ChoiceParser:
@@ -31,8 +52,8 @@ class ChoiceParser:
     def __init__(
         self, options: ParserOptions, tokenizer: Tokenizer, call_worker: WorkerCall, stream: str, job: GenerationJob
     ) -> None:
-        form = FORMATS.get(options.reasoning or options.inline)
-        closing = form.closing if form else options.reasoning_end
+        reasoning_format = FORMATS.get(options.reasoning or options.inline)
+        closing = reasoning_format.closing if reasoning_format else options.reasoning_end
         self._counter = ReasoningTokenCounter(tokenizer.encode(closing, add_special_tokens=False).ids)
         self._has_reasoning = options.opened
         self._output = OutputParser(options)
@@ -46,7 +67,7 @@ class ChoiceParser:
 
     @property
     def reasoning_tokens(self) -> int:
-        return self._counter.count if self._has_reasoning or self._counter.over else 0
+        return self._counter.count if self._has_reasoning or self._counter.has_ended else 0
 
     @property
     def in_call(self) -> bool:
@@ -64,7 +85,7 @@ class ChoiceParser:
         else:
             deltas = self._output.take(self._job.deltas_between(self._position, end))
         self._position += len(ids)
-        if not self._counter.over:
+        if not self._counter.has_ended:
             self._counter.take(ids)
             self._has_reasoning = self._has_reasoning or any(kind == "reasoning" for kind, _ in deltas)
         return deltas
